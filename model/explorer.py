@@ -4,7 +4,7 @@ May live here: searching. Must not live here: what a step is (``system.py``) or 
 
 A state is held as one integer, and a step is the addition of another. What a worker can do depends on itself and on
 the world around it (store, budget, history), so it is computed once for each such pair, as numbers to add; likewise
-for the environment, which depends on the world and on the keys that are held. The plain relation ``system.steps`` is
+for the environment, which depends on the world and on the keys that are held. The plain relation ``steps`` is
 the definition; a test compares both.
 """
 
@@ -18,10 +18,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
-from rallypoint.model.etcd.store import Store
-from rallypoint.model.etcd.system import Budget, Config, History, State, Step
-from rallypoint.model.etcd.worker import Worker
-from rallypoint.model.relation import relation
+from rallypoint.model.relation import Step, pay, relation, steps
 
 Check: TypeAlias = Callable[[Any, Any], bool]
 """Judges a state of a configuration, of whichever protocol."""
@@ -155,13 +152,13 @@ class Explorer:
     def __init__(self, config: Any) -> None:
         self.config = config
         self._system = relation(config)
-        self._stores: Interner[Store] = Interner()
-        self._budgets: Interner[Budget] = Interner()
-        self._histories: Interner[History] = Interner()
+        self._stores: Interner[Any] = Interner()
+        self._budgets: Interner[Any] = Interner()
+        self._histories: Interner[Any] = Interner()
         self._worlds: Interner[_World] = Interner()
-        self._workers: Interner[Worker] = Interner(WORKER)
+        self._workers: Interner[Any] = Interner(WORKER)
         self._held: Interner[tuple[str, ...]] = Interner(HELD)
-        self._fields: dict[Worker, int] = {}
+        self._fields: dict[Any, int] = {}
         self._worlds_after: dict[tuple[int, int, str | None], int] = {}
         self._worker_effects: dict[tuple[int, int], tuple[_Effect, ...]] = {}
         self._event_effects: dict[tuple[int, frozenset[str]], tuple[_Effect, ...]] = {}
@@ -183,16 +180,16 @@ class Explorer:
         workers = zip(self._shifts, state.workers, strict=True)
         return self._worlds.number(world) + sum(self._field(worker) << shift for shift, worker in workers)
 
-    def decode(self, code: Code) -> State:
+    def decode(self, code: Code) -> Any:
         world = self._worlds.values[code & FIELD]
-        return State(
+        return self._system.State(
             self._stores.values[world.store],
             tuple([self._workers.values[code >> shift & WORKER] for shift in self._shifts]),
             self._budgets.values[world.budget],
             self._histories.values[world.history],
         )
 
-    def _field(self, worker: Worker) -> int:
+    def _field(self, worker: Any) -> int:
         found = self._fields.get(worker)
         if found is None:
             held = self._held.number(self._system.leased(self.config, worker))
@@ -257,7 +254,7 @@ class Explorer:
         found = self._worlds_after.get((world, store, cost))
         if found is None:
             before = self._worlds.values[world]
-            left = self._system.pay(self._budgets.values[before.budget], cost)
+            left = pay(self._budgets.values[before.budget], cost)
             if left is None:
                 found = -1
             else:
@@ -274,7 +271,7 @@ class Explorer:
         return self._histories.number(history)
 
     def successors(self, code: Code) -> Iterator[tuple[str, Code]]:
-        """(action, state) for every transition, in the order of ``system.steps``."""
+        """(action, state) for every transition, in the order of ``steps``."""
         for part in self._parts:
             moves = part.moves(code)
             for action, delta in zip(moves.actions, moves.deltas, strict=True):
@@ -360,12 +357,12 @@ class Explorer:
         """The steps along a path of states, with their requests and replies."""
         states = map(self.decode, path)
         return tuple(
-            next(step for step in self._system.steps(self.config, before) if step.state == after)
+            next(step for step in steps(self.config, before) if step.state == after)
             for before, after in pairwise(states)
         )
 
 
-def broken_by(config: Config, state: State, unbroken: dict[str, Check]) -> list[str]:
+def broken_by(config: Any, state: Any, unbroken: dict[str, Check]) -> list[str]:
     """The invariants that do not hold in this state; they are removed from ``unbroken``."""
     broken = [name for name, check in unbroken.items() if not check(config, state)]
     for name in broken:

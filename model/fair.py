@@ -1,4 +1,4 @@
-"""The system when time is fair: what happens by itself, in which order, and whose steps cannot be put off for ever.
+"""A system with leases when time is fair: what happens by itself, in which order, and whose steps cannot be put off.
 
 May live here: which steps of ``system.steps`` remain, and the fairness class of each. Must not live here: what must
 come to pass (``spec/liveness.py``).
@@ -12,64 +12,45 @@ formulas ``Fair`` and ``FairWithoutTtl`` of ``tla/Rendezvous.tla``.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any
 
-from rallypoint.model.dynamic import fair as dynamic_fair
-from rallypoint.model.dynamic import system as dynamic
-from rallypoint.model.etcd.system import LINES, Config, State, Step
-from rallypoint.model.etcd3 import worker as machine3
-from rallypoint.model.relation import relation
+from rallypoint.model.relation import Step, next_id, relation
 
-PROGRESS = frozenset(
-    {"SeeClosed", "SeeLeaseLost", "Tend", *(row.action for it in (LINES, machine3.TABLE) for row in it.values())}
-)
-DEAD = ("ExpireKey", "ExpireLease")
-"""A lease that nobody renews runs out."""
-MARK = ("ExpireDocument", "ExpireClosed")
-"""So does the TTL of what nobody need renew."""
 TTLS = -1
 """The fairness class of TTLs that run out; a worker's own is its slot."""
 
 
-class FairStep(NamedTuple):
-    """``owed``: the class of steps that must be taken some day if it can be taken from some day on; None: a fault, or
-    the choice of an agent."""
-
-    owed: int | None
-    step: Step
-
-
-def steps(config: Config, state: State, *, ttls: bool = True) -> Iterator[FairStep]:
-    """All transitions from ``state``. Without ``ttls``, none runs out: nobody is to wait for one."""
+def steps(
+    config: Any, state: Any, ttls: bool, *, progress: frozenset[str], lapse: str, mark: str
+) -> Iterator[tuple[int | None, Step]]:
+    """For ``relation.fair_steps``. By their actions: ``progress``, what a worker does by itself; ``lapse``, a lease
+    that nobody renews runs out; ``mark``, so does the TTL of what nobody need renew."""
     system = relation(config)
-    if system is dynamic:
-        yield from (FairStep(*step) for step in dynamic_fair.steps(config, state, ttls))  # type: ignore[arg-type]
-        return
     possible = list(system.steps(config, state))
-    awake = any(step.action in PROGRESS for step in possible)
+    awake = any(step.action in progress for step in possible)
     last_call = any(step.action == "LastCallOver" for step in possible)
     rules_of, leases = system.rules_of, system.machine.leases
     kept = {lease[0] for worker in state.workers for lease in leases(rules_of(config, worker), worker)}
-    dead = any(step.action in DEAD for step in possible)
+    dead = any(step.action == lapse for step in possible)
     for step in possible:
-        if step.action in PROGRESS:
-            yield FairStep(step.slot, step)
+        if step.action in progress:
+            yield step.slot, step
         elif step.action == "OthersStay":
             if not awake and not dead:
-                yield FairStep(step.slot, step._replace(action="OthersHaveStayed"))
+                yield step.slot, step._replace(action="OthersHaveStayed")
         elif step.action == "LastCallOver" and not awake:
-            yield FairStep(step.slot, step._replace(action="LastCallEnds"))
-        elif step.action in DEAD and ttls:
-            yield FairStep(TTLS, step)
-        elif step.action not in ("LastCallOver", *DEAD):
-            yield FairStep(None, step)
+            yield step.slot, step._replace(action="LastCallEnds")
+        elif step.action == lapse and ttls:
+            yield TTLS, step
+        elif step.action not in ("LastCallOver", lapse):
+            yield None, step
     for slot, worker in enumerate(state.workers):
         if worker.pc == system.machine.MEMBER and system.told(config, state, worker):
-            again = system.machine.reenter(system.rules_of(config, worker), worker, system.next_id(worker))
+            again = system.machine.reenter(system.rules_of(config, worker), worker, next_id(worker))
             workers = (*state.workers[:slot], again, *state.workers[slot + 1 :])
-            yield FairStep(None, Step("MeetAgain", slot, state._replace(workers=workers)))
+            yield None, Step("MeetAgain", slot, state._replace(workers=workers))
     if ttls and not awake and not last_call:
         for event in system.environment(config.rules, state.store, frozenset()):
-            if event.action in MARK and event.key not in kept:
+            if event.action == mark and event.key not in kept:
                 history = system.remember(config.rules, state.history, state.store, event.store)
-                yield FairStep(TTLS, Step("RunOut", None, state._replace(store=event.store, history=history)))
+                yield TTLS, Step("RunOut", None, state._replace(store=event.store, history=history))

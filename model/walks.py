@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from rallypoint.model.etcd.system import Config
 from rallypoint.model.explorer import Check, Code, Explorer, Violation, broken_by, collector_off
 from rallypoint.model.relation import relation
 
@@ -35,7 +34,7 @@ class Wandering:
 
 @collector_off()
 def wander(
-    config: Config,
+    config: Any,
     invariants: Mapping[str, Check],
     *,
     walks: int,
@@ -79,7 +78,7 @@ def label(step: Any) -> str:
     return step.action if whose is None else f"{step.action} {whose}"
 
 
-def follow(config: Config, labels: Iterable[str]) -> tuple[Any, ...]:
+def follow(config: Any, labels: Iterable[str]) -> tuple[Any, ...]:
     """The steps with these names, from the initial state on. Raises ValueError for one that cannot be taken there."""
     steps, taken = relation(config).steps, list[Any]()
     state = relation(config).initial(config)
@@ -103,7 +102,7 @@ class Transition(NamedTuple):
 class Graph:
     """The whole labelled graph of a configuration. Raises ValueError if it has more than ``max_states`` states."""
 
-    def __init__(self, config: Config, max_states: int = 100_000) -> None:
+    def __init__(self, config: Any, max_states: int = 100_000) -> None:
         self.explorer = Explorer(config)
         self.start = self.explorer.encode(relation(config).initial(config))
         self.transitions: dict[Code, list[Transition]] = {}

@@ -15,10 +15,7 @@ from pathlib import Path
 
 import rallypoint.model
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec import liveness
-from rallypoint.spec.etcd import INVARIANTS
-from rallypoint.spec.etcd3 import INVARIANTS as OF_ETCD_3
-from rallypoint.spec.register import INVARIANTS as OF_THE_REGISTER
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import SPEC_DIR
 
 if sys.version_info >= (3, 11):
@@ -97,13 +94,9 @@ def _clause(entry: dict[str, object]) -> Clause:
 
 def predicate(name: str) -> Place | None:
     """Where ``spec/`` states this property; None: nowhere."""
-    for file, known in (
-        ("spec/etcd.py", INVARIANTS),
-        ("spec/liveness.py", liveness.LIVENESS),
-        ("spec/register.py", OF_THE_REGISTER),
-        ("spec/etcd3.py", OF_ETCD_3),
-    ):
-        if name in known:
+    for protocol in MODELLED:
+        if name in {**protocol.properties.INVARIANTS, **protocol.properties.LIVENESS}:
+            file = f"spec/{protocol.name}.py"
             text = (ROOT / file).read_text(encoding="utf-8")
             return Place(file, text[: text.index(f'"{name}"')].count("\n") + 1)
     return None

@@ -1,10 +1,11 @@
-"""The invariants as predicates over model states, under the names that TLA+, tests and reports use.
+"""What must hold over etcd v2, and what must come to pass, under the names that TLA+, tests and reports use.
 
 Each is judged on one state. ``INVARIANTS`` maps name -> predicate(config, state); the statement is its docstring.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from itertools import combinations
 from typing import TypeAlias
@@ -18,6 +19,10 @@ from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of
+from rallypoint.spec.etcd_reach import NEVER
+from rallypoint.spec.liveness import Liveness
+
+__all__ = ["INVARIANTS", "LIVENESS", "NEVER"]
 
 Invariant: TypeAlias = Callable[[Config, State], bool]
 
@@ -212,3 +217,97 @@ INVARIANTS: dict[str, Invariant] = {
     "FailureIsTold": failure_is_told,
 }
 """In the order of the design: types, safety of ranks and worlds, versions, closing, waiting, races, ends of a job."""
+
+
+# ---------------------------------------------------------------------------------------------------------- liveness
+
+
+def trying(worker: Worker) -> bool:
+    """The worker is on its way into a version: neither member nor ended, nor about to leave or to close."""
+    closing = ("withdraw", "close_read", "close", "close_create")
+    return worker.pc not in machine.ENDED and worker.pc not in closing
+
+
+def live(worker: Worker) -> bool:
+    return trying(worker) or worker.pc == machine.MEMBER
+
+
+def present(config: Config, state: State, worker: Worker) -> bool:
+    """It tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long."""
+    return trying(worker) or (worker.pc == machine.MEMBER and not system.told(config, state, worker))
+
+
+def _closed(config: Config, state: State) -> bool:
+    document = system.document(config.rules, state.store)
+    return document is not None and document.status == docs.CLOSED
+
+
+def enough_try(config: Config, state: State) -> bool:
+    """Somebody tries to meet, and enough are present."""
+    return (
+        not _closed(config, state)
+        and any(map(trying, state.workers))
+        and sum(present(config, state, worker) for worker in state.workers) >= config.rules.min_workers
+    )
+
+
+def min_are_members(config: Config, state: State) -> bool:
+    """Min workers or more are members of the version that the document names."""
+    document = system.document(config.rules, state.store)
+    if document is None or document.status != docs.FINAL:
+        return False
+    members = [worker for worker in state.workers if worker.pc == machine.MEMBER]
+    return sum(worker.version == document.version for worker in members) >= config.rules.min_workers
+
+
+def somebody_untold(config: Config, state: State) -> bool:
+    """A member whose version is over, or lacks a member, is not told."""
+    document = system.document(config.rules, state.store)
+    now = None if document is None else document.version
+    members = [worker for worker in state.workers if worker.pc == machine.MEMBER]
+    inside = Counter(worker.version for worker in members)
+    return not _closed(config, state) and any(
+        ((worker.version or 0) < state.history.published and worker.version != now)
+        or inside[worker.version] < (worker.world or 0)
+        for worker in members
+        if not system.told(config, state, worker)
+    )
+
+
+def dead_entry(config: Config, state: State) -> bool:
+    """Somebody is present, and a participant, a waiter that members count, or a leased key belongs to nobody."""
+    if _closed(config, state) or not any(present(config, state, worker) for worker in state.workers):
+        return False
+    rules = config.rules
+    held = system.held_keys(config, state.workers)
+    if any(node.ttl and key != machine.active(rules) and key not in held for key, node in state.store.nodes):
+        return True
+    document = system.document(rules, state.store)
+    if document is None or document.status == docs.SETUP:
+        return False
+    alive = [worker for worker in state.workers if live(worker)]
+    owners, ids = dict(document.owners or ()), {worker.id for worker in alive}
+    ranks = {worker.rank for worker in alive if worker.version == document.version}
+    if any(owners[rank] not in ids if rank in owners else rank not in ranks for rank in document.participants or ()):
+        return True
+    if document.status != docs.FINAL:
+        return False
+    below = machine.directory(rules, document.version) + "/"
+    keys = tuple(key for key, _ in state.store.nodes if key.startswith(below))
+    waiting = sum(trying(worker) and worker.version == document.version and worker.rank is None for worker in alive)
+    return machine.waiting(rules, document, keys) > waiting
+
+
+EVENTUALLY_FINAL = Liveness("EventuallyFinal", enough_try, min_are_members)
+"""Min workers that keep trying become members, also while the members of another version ask nothing."""
+
+EVENTUALLY_TOLD = Liveness("EventuallyTold", somebody_untold)
+"""A member learns that its version is over, or has lost a member."""
+
+EVENTUALLY_FREE = Liveness("EventuallyFree", dead_entry)
+"""No dead entry stays for ever, while anybody is present."""
+
+CLOSED_ENDS = Liveness("ClosedEnds", _closed)
+"""A closed run can be used again one day."""
+
+LIVENESS = {it.name: it for it in (EVENTUALLY_FINAL, EVENTUALLY_TOLD, EVENTUALLY_FREE, CLOSED_ENDS)}

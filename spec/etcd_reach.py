@@ -12,16 +12,16 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.system import Config, State
-from rallypoint.spec.etcd import Invariant
+from rallypoint.model.explorer import Check
 
 CLOSING = ("close_read", "close", "close_create")
 
 
-def _never_at(pc: str) -> Invariant:
+def _never_at(pc: str) -> Check:
     return lambda config, state: all(worker.pc != pc for worker in state.workers)
 
 
-def _never_document(reached: Callable[[Config, State, Document], bool]) -> Invariant:
+def _never_document(reached: Callable[[Config, State, Document], bool]) -> Check:
     def holds(config: Config, state: State) -> bool:
         document = system.document(config.rules, state.store)
         return document is None or not reached(config, state, document)
@@ -58,7 +58,7 @@ def _never_addressed(config: Config, state: State) -> bool:
     return not any(key.endswith("/address") for key, _ in state.store.nodes)
 
 
-NEVER: dict[str, Invariant] = {
+NEVER: dict[str, Check] = {
     "NeverFinal": _never_document(lambda config, state, document: document.status == docs.FINAL),
     "NeverLastCall": _never_at("freeze"),
     "NeverWaiting": _never_at("monitor"),

@@ -1,8 +1,6 @@
-"""Liveness: what must come to pass, under the names that TLA+, tests and reports use, and the search for runs in which
-it does not.
+"""Liveness: the search for fair runs in which something never comes to pass.
 
-May live here: the properties, and the search for fair cycles. Must not live here: rules of the protocol, or which steps
-are fair (``model/fair.py``).
+May live here: the search for fair cycles. Must not live here: the properties, or which steps are fair.
 
 A property says: whenever ``due`` holds, there comes a state in which it does not, or in which ``goal`` holds. It is
 violated by a fair run that stays in states that are due and no goal: such a run ends in a strongly connected set of
@@ -11,21 +9,15 @@ them in which every fairness class is either taken, or somewhere cannot be taken
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar
 
-from rallypoint.model import fair
-from rallypoint.model.etcd import document as docs
-from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
-from rallypoint.model.etcd.system import Config, State, Step, told
-from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.explorer import Violation
-from rallypoint.model.relation import relation
+from rallypoint.model.relation import Step, fair_steps, relation
 
 Predicate: TypeAlias = Callable[[Any, Any], bool]
+State: TypeAlias = Any
 Node = TypeVar("Node", bound=Hashable)
 Graph: TypeAlias = Mapping[Node, Sequence[tuple["int | None", Node]]]
 """Every state with its steps: the fairness class of each, and the state after it."""
@@ -54,106 +46,6 @@ class Verdict:
     violation: Violation | None
 
 
-# ------------------------------------------------------------------------------------------------------------- words
-
-
-def trying(worker: Worker) -> bool:
-    """The worker is on its way into a version: neither member nor ended, nor about to leave or to close."""
-    closing = ("withdraw", "close_read", "close", "close_create")
-    return worker.pc not in machine.ENDED and worker.pc not in closing
-
-
-def live(worker: Worker) -> bool:
-    return trying(worker) or worker.pc == machine.MEMBER
-
-
-def present(config: Config, state: State, worker: Worker) -> bool:
-    """It tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long."""
-    return trying(worker) or (worker.pc == machine.MEMBER and not told(config, state, worker))
-
-
-def _closed(config: Config, state: State) -> bool:
-    document = system.document(config.rules, state.store)
-    return document is not None and document.status == docs.CLOSED
-
-
-# -------------------------------------------------------------------------------------------------------- properties
-
-
-def enough_try(config: Config, state: State) -> bool:
-    """Somebody tries to meet, and enough are present."""
-    return (
-        not _closed(config, state)
-        and any(map(trying, state.workers))
-        and sum(present(config, state, worker) for worker in state.workers) >= config.rules.min_workers
-    )
-
-
-def min_are_members(config: Config, state: State) -> bool:
-    """Min workers or more are members of the version that the document names."""
-    document = system.document(config.rules, state.store)
-    if document is None or document.status != docs.FINAL:
-        return False
-    members = [worker for worker in state.workers if worker.pc == machine.MEMBER]
-    return sum(worker.version == document.version for worker in members) >= config.rules.min_workers
-
-
-def somebody_untold(config: Config, state: State) -> bool:
-    """A member whose version is over, or lacks a member, is not told."""
-    document = system.document(config.rules, state.store)
-    now = None if document is None else document.version
-    members = [worker for worker in state.workers if worker.pc == machine.MEMBER]
-    inside = Counter(worker.version for worker in members)
-    return not _closed(config, state) and any(
-        ((worker.version or 0) < state.history.published and worker.version != now)
-        or inside[worker.version] < (worker.world or 0)
-        for worker in members
-        if not told(config, state, worker)
-    )
-
-
-def dead_entry(config: Config, state: State) -> bool:
-    """Somebody is present, and a participant, a waiter that members count, or a leased key belongs to nobody."""
-    if _closed(config, state) or not any(present(config, state, worker) for worker in state.workers):
-        return False
-    rules = config.rules
-    held = system.held_keys(config, state.workers)
-    if any(node.ttl and key != machine.active(rules) and key not in held for key, node in state.store.nodes):
-        return True
-    document = system.document(rules, state.store)
-    if document is None or document.status == docs.SETUP:
-        return False
-    alive = [worker for worker in state.workers if live(worker)]
-    owners, ids = dict(document.owners or ()), {worker.id for worker in alive}
-    ranks = {worker.rank for worker in alive if worker.version == document.version}
-    if any(owners[rank] not in ids if rank in owners else rank not in ranks for rank in document.participants or ()):
-        return True
-    if document.status != docs.FINAL:
-        return False
-    below = machine.directory(rules, document.version) + "/"
-    keys = tuple(key for key, _ in state.store.nodes if key.startswith(below))
-    waiting = sum(trying(worker) and worker.version == document.version and worker.rank is None for worker in alive)
-    return machine.waiting(rules, document, keys) > waiting
-
-
-EVENTUALLY_FINAL = Liveness("EventuallyFinal", enough_try, min_are_members)
-"""Min workers that keep trying become members, also while the members of another version ask nothing."""
-
-EVENTUALLY_TOLD = Liveness("EventuallyTold", somebody_untold)
-"""A member learns that its version is over, or has lost a member."""
-
-EVENTUALLY_FREE = Liveness("EventuallyFree", dead_entry)
-"""No dead entry stays for ever, while anybody is present."""
-
-CLOSED_ENDS = Liveness("ClosedEnds", _closed)
-"""A closed run can be used again one day."""
-
-LIVENESS = {it.name: it for it in (EVENTUALLY_FINAL, EVENTUALLY_TOLD, EVENTUALLY_FREE, CLOSED_ENDS)}
-
-
-# ------------------------------------------------------------------------------------------------------------ search
-
-
 def check(
     config: Any, properties: Iterable[Liveness], *, ttls: bool = True, max_states: int = 200_000
 ) -> dict[str, Verdict]:
@@ -167,7 +59,7 @@ def check(
     queue = list(parents)
     for state in queue:
         graph[state] = []
-        for owed, step in fair.steps(config, state, ttls=ttls):
+        for owed, step in fair_steps(config, state, ttls):
             graph[state].append((owed, step.state))
             if step.state not in parents:
                 parents[step.state] = (state, step)
@@ -177,7 +69,7 @@ def check(
     return {liveness.name: _judge(config, liveness, graph, parents) for liveness in properties}
 
 
-def _judge(config: Config, liveness: Liveness, graph: Graph[State], parents: Parents) -> Verdict:
+def _judge(config: Any, liveness: Liveness, graph: Graph[State], parents: Parents) -> Verdict:
     due = {state for state in graph if liveness.due(config, state)}
     stuck = fair_ends(graph, {state for state in due if not liveness.goal(config, state)})
     nearest = next((state for state in graph if state in stuck), None)

@@ -10,6 +10,7 @@ from xml.etree import ElementTree
 import pytest
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
+from rallypoint.spec.etcd import INVARIANTS
 
 FAILING, HOLDING, REGISTER = "closing-upstream", "crash", "register-lost-reply-upstream"
 
@@ -64,7 +65,6 @@ def test_the_graph_has_every_state_and_every_edge(capsys: pytest.CaptureFixture[
         (["lost-counter", "--set", "N=101"], "N: 1 to 100"),
         (["mixed", "--set", "N=1"], "choose N > 1"),
         (["register-stale", "--set", "Crashes=1"], "one of Delays, Gets, GiveUps, LostReplies, N, Sets, Vanishings"),
-        ([REGISTER, "--random", "5"], f"no random walks in {REGISTER} (Register)"),
         ([HOLDING, "--dot", "/nowhere/at/all"], "the folder '/nowhere/at' does not exist"),
     ],
 )
@@ -104,13 +104,13 @@ def test_a_walk_that_breaks_what_nobody_expects_is_a_surprise(capsys: pytest.Cap
 def test_what_the_model_has_no_predicate_for_is_left_to_tlc(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(spaces.PREDICATES, "NoFatalRace")
+    monkeypatch.delitem(INVARIANTS, "NoFatalRace")
     said = explore(capsys, FAILING, code=2)
     assert f"{FAILING} is left to TLC (no predicate for NoFatalRace): run `rallypoint tlc {FAILING}`" in said
 
 
 def test_the_register_is_bounded_too(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spaces, "REGISTER_STATES", 300)
+    monkeypatch.setattr(spaces, "MAX_STATES", 300)
     printed = explore(capsys, "register-stale", "--set", "Sets=30", code=1)
     assert "not checked: too many states" in printed
     assert "violated, or cut off: register-stale" in printed

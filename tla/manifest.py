@@ -9,7 +9,8 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     about = "One paragraph: what happens here, and why it is worth a run."
     module = "MCRendezvous"            # the file MCRendezvous.tla
     time = "quick"                     # or "full", or "long"
-    without = ["early_lease"]          # optional: members that the set constant Rules has not, after all
+    without = ["early_lease"]          # optional: names of [variants], or members of the set constant Rules
+    replace = { Step = "OtherStep" }   # optional: operators that others stand in for
     constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
     model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }                 # optional
     invariants = ["TypeOK", "RankUnique"]
@@ -19,6 +20,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     counts = { states = 1201, edges = 4096, depth = 23 }                         # each optional
 
 ``[defaults]`` may hold any of these keys except name; an entry's own key wins, and constants are merged by name.
+``[variants]`` says for each rule which operators are replaced ``without`` it: ``watch = { Watch = "Never" }``.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, cast
 
@@ -76,7 +78,7 @@ class Config:
     about: str
     module: str
     time: TimeClass
-    constants: Mapping[str, Constant]
+    constants: Mapping[str, Any]
     model_values: Mapping[str, str | list[str]]
     invariants: tuple[str, ...]
     properties: tuple[str, ...]
@@ -87,12 +89,15 @@ class Config:
     view: str = ""
     constraint: str = ""
     deadlock: bool = False
+    without: tuple[str, ...] = ()
+    replaced: Mapping[str, str] = field(default_factory=dict)
 
     def cfg(self, *, checking: bool = True) -> str:
         """The text of TLC's cfg file; without ``checking``, no property is in it (to get the whole state graph)."""
         lines = [f"SPECIFICATION {self.specification}"]
         lines += [f"CONSTANT {name} = {_constant(value)}" for name, value in self.constants.items()]
         lines += [f"CONSTANT {name} = {_model_value(value)}" for name, value in self.model_values.items()]
+        lines += [f"CONSTANT {name} <- {other}" for name, other in self.replaced.items()]
         if checking:
             lines += [f"INVARIANT {name}" for name in self.invariants]
             lines += [f"PROPERTY {name}" for name in self.properties]
@@ -160,8 +165,8 @@ def _load(path: Path) -> tuple[Config, ...]:
     except ValueError as error:
         raise UnusableError(f"manifest is not TOML: {error}", str(path), "correct it") from error
     top = _Table(document, path.name)
-    defaults = top.table("defaults")
-    configs = tuple(_config(entry, defaults, path) for entry in top.tables("config"))
+    defaults, variants = top.table("defaults"), top.table("variants")
+    configs = tuple(_config(entry, defaults, variants, path) for entry in top.tables("config"))
     top.close()
     if not configs:
         raise UnusableError("no configuration", path.name, "give each [[config]] a name of its own")
@@ -185,12 +190,10 @@ def changed(config: Config, changes: Sequence[str]) -> Config:
         constants[name] = int(number)
     for low, high in (("Min", "Max"), ("OtherMin", "OtherMax")):
         lowest, highest = constants.get(low, 1), constants.get(high, 1)
-        assert isinstance(lowest, int)
-        assert isinstance(highest, int)
         if not 1 <= lowest <= highest:
             raise UnusableError(f"{low}={lowest}, {high}={highest}", config.name, f"choose 1 <= {low} <= {high}")
-    named = [slot for name in ("Theirs", "Others") for slot in constants.get(name, [])]  # type: ignore[union-attr]
-    if named and max(named) >= constants["N"]:  # type: ignore[operator]
+    named = [slot for name in ("Theirs", "Others") for slot in constants.get(name, [])]
+    if named and max(named) >= constants["N"]:
         raise UnusableError(f"N={constants['N']}", config.name, f"its workers differ: choose N > {max(named)}")
     return replace(config, constants=constants)
 
@@ -206,15 +209,18 @@ def select(configs: Sequence[Config], names: Sequence[str]) -> list[Config]:
     return [config for config in configs if config.name in names]
 
 
-def _config(entry: Mapping[str, Any], defaults: Mapping[str, Any], path: Path) -> Config:
+def _config(entry: Mapping[str, Any], defaults: Mapping[str, Any], variants: Mapping[str, Any], path: Path) -> Config:
     place = f"{path.name}: config {entry.get('name', '?')!r}"
     constants = {**_Table(defaults, place).table("constants"), **_Table(entry, place).table("constants")}
     table = _Table({**defaults, **entry, "constants": constants}, place)
-    for name in table.texts("without"):
+    without, replaced = table.texts("without"), table.table("replace")
+    for name in without:
+        replaced |= _Table(variants, place).table(name)
         rules = constants.get("Rules")
-        if not isinstance(rules, list) or name not in rules:
-            raise table.wrong(f"without {name!r}, which Rules does not have")
-        constants["Rules"] = [rule for rule in rules if rule != name]
+        if isinstance(rules, list) and name in rules:
+            constants["Rules"] = [rule for rule in rules if rule != name]
+        elif name not in variants:
+            raise table.wrong(f"without {name!r}, which Rules does not have, and which is none of the [variants]")
     config = Config(
         spec_dir=path.parent,
         name=table.text("name"),
@@ -232,6 +238,8 @@ def _config(entry: Mapping[str, Any], defaults: Mapping[str, Any], path: Path) -
         view=table.text("view", ""),
         constraint=table.text("constraint", ""),
         deadlock=table.flag("deadlock"),
+        without=without,
+        replaced=replaced,
     )
     table.close()
     _refuse_nonsense(config, table)

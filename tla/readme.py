@@ -7,21 +7,21 @@ from __future__ import annotations
 
 import re
 
+from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.manifest import Config, load_manifest
-
-PROTOCOLS = {"manifest.toml": "", "manifest_etcd3.toml": "etcd v3: "}
 
 
 def configurations() -> str:
     """One Markdown item for each configuration, in the order of the manifests and below their headings."""
     configs = {config.name: config for config in load_manifest()}
     lines = []
-    for file, protocol in PROTOCOLS.items():
-        text = (SPEC_DIR / file).read_text(encoding="utf-8")
+    titles = {f"manifest_{protocol.name}": f"{protocol.title}: " for protocol in PROTOCOLS}
+    for file in sorted(SPEC_DIR.glob("manifest*.toml")):
+        text = file.read_text(encoding="utf-8")
         for heading, name in re.findall(r'^(?:# --- (.+?) -+|name = "(.+)")$', text, re.M):
             if heading:
-                title = protocol + heading
+                title = titles.get(file.stem, "") + heading
                 lines.append(f"\n### {title[0].upper()}{title[1:]}\n")
             else:
                 lines.append(f"- `{name}`: {configs[name].about} {_verdict(configs[name])}")

@@ -6,12 +6,8 @@ Must not live here: rules of the protocol.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
-from dataclasses import fields
-from typing import Any, TypeAlias, TypeVar
+from dataclasses import asdict
 
-from rallypoint.model import fair
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as machine
@@ -21,17 +17,12 @@ from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.system import Budget
 from rallypoint.model.etcd.worker import Worker
-from rallypoint.model.explorer import Code, Explorer
-from rallypoint.model.relation import relation
 from rallypoint.tla import manifest
-from rallypoint.tla.graph import Edge, Graph
+from rallypoint.tla.twin import budget
 from rallypoint.tla.values import State, Value, canonical
 
 MODULE = "Rendezvous"
 """The module whose twin is ``rallypoint.model``."""
-TTLS_RUN_OUT = {"Fair": True, "FairWithoutTtl": False}
-"""The formulas whose twin is ``model/fair.py``, and whether TTLs run out in them."""
-Node = TypeVar("Node", bound=Hashable)
 
 
 def model_config(config: manifest.Config) -> system.Config:
@@ -39,19 +30,14 @@ def model_config(config: manifest.Config) -> system.Config:
     constants = config.constants
     switches = constants["Rules"]
     lowest, highest, workers = constants["Min"], constants["Max"], constants["N"]
-    assert isinstance(switches, list)
-    assert isinstance(lowest, int)
-    assert isinstance(highest, int)
-    assert isinstance(workers, int)
     on = {name: name in switches for name in (*machine.HARDENING, "reread")}
-    budget = {field.name: constants[field.name.title().replace("_", "")] for field in fields(Budget)}
     return system.Config(
         Rules(lowest, highest, bootstrap=bool(constants["Bootstrap"]), **on),  # type: ignore[arg-type]
         workers,
-        Budget(**budget),  # type: ignore[arg-type]
-        tuple(constants["Theirs"]),  # type: ignore[arg-type]
-        tuple(constants["Others"]),  # type: ignore[arg-type]
-        (constants["OtherMin"], constants["OtherMax"]),  # type: ignore[arg-type]
+        budget(Budget, constants),
+        tuple(constants["Theirs"]),
+        tuple(constants["Others"]),
+        (constants["OtherMin"], constants["OtherMax"]),
     )
 
 
@@ -132,69 +118,7 @@ def tla_state(config: system.Config, state: system.State) -> State:
         {
             "store": _store(config.rules, state.store),
             "w": canonical({slot: _worker(worker) for slot, worker in enumerate(state.workers)}),
-            "left": canonical({field.name: getattr(state.left, field.name) for field in fields(Budget)}),
-            "hist": canonical(
-                {
-                    "published": state.history.published,
-                    "reused": state.history.reused,
-                    "closed": state.history.closed,
-                }
-            ),
+            "left": canonical(asdict(state.left)),
+            "hist": canonical(asdict(state.history)),
         }
     )
-
-
-Form: TypeAlias = Callable[[Any, Any], State]
-"""A state of a configuration as TLC prints it."""
-
-
-def model_graph(
-    config: Any,
-    specification: str = "Spec",
-    on_progress: Callable[[int], None] | None = None,
-    form: Form = tla_state,
-) -> Graph:
-    """The labelled state graph of the model, to be compared with TLC's dump of the ``specification`` of that name.
-
-    ``config``: of either protocol, with the ``form`` of its states.
-    """
-    if specification in TTLS_RUN_OUT:
-        edges = Counter(fair_edges(config, TTLS_RUN_OUT[specification]))
-        return _graph(config, relation(config).initial(config), edges, lambda state: state, form)
-    return _explored(config, on_progress, form)
-
-
-def _explored(config: Any, on_progress: Callable[[int], None] | None, form: Form) -> Graph:
-    explorer = Explorer(config)
-    raw: Counter[tuple[Code, str, Code]] = Counter()
-
-    def note(source: Code, action: str, target: Code) -> None:
-        raw[source, action, target] += 1
-
-    explorer.explore(on_edge=note, on_progress=on_progress)
-    return _graph(config, explorer.encode(relation(config).initial(config)), raw, explorer.decode, form)
-
-
-def fair_edges(config: Any, ttls: bool) -> Iterator[tuple[Any, str, Any]]:
-    """Every fair transition, in the order of a breadth-first search."""
-    start = relation(config).initial(config)
-    queue, seen = [start], {start}
-    for state in queue:
-        for _, step in fair.steps(config, state, ttls=ttls):
-            yield state, step.action, step.state
-            if step.state not in seen:
-                seen.add(step.state)
-                queue.append(step.state)
-
-
-def _graph(
-    config: Any, start: Node, raw: Counter[tuple[Node, str, Node]], decode: Callable[[Node], Any], form: Form
-) -> Graph:
-    nodes = {start} | {node for source, _, target in raw for node in (source, target)}
-    states = {node: form(config, decode(node)) for node in nodes}
-    if len(set(states.values())) != len(nodes):
-        raise ValueError("two states of the model are one of the specification")
-    edges: Counter[Edge] = Counter()
-    for (source, action, target), count in raw.items():
-        edges[states[source], action, states[target]] += count
-    return Graph.from_edges([states[start]], edges)

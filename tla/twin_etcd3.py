@@ -6,7 +6,7 @@ state into TLA+ values. Must not live here: rules of the protocol.
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import asdict
 from typing import Any
 
 from rallypoint.model.etcd3 import worker as machine
@@ -16,6 +16,7 @@ from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules, Worker
 from rallypoint.tla import manifest
 from rallypoint.tla import values as tla
+from rallypoint.tla.twin import budget
 from rallypoint.tla.values import Value, canonical
 
 MODULE = "Rendezvous3"
@@ -28,17 +29,12 @@ def model_config(config: manifest.Config) -> Config:
     """The model's configuration with the constants of a manifest entry of module Rendezvous3."""
     constants = config.constants
     switches, lowest, highest, workers = (constants[name] for name in ("Rules", "Min", "Max", "N"))
-    assert isinstance(switches, list)
-    assert isinstance(lowest, int)
-    assert isinstance(highest, int)
-    assert isinstance(workers, int)
-    budget = {field.name: constants[field.name.title().replace("_", "")] for field in fields(Budget)}
     return Config(
         Rules(lowest, highest, **{name: name in switches for name in SWITCHES}),  # type: ignore[arg-type]
         workers,
-        Budget(**budget),  # type: ignore[arg-type]
-        tuple(constants["Others"]),  # type: ignore[arg-type]
-        (constants["OtherMin"], constants["OtherMax"]),  # type: ignore[arg-type]
+        budget(Budget, constants),
+        tuple(constants["Others"]),
+        (constants["OtherMin"], constants["OtherMax"]),
     )
 
 
@@ -145,7 +141,7 @@ def tla_state(config: Config, state: State) -> tla.State:
             ),
             "late": frozenset(_request(rules, request) for request in state.store.late),
             "w": canonical({slot: _worker(rules, worker) for slot, worker in enumerate(state.workers)}),
-            "left": canonical({field.name: getattr(state.left, field.name) for field in fields(Budget)}),
-            "hist": canonical({field.name: getattr(state.history, field.name) for field in fields(state.history)}),
+            "left": canonical(asdict(state.left)),
+            "hist": canonical(asdict(state.history)),
         }
     )

@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields
 from functools import lru_cache
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -23,16 +22,16 @@ from typing import Any
 from urllib.parse import parse_qs
 
 import click
-from rallypoint.cli.shared.spaces import CHOICES, drawn, protocol_of
+from rallypoint.cli.shared.spaces import CHOICES, drawn
 from rallypoint.cli.shared.steps import run_rows
 from rallypoint.live.paths import MOST, Chosen, dumps, left_out
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.participant import MEMBER
-from rallypoint.model.relation import relation
+from rallypoint.model.relation import paid, relation, slot_of
 from rallypoint.model.walks import label
+from rallypoint.spec.protocols import PROTOCOLS, of_module
 from rallypoint.spec.sequence import STYLE, figure
 from rallypoint.tla import manifest
-from rallypoint.tla import twin_register as register_twin
 
 PAGES = Path(__file__).parents[1] / "pages"
 IDLE = 3600.0  # seconds without a request, then it ends by itself
@@ -53,11 +52,11 @@ class Walker:
 
     def __init__(self, entry: manifest.Config, changes: Sequence[str]) -> None:
         """Raises UnusableError for a configuration that has no workers."""
-        if entry.module == register_twin.MODULE:
+        self.protocol = of_module(entry.module)
+        if self.protocol not in PROTOCOLS:
             raise UnusableError(f"{entry.name} has no workers to follow", entry.module, "search it without --serve")
         self.entry, self.changes = entry, tuple(changes)
-        self.protocol = protocol_of(entry)
-        self.config = self.protocol.model_config(manifest.changed(entry, self.changes))
+        self.config = self.protocol.twin.model_config(manifest.changed(entry, self.changes))
         self.system = relation(self.config)
         self._steps: Callable[[Any], dict[str, Any]] = lru_cache(4096)(self._steps_from)
 
@@ -76,7 +75,7 @@ class Walker:
                 raise ValueError(f"step {len(run) + 1}, {name!r}, cannot be taken")
             run.append(step)
             state = step.state
-        events = drawn(self.config, run, run_rows(self.config.rules, run, self.protocol.told))
+        events = drawn(self.config, run, run_rows(self.config.rules, run, self.protocol.shown))
         return {
             "name": self.entry.name,
             "about": self.entry.about,
@@ -85,8 +84,8 @@ class Walker:
             "left out": left_out(self.config, path),
             "workers": [self._worker(worker) for worker in state.workers],
             "steps": [self._step(state, name, step) for name, step in self._steps(state).items()],
-            "document": self.protocol.told.state_text(self.config.rules, state),
-            "keys": self.protocol.told.keys(state),
+            "document": self.protocol.shown.state_text(self.config.rules, state),
+            "keys": self.protocol.shown.keys(state),
             "invariants": self._judged(run),
             "drawing": figure("The path so far", events) if run else "",
         }
@@ -94,7 +93,7 @@ class Walker:
     def _step(self, state: Any, name: str, step: Any) -> dict[str, Any]:
         cost = paid(state.left, step.state.left)
         after = None if step.slot is None else step.state.workers[step.slot]
-        (row,) = run_rows(self.config.rules, [step], self.protocol.told)
+        (row,) = run_rows(self.config.rules, [step], self.protocol.shown)
         return {
             "label": name,
             "action": step.action,
@@ -110,7 +109,7 @@ class Walker:
         """Each invariant, and the step since which it does not hold, None if it does."""
         states = [self.system.initial(self.config), *(step.state for step in run)]
         found = []
-        for name, check in self.protocol.invariants.items():
+        for name, check in self.protocol.properties.INVARIANTS.items():
             broken = [number for number, state in enumerate(states) if not check(self.config, state)]
             now = bool(broken) and broken[-1] == len(run)
             says = " ".join((check.__doc__ or "").split())
@@ -118,7 +117,7 @@ class Walker:
         return found
 
     def _worker(self, worker: Any) -> dict[str, Any]:
-        theirs = self.system.slot_of(worker) in getattr(self.config, "theirs", ())
+        theirs = slot_of(worker) in getattr(self.config, "theirs", ())
         return {
             "id": worker.id,
             "reason": self._standing(worker),
@@ -132,11 +131,6 @@ class Walker:
         if worker.pc == MEMBER:
             return f"{said} of version {worker.version}: rank {worker.rank} of {worker.world}"
         return said.replace("_", " ")
-
-
-def paid(before: Any, after: Any) -> str | None:
-    """The budget that a step drew on."""
-    return next((one.name for one in fields(before) if getattr(before, one.name) != getattr(after, one.name)), None)
 
 
 # --- the server -------------------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ def run_table(title: str, rows: Sequence[Mapping[str, Any]]) -> Table:
 
 def run_rows(rules: Any, run: Sequence[Any], protocol: Protocol = etcd) -> list[dict[str, Any]]:
     """One row per step. A lost reply is marked: the worker will repeat its request, whether or not it arrived."""
+    who, nobody, after = getattr(protocol, "HEADINGS", ("worker", "clock", "document after it"))
     rows = []
     for number, step in enumerate(run, start=1):
         reply = protocol.reply_text(step.reply)
@@ -35,11 +36,11 @@ def run_rows(rules: Any, run: Sequence[Any], protocol: Protocol = etcd) -> list[
         rows.append(
             {
                 "step": number,
-                "worker": "clock" if step.slot is None else step.state.workers[step.slot].id,
+                who: nobody if step.slot is None else step.state.workers[step.slot].id,
                 "action": step.action,
                 "request": protocol.request_text(step.request) or (step.key or ""),
                 "reply": reply,
-                "document after it": protocol.state_text(rules, step.state),
+                after: protocol.state_text(rules, step.state),
             }
         )
     return rows

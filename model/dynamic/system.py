@@ -9,7 +9,7 @@ that it repeats it. Every fault has a budget, so the relation is finite.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -17,10 +17,12 @@ from rallypoint.model.dynamic import agent, pytorch
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.store import Reply, Request, Store, View, views
+from rallypoint.model.dynamic.store import Store, View, views
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.model.job import FAILED
-from rallypoint.model.relation import pay
+from rallypoint.model.relation import Event, Move, Step, held_keys, steps
+
+__all__ = ["Event", "Move", "Step", "held_keys", "steps"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,37 +71,6 @@ class State(NamedTuple):
     workers: tuple[Worker, ...]
     left: Budget
     history: History
-
-
-class Move(NamedTuple):
-    """A step of one node. ``cost`` names the budget that it draws on. ``request`` None: an event, no request."""
-
-    action: str
-    store: Store
-    worker: Worker
-    cost: str | None = None
-    request: Request | None = None
-    reply: Reply | None = None
-
-
-class Event(NamedTuple):
-    """A step of the environment, which no node takes. ``cost`` as for ``Move``; ``key``: whom it happens to."""
-
-    action: str
-    store: Store
-    cost: str | None
-    key: str | None = None
-
-
-class Step(NamedTuple):
-    """A labelled transition: who (slot number, None for the environment), what, and the state after it."""
-
-    action: str
-    slot: int | None
-    state: State
-    request: Request | None = None
-    reply: Reply | None = None
-    key: str | None = None
 
 
 def initial(config: Config) -> State:
@@ -197,11 +168,6 @@ def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     return () if worker.pc in machine_of(worker.id).ENDED and worker.pc != MEMBER else (worker.id,)
 
 
-def held_keys(config: Config, workers: Iterable[Worker]) -> frozenset[str]:
-    """The nodes that are alive."""
-    return frozenset(node for worker in workers for node in leased(config, worker))
-
-
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event, ...]:
     """All steps that no node takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
     found = [
@@ -228,21 +194,3 @@ def _confirmed(document: docs.Document, one: stores.Round) -> bool:
     return one.number != document.round or all(
         rank == 0 or rank in one.confirmed or docs.is_plain(node) for node, rank in document.participants
     )
-
-
-def steps(config: Config, state: State) -> Iterator[Step]:
-    """All transitions from ``state``: the definition, in plain values. The explorer computes the same faster."""
-
-    def after(store: Store, workers: tuple[Worker, ...], left: Any) -> State:
-        return State(store, workers, left, remember(config.rules, state.history, state.store, store))
-
-    for slot, worker in enumerate(state.workers):
-        for move in moves(config, state.store, worker):
-            left = pay(state.left, move.cost)
-            if left is not None:
-                workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])
-                yield Step(move.action, slot, after(move.store, workers, left), move.request, move.reply)
-    for event in environment(config.rules, state.store, held_keys(config, state.workers)):
-        left = pay(state.left, event.cost)
-        if left is not None:
-            yield Step(event.action, None, after(event.store, state.workers, left), key=event.key)

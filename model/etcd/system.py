@@ -10,7 +10,7 @@ Every fault has a budget, so the relation is finite.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -19,10 +19,12 @@ from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules
-from rallypoint.model.etcd.store import Reply, Request, Store
+from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.relation import next_id, pay, slot_of
+from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
+
+__all__ = ["Event", "Move", "Step", "held_keys", "steps"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,37 +86,6 @@ class State(NamedTuple):
     workers: tuple[Worker, ...]
     left: Budget
     history: History
-
-
-class Move(NamedTuple):
-    """A step of one worker. ``cost`` names the budget that it draws on. ``request`` None: an event, no request."""
-
-    action: str
-    store: Store
-    worker: Worker
-    cost: str | None = None
-    request: Request | None = None
-    reply: Reply | None = None
-
-
-class Event(NamedTuple):
-    """A step of the environment, which no worker takes. ``cost`` as for ``Move``; ``key``: what it happens to."""
-
-    action: str
-    store: Store
-    cost: str | None
-    key: str | None
-
-
-class Step(NamedTuple):
-    """A labelled transition: who (slot number, None for the clock), what, and the state after it."""
-
-    action: str
-    slot: int | None
-    state: State
-    request: Request | None = None
-    reply: Reply | None = None
-    key: str | None = None
 
 
 def initial(config: Config) -> State:
@@ -206,11 +177,6 @@ def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     return tuple(lease.key for lease in machine.leases(rules, worker) if lease.guard is None)
 
 
-def held_keys(config: Config, workers: Iterable[Worker]) -> frozenset[str]:
-    """The keys that some worker keeps alive."""
-    return frozenset(key for worker in workers for key in leased(config, worker))
-
-
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event, ...]:
     """All steps that no worker takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
     found = []
@@ -253,22 +219,3 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
             reused=history.reused or (ours and new.version <= history.published),
         )
     return history
-
-
-def steps(config: Config, state: State) -> Iterator[Step]:
-    """All transitions from ``state``: the definition, in plain values. The explorer computes the same faster."""
-    rules = config.rules
-    for slot, worker in enumerate(state.workers):
-        for move in moves(config, state.store, worker):
-            left = pay(state.left, move.cost)
-            if left is not None:
-                workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])
-                history = remember(rules, state.history, state.store, move.store)
-                after = State(move.store, workers, left, history)
-                yield Step(move.action, slot, after, move.request, move.reply)
-    for event in environment(rules, state.store, held_keys(config, state.workers)):
-        left = pay(state.left, event.cost)
-        if left is not None:
-            history = remember(rules, state.history, state.store, event.store)
-            after = State(event.store, state.workers, left, history)
-            yield Step(event.action, None, after, key=event.key)

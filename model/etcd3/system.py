@@ -10,17 +10,19 @@ Every fault has a budget, so the relation is finite.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
-from rallypoint.model.etcd3.store import Await, Compacted, Reply, Request, Revoke, Store, Txn
+from rallypoint.model.etcd3.store import Await, Compacted, Request, Revoke, Store, Txn
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.relation import next_id, pay, slot_of
+from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
+
+__all__ = ["Event", "Move", "Step", "held_keys", "steps"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,38 +83,6 @@ class State(NamedTuple):
     workers: tuple[Worker, ...]
     left: Budget
     history: History
-
-
-class Move(NamedTuple):
-    """A step of one worker. ``cost`` names the budget that it draws on. ``request`` None: an event, no request."""
-
-    action: str
-    store: Etcd
-    worker: Worker
-    cost: str | None = None
-    request: Request | None = None
-    reply: Reply | None = None
-
-
-class Event(NamedTuple):
-    """A step of the environment, which no worker takes. ``cost`` as for ``Move``; ``key``: what it happens to."""
-
-    action: str
-    store: Etcd
-    cost: str | None
-    key: str | None = None
-    request: Request | None = None
-
-
-class Step(NamedTuple):
-    """A labelled transition: who (slot number, None for the clock), what, and the state after it."""
-
-    action: str
-    slot: int | None
-    state: State
-    request: Request | None = None
-    reply: Reply | None = None
-    key: str | None = None
 
 
 def initial(config: Config) -> State:
@@ -220,11 +190,6 @@ def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     return tuple(lease.name for lease in machine.leases(rules_of(config, worker), worker))
 
 
-def held_keys(config: Config, workers: Iterable[Worker]) -> frozenset[str]:
-    """The leases that some worker keeps alive."""
-    return frozenset(lease for worker in workers for lease in leased(config, worker))
-
-
 def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> tuple[Event, ...]:
     """All steps that no worker takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
     found = []
@@ -266,22 +231,3 @@ def confirmed(rules: Rules, store: Store, node: etcd.Node, document: docs.Docume
         for name in document.members[1:]
         if machine.worker_key(rules, name) in values
     )
-
-
-def steps(config: Config, state: State) -> Iterator[Step]:
-    """All transitions from ``state``: the definition, in plain values. The explorer computes the same faster."""
-    rules = config.rules
-    for slot, worker in enumerate(state.workers):
-        for move in moves(config, state.store, worker):
-            left = pay(state.left, move.cost)
-            if left is not None:
-                workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])
-                history = remember(rules, state.history, state.store, move.store)
-                yield Step(move.action, slot, State(move.store, workers, left, history), move.request, move.reply)
-    for event in environment(rules, state.store, held_keys(config, state.workers)):
-        left = pay(state.left, event.cost)
-        if left is not None:
-            history = remember(rules, state.history, state.store, event.store)
-            yield Step(
-                event.action, None, State(event.store, state.workers, left, history), event.request, key=event.key
-            )

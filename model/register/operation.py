@@ -1,7 +1,7 @@
 """EtcdRendezvousBackend's compare-and-set register as a machine: which request comes next, what a reply makes of it.
 
 May live here: every decision of a client between a call of ``get_state`` or ``set_state`` and its result.
-Must not live here: performing a request, faults, and who calls when (``register_system.py``).
+Must not live here: performing a request, faults, and who calls when (``system.py``).
 
 The register is one key; a token is its modifiedIndex. ``start_get`` and ``start_set`` begin a call, ``want(rules,
 client)`` is its next request, ``step(rules, client, answer)`` the client after its reply, ``lost(rules, client)``

@@ -1,6 +1,6 @@
-"""Register, clients, network and faults as one labelled transition relation, and its breadth-first search.
+"""Register, clients, network and faults as one labelled transition relation.
 
-May live here: which steps exist, what each costs, and searching them. Must not live here: what a client decides
+May live here: which steps exist and what each costs. Must not live here: what a client decides
 (``operation.py``), what etcd answers (``model/etcd/store.py``), what must hold (``spec/``).
 
 A write either meets etcd at once and is answered (the client's step), or is carried out and the reply is lost, or is
@@ -10,15 +10,15 @@ moment, because it expired or somebody deleted it. Every fault and every call ha
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeAlias
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.store import NOT_FOUND, CasIndex, Create, Done, Failed, Store
 from rallypoint.model.register import operation as register
 from rallypoint.model.register.operation import IDLE, KEY, Answer, Client, Find, Request, Rules
+from rallypoint.model.relation import Event, Move
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Config:
     """
 
     rules: Rules
-    clients: int
+    workers: int
     budget: Budget
     late_creates: bool = False
 
@@ -57,33 +57,48 @@ class Effect(NamedTuple):
 
 
 class Late(NamedTuple):
-    """A request that is still under way. ``number`` tells it from its repetitions."""
+    """A request that is still under way. ``number`` tells it from its repetitions. ``holds``: it is assumed to arrive
+    before the state vanishes."""
 
     number: int
     request: Request
+    holds: bool
+
+
+class Etcd(NamedTuple):
+    """Etcd, what it has carried out, and what is on its way. ``sets``, ``delays``: the number of the next one."""
+
+    keys: Store
+    effects: tuple[Effect, ...]
+    flying: tuple[Late, ...]
+    sets: int
+    delays: int
+
+
+class Worker(NamedTuple):
+    slot: int
+    client: Client
+
+    @property
+    def id(self) -> str:
+        return str(self.slot)
+
+    @property
+    def pc(self) -> str:
+        return f"{self.client.pc} {self.client.result}".rstrip()
 
 
 class State(NamedTuple):
-    store: Store
-    effects: tuple[Effect, ...]
-    clients: tuple[Client, ...]
-    flying: tuple[Late, ...]
+    store: Etcd
+    workers: tuple[Worker, ...]
     left: Budget
-
-
-class Step(NamedTuple):
-    """A labelled transition: who (slot number, None for etcd and the network), what, and the state after it."""
-
-    action: str
-    slot: int | None
-    state: State
-    request: Request | None = None
-    answer: Answer | None = None
+    history: None = None
 
 
 def initial(config: Config) -> State:
     """No state, nobody knows of one."""
-    return State(Store(), (), (Client(),) * config.clients, (), config.budget)
+    store = Etcd(Store(), (), (), config.budget.sets, config.budget.delays)
+    return State(store, tuple(Worker(slot, Client()) for slot in range(config.workers)), config.budget)
 
 
 def given(value: str) -> int | None:
@@ -92,140 +107,64 @@ def given(value: str) -> int | None:
     return None if text == "-" else int(text)
 
 
-def apply(state: State, request: Request) -> tuple[State, Answer]:
+def apply(store: Etcd, request: Request) -> tuple[Etcd, Answer]:
     """What etcd does with one request, at one instant, and what goes down in its history."""
     if isinstance(request, Find):
-        found = next((effect for effect in state.effects if effect.value == request.value), None)
-        return state, Answer(Failed(NOT_FOUND), 0) if found is None else Answer(Done(found.value), found.modified)
-    before = state.store.get(KEY)
-    store, reply = etcd.apply(state.store, request)
-    node = store.get(KEY)
+        found = next((effect for effect in store.effects if effect.value == request.value), None)
+        return store, Answer(Failed(NOT_FOUND), 0) if found is None else Answer(Done(found.value), found.modified)
+    before = store.keys.get(KEY)
+    keys, reply = etcd.apply(store.keys, request)
+    node = keys.get(KEY)
     modified = node.modified if node is not None and isinstance(reply, Done) else 0
-    if store == state.store or node is None:
-        return state, Answer(reply, modified)
-    effect = Effect(store.index, node.value or "", before.modified if before else 0)
-    return state._replace(store=store, effects=(*state.effects, effect)), Answer(reply, modified)
+    if keys == store.keys or node is None:
+        return store, Answer(reply, modified)
+    effect = Effect(keys.index, node.value or "", before.modified if before else 0)
+    return store._replace(keys=keys, effects=(*store.effects, effect)), Answer(reply, modified)
 
 
-def pay(state: State, what: str) -> State | None:
-    """The state with one less of ``what`` to come, None if there is none left."""
-    have: int = getattr(state.left, what)
-    return state._replace(left=replace(state.left, **{what: have - 1})) if have else None
+def moves(config: Config, store: Etcd, worker: Worker) -> Iterator[Move]:
+    """All steps of one client on this store, whatever the budget."""
+    slot, client = worker
+    for move in _calls(config, store, slot, client) if client.pc == IDLE else _requests(config, store, client):
+        yield move._replace(worker=Worker(slot, move.worker))
 
 
-def _with(state: State, slot: int, client: Client) -> State:
-    return state._replace(clients=(*state.clients[:slot], client, *state.clients[slot + 1 :]))
+def _calls(config: Config, store: Etcd, slot: int, client: Client) -> Iterator[Move]:
+    yield Move("StartGet", store, register.start_get(client), "gets")
+    counted = store._replace(sets=store.sets - 1)
+    for token in (None, 0) if client.token is None else (None, 0, client.token):
+        value = f"{slot}.{store.sets}.{'-' if token is None else token}"
+        yield Move("StartSet", counted, register.start_set(config.rules, client, value, token), "sets")
 
 
-def steps(config: Config, state: State) -> Iterator[Step]:
-    """All transitions from ``state``."""
-    for slot, client in enumerate(state.clients):
-        yield from (_calls if client.pc == IDLE else _requests)(config, state, slot, client)
-    for late in state.flying:
-        after, answer = apply(state, late.request)
-        yield Step(
-            "Arrive",
-            None,
-            after._replace(flying=tuple(other for other in state.flying if other != late)),
-            late.request,
-            answer,
-        )
-    if (paid := pay(state, "vanishings")) and state.store.get(KEY) and (config.late_creates or not _creating(state)):
-        yield Step("Vanish", None, paid._replace(store=etcd.expire(state.store, KEY)))
-
-
-def _creating(state: State) -> bool:
-    """A creation that was delayed may still have an effect."""
-    return any(isinstance(late.request, Create) for late in state.flying) or any(
-        client.pc == "create" and client.unsure for client in state.clients
-    )
-
-
-def _calls(config: Config, state: State, slot: int, client: Client) -> Iterator[Step]:
-    if paid := pay(state, "gets"):
-        yield Step("StartGet", slot, _with(paid, slot, register.start_get(client)))
-    if paid := pay(state, "sets"):
-        for token in (None, 0) if client.token is None else (None, 0, client.token):
-            value = f"{slot}.{state.left.sets}.{'-' if token is None else token}"
-            yield Step("StartSet", slot, _with(paid, slot, register.start_set(config.rules, client, value, token)))
-
-
-def _requests(config: Config, state: State, slot: int, client: Client) -> Iterator[Step]:
+def _requests(config: Config, store: Etcd, client: Client) -> Iterator[Move]:
     request = register.want(client)
-    after, answer = apply(state, request)
+    after, answer = apply(store, request)
     action = register.TABLE[client.pc].action
-    yield Step(action, slot, _with(after, slot, register.step(config.rules, client, answer)), request, answer)
-    if paid := pay(state, "give_ups"):
-        yield Step("GiveUp", slot, _with(paid, slot, register.give_up(client)))
-    if not isinstance(request, Create | CasIndex):
-        return
-    unsure = register.lost(config.rules, client)
-    if paid := pay(after, "lost_replies"):
-        yield Step("LoseReply", slot, _with(paid, slot, unsure), request, answer)
-    if paid := pay(state, "delays"):
-        flying = (*state.flying, Late(state.left.delays, request))
-        yield Step("Delay", slot, _with(paid._replace(flying=flying), slot, unsure), request)
+    yield Move(action, after, register.step(config.rules, client, answer), None, request, answer)
+    yield Move("GiveUp", store, register.give_up(client), "give_ups")
+    if isinstance(request, Create | CasIndex):
+        unsure = register.lost(config.rules, client)
+        yield Move("LoseReply", after, unsure, "lost_replies", request, answer)
+        late = Late(store.delays, request, isinstance(request, Create) and not config.late_creates)
+        delayed = store._replace(flying=(*store.flying, late), delays=store.delays - 1)
+        yield Move("Delay", delayed, unsure, "delays", request)
 
 
-# --- search -------------------------------------------------------------------------------------------------------
-
-Check: TypeAlias = Callable[[Config, State], bool]
-
-
-@dataclass
-class Exploration:
-    """What a search found. ``depth``: levels, the initial state being level 1.
-
-    ``violations``: per violated invariant, a shortest run to a state in which it does not hold. ``complete``: every
-    reachable state was visited.
-    """
-
-    states: int = 0
-    edges: int = 0
-    depth: int = 0
-    complete: bool = True
-    violations: dict[str, tuple[Step, ...]] = field(default_factory=dict)
-    actions: dict[str, int] = field(default_factory=dict)
+def leased(config: Config, worker: Worker) -> tuple[str, ...]:
+    """The state does not vanish while this client repeats a creation."""
+    return (KEY,) if worker.client.pc == "create" and worker.client.unsure and not config.late_creates else ()
 
 
-def explore(
-    config: Config,
-    checks: Mapping[str, Check] | None = None,
-    *,
-    max_states: int = 500_000,
-    on_edge: Callable[[State, str, State], None] | None = None,
-) -> Exploration:
-    """Visit every reachable state, breadth first. More than ``max_states`` end the search, ``complete`` False."""
-    found, unbroken = Exploration(), dict(checks or {})
-    start = initial(config)
-    came: dict[State, tuple[State, Step] | None] = {start: None}
-    level = {start: 1}
-    queue = deque([start])
-    while queue:
-        if len(came) > max_states:
-            found.complete = False
-            break
-        state = queue.popleft()
-        found.depth = max(found.depth, level[state])
-        for name in [name for name, check in unbroken.items() if not check(config, state)]:
-            del unbroken[name]
-            found.violations[name] = _run(came, state)
-        for step in steps(config, state):
-            found.edges += 1
-            found.actions[step.action] = found.actions.get(step.action, 0) + 1
-            if on_edge is not None:
-                on_edge(state, step.action, step.state)
-            if step.state not in came:
-                came[step.state] = (state, step)
-                level[step.state] = level[state] + 1
-                queue.append(step.state)
-    found.states = len(came)
-    return found
+def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> Iterator[Event]:
+    """All steps that no client takes on this store, whatever the budget."""
+    for late in store.flying:
+        after, answer = apply(store, late.request)
+        others = tuple(other for other in store.flying if other != late)
+        yield Event("Arrive", after._replace(flying=others), None, None, late.request, answer)
+    if store.keys.get(KEY) and not held and not any(late.holds for late in store.flying):
+        yield Event("Vanish", store._replace(keys=etcd.expire(store.keys, KEY)), "vanishings")
 
 
-def _run(came: Mapping[State, tuple[State, Step] | None], state: State) -> tuple[Step, ...]:
-    run: list[Step] = []
-    while (origin := came[state]) is not None:
-        state, step = origin
-        run.append(step)
-    return tuple(reversed(run))
+def remember(rules: Rules, history: None, before: Etcd, after: Etcd) -> None:
+    """Nothing: clients ask for the past, so it is in ``Etcd.effects``."""

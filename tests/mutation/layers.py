@@ -15,9 +15,10 @@ from types import ModuleType
 from typing import Any
 
 from mutate import Mutant, TlaMutant, planted
-from rallypoint.spec.liveness import LIVENESS
+from rallypoint.spec.etcd import LIVENESS
 from rallypoint.tla import SPEC_DIR, manifest, tlc
 from rallypoint.tla.graph import Graph
+from rallypoint.tla.twin import TTLS_RUN_OUT, model_graph
 
 LAYERS = ("graph", "counts", "invariants", "contracts", "hypothesis")
 CONTRACT_EXAMPLES = 30
@@ -119,7 +120,7 @@ def judge_model(mutant: Mutant | None, rights: list[Right]) -> Outcome:
 
 def _explore(modules: dict[str, ModuleType], right: Right, outcome: Outcome) -> None:
     """One exploration serves three layers."""
-    twin, invariants = modules["twin"], modules["invariants"].INVARIANTS
+    twin, invariants = modules["twin_etcd"], modules["etcd"].INVARIANTS
     checks = {name: invariants[name] for name in right.config.invariants}
     raw: Counter[Any] = Counter()
     limit = 2 * len(right.graph.states)
@@ -145,16 +146,16 @@ def _explore(modules: dict[str, ModuleType], right: Right, outcome: Outcome) -> 
 
 def _fair(modules: dict[str, ModuleType], right: Right, outcome: Outcome) -> None:
     """The same for fair steps; what must come to pass counts among the invariants. The search knows no depth."""
-    config, formula = modules["twin"].model_config(right.config), right.config.specification
+    config, formula = modules["twin_etcd"].model_config(right.config), right.config.specification
     liveness = modules["liveness"]
     try:
         verdicts = liveness.check(
             config,
-            liveness.LIVENESS.values(),
-            ttls=modules["twin"].TTLS_RUN_OUT[formula],
+            modules["etcd"].LIVENESS.values(),
+            ttls=TTLS_RUN_OUT[formula],
             max_states=2 * len(right.graph.states),
         )
-        graph = modules["twin"].model_graph(config, formula)
+        graph = model_graph(config, modules["twin_etcd"].tla_state, formula)
     except Exception as error:
         for layer in ("graph", "counts", "invariants"):
             outcome.setdefault(layer, f"{type(error).__name__} in '{right.config.name}'")

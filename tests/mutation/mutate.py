@@ -23,6 +23,7 @@ from pathlib import Path
 from types import ModuleType
 
 import rallypoint.model
+import rallypoint.model.etcd.fair
 import rallypoint.spec.etcd
 import rallypoint.tla.twin_etcd
 from rallypoint.tla import SPEC_DIR
@@ -75,6 +76,7 @@ RELOADED = (
     "rallypoint.model.etcd.pytorch",
     "rallypoint.model.etcd.system",
     "rallypoint.model.fair",
+    "rallypoint.model.etcd.fair",
     "rallypoint.model.explorer",
     "rallypoint.spec.etcd",
     "rallypoint.spec.liveness",

@@ -94,13 +94,13 @@ def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Serv
 
 def violating(name: str) -> list[str]:
     """The steps of the shortest counterexample, by name."""
-    from rallypoint.cli.shared.spaces import PREDICATES
     from rallypoint.model.explorer import Explorer
     from rallypoint.model.walks import label
+    from rallypoint.spec.etcd import INVARIANTS
     from rallypoint.tla.twin_etcd import model_config
 
     (entry,) = select(load_manifest(), [name])
-    checks = {name: PREDICATES[name] for name in entry.invariants}
+    checks = {name: INVARIANTS[name] for name in entry.invariants}
     found = Explorer(model_config(entry)).explore(checks, stop_at_first=True)
     return [label(step) for step in found.violations["FinalAllConfirmed"].run]
 

@@ -5,15 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from rallypoint.model import fair
-from rallypoint.model.etcd import system
+from rallypoint.model.etcd import fair, system
 from rallypoint.model.etcd.rules import HARDENING, Rules
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import liveness
-from rallypoint.spec.liveness import LIVENESS, components, fair_ends
+from rallypoint.spec.etcd import EVENTUALLY_FINAL, LIVENESS
+from rallypoint.spec.liveness import components, fair_ends
 from rallypoint.tla import manifest
 from rallypoint.tla import twin_etcd as twin
+from rallypoint.tla.twin import TTLS_RUN_OUT
 
 # --- graphs by hand -----------------------------------------------------------------------------------------------
 
@@ -87,7 +88,7 @@ TEMPORAL = tuple(config for config in ALL if config.properties)
 
 def check(config: manifest.Config, names: tuple[str, ...]) -> dict[str, liveness.Verdict]:
     return liveness.check(
-        twin.model_config(config), [LIVENESS[name] for name in names], ttls=twin.TTLS_RUN_OUT[config.specification]
+        twin.model_config(config), [LIVENESS[name] for name in names], ttls=TTLS_RUN_OUT[config.specification]
     )
 
 
@@ -142,7 +143,7 @@ def test_HARDENED_is_live_on_the_quick_configurations(config: manifest.Config) -
 @pytest.mark.parametrize("name", ["lost-reply", "outage", "early-wake", "three-workers"])
 def test_where_nobody_is_lost_nobody_waits_for_a_TTL(name: str) -> None:
     (config,) = manifest.select(ALL, [name])
-    verdict = liveness.check(twin.model_config(config), [liveness.EVENTUALLY_FINAL], ttls=False)["EventuallyFinal"]
+    verdict = liveness.check(twin.model_config(config), [EVENTUALLY_FINAL], ttls=False)["EventuallyFinal"]
     assert verdict.violation is None
     assert verdict.obliged
 
@@ -157,7 +158,7 @@ def test_time_passes_only_while_nobody_has_anything_to_do() -> None:
     for state in _every_state(config, explorer):
         plain = [step.action for step in system.steps(config, state)]
         busy = any(action in fair.PROGRESS for action in plain)
-        actions = [it.step.action for it in fair.steps(config, state)]
+        actions = [step.action for _, step in fair.steps(config, state, True)]
         assert not busy or not {"LastCallEnds", "RunOut"} & set(actions)
         assert "RunOut" not in actions or "LastCallOver" not in plain
         assert "LastCallOver" not in actions

@@ -6,14 +6,16 @@ from dataclasses import fields, replace
 from functools import cache
 
 import pytest
+from rallypoint.model.explorer import Explorer
 from rallypoint.model.register.operation import HARDENED, UPSTREAM, Rules
-from rallypoint.model.register.system import Budget, explore
+from rallypoint.model.register.system import Budget
 from rallypoint.model.register.system import Config as ModelConfig
-from rallypoint.spec.register import INVARIANTS, REACHABLE
+from rallypoint.spec.register import INVARIANTS, NEVER
 from rallypoint.tla import twin_register as register_twin
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
 from rallypoint.tla.tlc import TlcResult, run_all, state_graph
+from rallypoint.tla.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module == register_twin.MODULE}
 HOLDING = [config for config in CONFIGS.values() if config.expected.verdict == "holds"]
@@ -43,7 +45,7 @@ def tlc_graph(name: str) -> tuple[TlcResult, Graph]:
 )
 def test_tlc_and_the_model_have_the_same_graph(config: Config) -> None:
     result, left = tlc_graph(config.name)
-    right = register_twin.model_graph(register_twin.model_config(config))
+    right = model_graph(register_twin.model_config(config), register_twin.tla_state)
     difference = compare(left, right, "TLC", "model")
     assert difference is None, difference.text()
     counts = config.counts
@@ -54,7 +56,7 @@ def test_a_planted_difference_is_found() -> None:
     config = CONFIGS["register-vanished"]
     _, left = tlc_graph(config.name)
     planted = replace(register_twin.model_config(config), rules=replace(HARDENED, read_back=False))
-    difference = compare(left, register_twin.model_graph(planted), "TLC", "model")
+    difference = compare(left, model_graph(planted, register_twin.tla_state), "TLC", "model")
     assert difference is not None
     assert "c[" in difference.headline
 
@@ -78,10 +80,10 @@ def test_tlc_has_the_verdicts_of_the_manifest(configs: list[Config]) -> None:
 
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=lambda config: config.name)
 def test_the_model_has_the_verdicts_of_the_manifest(config: Config) -> None:
-    checks = {name: {**INVARIANTS, **REACHABLE}[name] for name in config.invariants}
-    found = explore(register_twin.model_config(config), checks)
+    checks = {name: {**INVARIANTS, **NEVER}[name] for name in config.invariants}
+    found = Explorer(register_twin.model_config(config)).explore(checks)
     want = config.expected
-    assert {name: len(run) for name, run in found.violations.items()} == (
+    assert {name: len(it.run) for name, it in found.violations.items()} == (
         {want.property: want.steps} if want.verdict == "violated" else {}
     )
 
@@ -90,15 +92,15 @@ def test_the_model_has_the_verdicts_of_the_manifest(config: Config) -> None:
 def test_each_hardening_is_needed(switch: str) -> None:
     violated, budget, late_creates = NEEDED[switch]
     config = ModelConfig(HARDENED, 2, budget, late_creates)
-    assert explore(config, INVARIANTS).violations == {}
+    assert Explorer(config).explore(INVARIANTS).violations == {}
     without = replace(config, rules=replace(HARDENED, **{switch: False}))
-    assert violated in explore(without, INVARIANTS).violations
+    assert violated in Explorer(without).explore(INVARIANTS).violations
 
 
 def test_the_defects_of_upstream_have_shortest_runs() -> None:
     config = ModelConfig(UPSTREAM, 1, Budget(sets=2, lost_replies=1, vanishings=1), late_creates=True)
-    runs = explore(config, INVARIANTS).violations
-    actions = {name: [step.action for step in run] for name, run in runs.items()}
+    runs = Explorer(config).explore(INVARIANTS).violations
+    actions = {name: [step.action for step in it.run] for name, it in runs.items()}
     assert actions == {
         "TokenNeverCreates": ["StartSet", "Create"],  # B-B
         "OwnWriteIsSuccess": ["StartSet", "LoseReply", "Create", "Current"],  # B-A
@@ -109,7 +111,7 @@ def test_the_defects_of_upstream_have_shortest_runs() -> None:
 
 def test_every_action_happens() -> None:
     config = ModelConfig(HARDENED, 2, Budget(sets=2, gets=1, lost_replies=1, delays=1, vanishings=1, give_ups=1))
-    assert set(explore(config).actions) == {
+    assert set(Explorer(config).explore().actions) == {
         *("StartGet", "StartSet", "Get", "Look", "Create", "Swap", "Settle", "Find", "Current"),
         *("LoseReply", "Delay", "GiveUp", "Arrive", "Vanish"),
     }

@@ -11,6 +11,7 @@ from rallypoint.tla import twin_etcd as twin
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
 from rallypoint.tla.tlc import TlcResult, state_graph, state_graphs
+from rallypoint.tla.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module == twin.MODULE}
 SAMPLE = ("lost-reply", "early-wake-upstream", "dead-participant", "meeting-again")
@@ -40,7 +41,9 @@ def sampled() -> Mapping[str, tuple[TlcResult, Graph]]:
 
 
 def judge(config: Config, result: TlcResult, graph: Graph) -> None:
-    difference = compare(graph, twin.model_graph(twin.model_config(config), config.specification), "TLC", "model")
+    difference = compare(
+        graph, model_graph(twin.model_config(config), twin.tla_state, config.specification), "TLC", "model"
+    )
     assert difference is None, difference.text()
     assert graph.edges.total() == result.edges
     if config.expected.verdict == "holds":
@@ -68,7 +71,7 @@ def test_a_planted_difference_is_found(
     """Another rule, or another formula, on the model's side alone."""
     right = twin.model_config(CONFIGS[name])
     wrong = ModelConfig(without(right.rules, *planted.values()), right.workers, right.budget)
-    difference = compare(sampled[name][1], twin.model_graph(wrong, specification), "TLC", "model")
+    difference = compare(sampled[name][1], model_graph(wrong, twin.tla_state, specification), "TLC", "model")
     assert difference is not None
     assert difference.path
 

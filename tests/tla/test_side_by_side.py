@@ -12,13 +12,14 @@ from rallypoint.model.etcd.rules import HARDENING
 from rallypoint.model.etcd.system import Config as ModelConfig
 from rallypoint.model.etcd.system import State as ModelState
 from rallypoint.model.explorer import Explorer
-from rallypoint.spec import liveness
+from rallypoint.spec import etcd as properties
 from rallypoint.spec.etcd import INVARIANTS
 from rallypoint.spec.etcd_reach import NEVER
 from rallypoint.tla import tlc
 from rallypoint.tla import twin_etcd as twin
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, Constant, load_manifest
+from rallypoint.tla.twin import model_graph
 from rallypoint.tla.values import State, Value
 from side_by_side import apart, job
 
@@ -26,11 +27,11 @@ LARGEST = 500  # states
 PREDICATES = {
     **INVARIANTS,
     **NEVER,
-    "EnoughTry": liveness.enough_try,
-    "MinAreMembers": liveness.min_are_members,
-    "SomebodyUntold": liveness.somebody_untold,
-    "DeadEntry": liveness.dead_entry,
-    "IsClosed": liveness.CLOSED_ENDS.due,
+    "EnoughTry": properties.enough_try,
+    "MinAreMembers": properties.min_are_members,
+    "SomebodyUntold": properties.somebody_untold,
+    "DeadEntry": properties.dead_entry,
+    "IsClosed": properties.CLOSED_ENDS.due,
 }
 STANDING = r"{<<i, S!Standing(w[i])>> : i \in S!Members}"
 """What each member is told: num_nodes_waiting."""
@@ -103,7 +104,7 @@ def model_says(space: ModelConfig) -> dict[State, Value]:
 def test_both_sides_are_the_same_graph(sides: dict[str, tuple[Graph, dict[State, Value]]]) -> None:
     assert len(sides) >= 30
     for name, (graph, _) in sides.items():
-        difference = compare(graph, twin.model_graph(twin.model_config(small()[name])), "TLC", "model")
+        difference = compare(graph, model_graph(twin.model_config(small()[name]), twin.tla_state), "TLC", "model")
         assert difference is None, f"{name}: {difference.text()}"
 
 

@@ -1,0 +1,22 @@
+"""The register in words. It has clients and a state where a rendezvous has workers and a document."""
+
+from __future__ import annotations
+
+from rallypoint.cli.protocols import etcd
+from rallypoint.model.register.operation import KEY, Answer, Find, Request, Rules
+from rallypoint.model.register.system import State
+
+HEADINGS = ("client", "etcd", "state")
+
+
+def request_text(request: Request | None) -> str:
+    return f"find {request.value}" if isinstance(request, Find) else etcd.request_text(request)
+
+
+def reply_text(answer: Answer | None) -> str:
+    return "" if answer is None else etcd.reply_text(answer.reply)
+
+
+def state_text(rules: Rules, state: State) -> str:
+    node = state.store.keys.get(KEY)
+    return "(absent)" if node is None else f"{node.value} at index {node.modified}"
