@@ -33,8 +33,8 @@ class Runs(typing.Protocol):
         """None: there is no such run."""
 
 
-class Protocol(typing.Protocol):
-    """What each of the modules has."""
+class Words(typing.Protocol):
+    """How a module tells the steps and states of its model."""
 
     def request_text(self, request: Any) -> str:
         """A request of the model in words; "" for None, an event."""
@@ -47,6 +47,10 @@ class Protocol(typing.Protocol):
 
     def keys(self, state: Any) -> list[tuple[str, str, bool]]:
         """The keys of a state: name, value in short, and whether it may expire."""
+
+
+class Protocol(Words, typing.Protocol):
+    """What each of the modules has."""
 
     def Runs(self, access: Access, settings: Mapping[str, Any]) -> Runs:  # noqa: N802
         """The live runs on a server."""
