@@ -33,7 +33,7 @@ def node_of(name: str) -> _NodeDesc:
 
 
 def _is_mark(node: _NodeDesc) -> bool:
-    return node in OUTCOMES or node.addr in (SIZE, BOUNDS)
+    return node in OUTCOMES or node.addr.startswith("rallypoint/")
 
 
 def _names(nodes: set[_NodeDesc]) -> tuple[str, ...]:
