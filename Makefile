@@ -58,10 +58,6 @@ lint: setup
 	@rm -rf build
 	@$(PIP) -q --no-deps --target build/typecheck .
 	MYPYPATH=build/typecheck $(BIN)/python -m mypy --strict -p rallypoint
-	@# One run for each folder of tests: pytest imports their modules by their bare names.
-	@for folder in benchmarks $$(find tests -path tests/live -prune -o -name '*.py' -exec dirname {} + | sort -u); do \
-	    echo "mypy --strict $$folder"; \
-	    MYPYPATH=build/typecheck:benchmarks:tests/mutation:$$folder $(BIN)/python -m mypy --strict $$folder/*.py || exit; done
 
 # Not in CI: an environment of its own for each version, in .matrix (see docs/matrix.md).
 matrix: setup

@@ -1,5 +1,5 @@
 """After a change of the rules: ``python -m rallypoint.cli.pins [NAME...]`` writes the model's numbers into
-``tla/manifest.toml``.
+the manifests in ``tla/``.
 
 May live here: numbers of states, edges, depths and steps. Must not live here: verdicts. Those are claims, so a run
 that has another one than its entry is told, and nothing is written for it. TLC must find the same numbers by itself.
@@ -32,7 +32,7 @@ def pinned(entry: str, config: Config) -> str:
     return NUMBERS.sub(lambda match: f"{match[1]} = {numbers[match[1]]}", entry)
 
 
-def main(names: Sequence[str], path: Path = SPEC_DIR / "manifest.toml") -> int:
+def main(names: Sequence[str], path: Path) -> int:
     """Rewrite the manifest, all entries or the named ones; the number of those that have another verdict."""
     configs = {config.name: config for config in load_manifest(path)}
     head, *entries = re.split(r"(?m)^(?=\[\[config\]\]$)", path.read_text(encoding="utf-8"))
@@ -51,4 +51,4 @@ def main(names: Sequence[str], path: Path = SPEC_DIR / "manifest.toml") -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(min(main(sys.argv[1:]), 1))
+    sys.exit(min(sum(main(sys.argv[1:], path) for path in SPEC_DIR.glob("manifest*.toml")), 1))

@@ -12,15 +12,13 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import click
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, Place
 from rallypoint.tla.manifest import Config, load_manifest
-from rich.console import Console
-from rich.table import Table
 
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 Outcomes = Mapping[str, Counter[str]]
@@ -128,14 +126,14 @@ def command(
     reviewed = [review(clause, manifest, outcomes, explored) for clause in chosen]
     if ids:
         for one in reviewed:
-            _show(console, one)
+            console.print("\n".join(_lines(one)))
     else:
-        console.print(_table(reviewed))
+        console.print(table("From each requirement to the code and back", HEADERS, map(_cells, reviewed), lines=True))
     lost = [f"{one.clause.id}: {name} leads nowhere" for one in reviewed for name in one.unresolved]
     gaps = [f"{one.clause.id}: {one.evidence.gap}" for one in reviewed if one.evidence.gap]
     for line in [*lost, *gaps]:
-        console.print(line, style="bold red", highlight=False)
-    console.print(f"{len(reviewed)} clauses, {len(lost)} names lead nowhere, {len(gaps)} gaps", highlight=False)
+        console.print(line, style="bold red")
+    console.print(f"{len(reviewed)} clauses, {len(lost)} names lead nowhere, {len(gaps)} gaps")
     console.print(f"searches: {_dated(searches) or 'as the manifest expects them (--explored FILE has a run)'}")
     console.print(f"tests: {_dated(results) or 'not checked (run `make test CI=1`, or give --tests FILE)'}")
     if markdown:
@@ -264,21 +262,6 @@ def _cells(one: Reviewed) -> tuple[str, ...]:
 
 
 HEADERS = ("clause", "statement", "property", "code", "explored", "violated on purpose", "tests passed")
-
-
-def _table(reviewed: Iterable[Reviewed]) -> Table:
-    table = Table(title="From each requirement to the code and back", title_justify="left", show_lines=True)
-    for header in HEADERS:
-        table.add_column(header, no_wrap=header == "clause", overflow="fold")
-    for one in reviewed:
-        table.add_row(*_cells(one))
-    return table
-
-
-def _show(console: Console, one: Reviewed) -> None:
-    """Everything about one clause, a line for each name."""
-    for line in _lines(one):
-        console.print(line, highlight=False)
 
 
 def _lines(one: Reviewed) -> Iterator[str]:

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import json_option, write_json, write_text
+from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.editor import files, module_name
 from rallypoint.tla.manifest import Config, Counts, changed, load_manifest, select
@@ -60,13 +61,7 @@ def _cores() -> int:
 @click.argument("names", nargs=-1, metavar="[CONFIG]...")
 @click.option("--long", "with_long", is_flag=True, help="Check all configurations, not only the quick ones.")
 @click.option("--list", "only_list", is_flag=True, help="Only list the configurations.")
-@click.option(
-    "--set",
-    "changes",
-    multiple=True,
-    metavar="NAME=NUMBER",
-    help="Another number for a constant of the named configurations, such as LostReplies=2 or N=3.",
-)
+@set_option
 @click.option(
     "--write",
     "folder",
@@ -152,16 +147,16 @@ def command(
     java, jar = find_java(), find_jar()
     outcomes = {it.config.name: it for it in _run(chosen, mode, names, console)}
     shown = [outcomes.get(config.name, Outcome(config, None)) for config in (chosen if names else manifest)]
-    console.print(_simulated(shown, simulation) if simulation else _table(shown))
+    console.print(_table(shown, simulation))
     for outcome in shown:
         _explain(outcome, console, named=outcome.config.name in names)
-    console.print(_boundary(shown, simulation), highlight=False)
+    console.print(_boundary(shown, simulation))
     surprising = [outcome.config.name for outcome in shown if outcome.surprises]
     bad, good = (
         ("violated, or not finished", "nothing violated") if changes else ("not as expected", "every run as expected")
     )
     verdict = f"{bad}: {', '.join(surprising)}" if surprising else good
-    console.print(verdict, highlight=False)
+    console.print(verdict)
     if json_file:
         tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
         report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
@@ -202,10 +197,6 @@ def _refuse_nonsense(configs: Sequence[Config], mode: Mode) -> None:
         raise UnusableError("TLC's distributed server judges invariants only", where, "run them without --distributed")
 
 
-def _is_small(config: Config) -> bool:
-    return config.time != "long"
-
-
 def _run(configs: Sequence[Config], mode: Mode, names: Sequence[str], console: Console) -> Iterator[Outcome]:
     """Quick ones side by side with one worker each, then the long ones one by one with all workers.
 
@@ -221,7 +212,7 @@ def _run(configs: Sequence[Config], mode: Mode, names: Sequence[str], console: C
         if mode.processes:
             yield from _run_class(configs, mode, 1, names, bars)
             return
-        small = [config for config in configs if mode.simulation or _is_small(config)]
+        small = [config for config in configs if mode.simulation or config.time != "long"]
         yield from _run_class(small, replace(mode, workers=1), mode.workers, names, bars)
         yield from _run_class([config for config in configs if config not in small], mode, 1, names, bars)
 
@@ -268,16 +259,12 @@ def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
 
 
 def _listing(manifest: Sequence[Config]) -> Table:
-    table = Table(title="configurations", title_justify="left")
-    table.add_column("configuration", no_wrap=True)
-    table.add_column("class")
-    table.add_column("expected")
-    table.add_column("about")
+    rows = []
     for config in manifest:
         want = config.expected
         steps = f" in {want.steps} steps" if want.steps is not None else ""
-        table.add_row(config.name, config.time, f"{want.property or ''} {want.verdict}{steps}".strip(), config.about)
-    return table
+        rows.append((config.name, config.time, f"{want.property or ''} {want.verdict}{steps}".strip(), config.about))
+    return table("configurations", ("configuration", "class", "expected", "about"), rows)
 
 
 def _entry(config: Config) -> dict[str, Any]:
@@ -294,43 +281,22 @@ def _entry(config: Config) -> dict[str, Any]:
     }
 
 
-def _simulated(outcomes: Sequence[Outcome], simulation: Simulation) -> Table:
-    title = f"TLC, simulation: {simulation.behaviours:,} behaviours of up to {simulation.depth} states each"
-    table = Table(title=f"{title}, seed {simulation.seed}", title_justify="left")
-    table.add_column("configuration", overflow="fold")
-    table.add_column("states judged", justify="right")
-    table.add_column("verdict", overflow="fold")
-    table.add_column("seconds", justify="right")
-    for outcome in outcomes:
-        result = outcome.result
-        if result is None:
-            table.add_row(outcome.config.name, "", Text("not checked", "dim"), "")
-            continue
-        style = "bold red" if outcome.surprises else STYLES[result.verdict]
-        table.add_row(
-            outcome.config.name, f"{result.generated:,}", Text(_verdict(outcome), style), f"{result.seconds:.1f}"
-        )
-    return table
+def _table(outcomes: Sequence[Outcome], simulation: Simulation | None) -> Table:
+    title, heads = "TLC", ["configuration", "states", "edges", "depth", "verdict", "as expected", "seconds"]
+    if simulation:
+        title += f", simulation: {simulation.behaviours:,} behaviours of up to {simulation.depth} states each"
+        title, heads = f"{title}, seed {simulation.seed}", ["configuration", "states judged", "verdict", "seconds"]
+    return table(title, heads, ([cells.get(head, "") for head in heads] for cells in map(_cells, outcomes)))
 
 
-def _table(outcomes: Sequence[Outcome]) -> Table:
-    table = Table(title="TLC", title_justify="left")
-    table.add_column("configuration", overflow="fold")
-    for name in ("states", "edges", "depth"):
-        table.add_column(name, justify="right")
-    table.add_column("verdict", overflow="fold")
-    table.add_column("as expected")
-    table.add_column("seconds", justify="right")
-    for outcome in outcomes:
-        result = outcome.result
-        verdict = Text(_verdict(outcome), STYLES[outcome.verdict])
-        if result is None:
-            table.add_row(outcome.config.name, "", "", "", verdict, Text(f"{outcome.config.time} class", "dim"), "")
-            continue
-        sizes = [f"{number:,}" for number in (result.states, result.edges, result.depth)]
-        expected = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
-        table.add_row(outcome.config.name, *sizes, verdict, expected, f"{result.seconds:.1f}")
-    return table
+def _cells(outcome: Outcome) -> dict[str, object]:
+    result, style = outcome.result, "bold red" if outcome.surprises else STYLES[outcome.verdict]
+    cells: dict[str, object] = {"configuration": outcome.config.name, "verdict": Text(_verdict(outcome), style)}
+    if result is None:
+        return cells | {"as expected": Text(f"{outcome.config.time} class", "dim")}
+    cells["as expected"] = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
+    cells["states judged"] = result.generated
+    return cells | {"states": result.states, "edges": result.edges, "depth": result.depth, "seconds": result.seconds}
 
 
 def _verdict(outcome: Outcome) -> str:
@@ -349,30 +315,28 @@ def _explain(outcome: Outcome, console: Console, *, named: bool) -> None:
     if result is None or not (named or outcome.surprises):
         return
     for surprise in outcome.surprises:
-        console.print(f"{outcome.config.name}: {surprise}", style="bold red", highlight=False)
+        console.print(f"{outcome.config.name}: {surprise}", style="bold red")
     if result.verdict == "violated":
         console.print(_trace(outcome.config, result))
     if result.verdict == "harness failed":
-        console.print(f"{outcome.config.name}: the last lines of TLC", style="bold", highlight=False)
-        console.print("\n".join(result.tail), highlight=False)
+        console.print(f"{outcome.config.name}: the last lines of TLC", style="bold")
+        console.print("\n".join(result.tail))
     unused = [action for action, (_, taken) in result.coverage.items() if not taken]
     if result.verdict == "holds" and unused:
-        console.print(f"{outcome.config.name}: these actions never happen: {', '.join(unused)}", highlight=False)
+        console.print(f"{outcome.config.name}: these actions never happen: {', '.join(unused)}")
 
 
 def _trace(config: Config, result: TlcResult) -> Table:
-    table = Table(title=f"{config.name}: {config.violated(result)} is violated", title_justify="left", show_lines=True)
-    table.add_column("step", justify="right")
-    table.add_column("action")
-    table.add_column("what changes", overflow="fold")
+    rows: list[tuple[int | str, str, str]] = []
     before = NO_STATE
     for number, step in enumerate(result.trace):
         action = "(earlier)" if result.partial and number == 0 else step.action
-        table.add_row(str(number), Text(action), Text("\n".join(changes(before, step.state)) or "nothing"))
+        rows.append((number, action, "\n".join(changes(before, step.state)) or "nothing"))
         before = step.state
     if result.ending or result.partial:
-        table.add_row("", Text(result.ending or "the end only: run it without --distributed for the way there"), "")
-    return table
+        rows.append(("", result.ending or "the end only: run it without --distributed for the way there", ""))
+    title = f"{config.name}: {config.violated(result)} is violated"
+    return table(title, ("step", "action", "what changes"), rows, lines=True)
 
 
 def _boundary(outcomes: Sequence[Outcome], simulation: Simulation | None) -> str:

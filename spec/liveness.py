@@ -13,15 +13,14 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar
 
-from rallypoint.model.explorer import Violation
+from rallypoint.model.explorer import Violation, collector_off
 from rallypoint.model.relation import Step, fair_steps, relation
 
 Predicate: TypeAlias = Callable[[Any, Any], bool]
-State: TypeAlias = Any
 Node = TypeVar("Node", bound=Hashable)
 Graph: TypeAlias = Mapping[Node, Sequence[tuple["int | None", Node]]]
 """Every state with its steps: the fairness class of each, and the state after it."""
-Parents: TypeAlias = "dict[State, tuple[State, Step] | None]"
+Parents: TypeAlias = dict[int, tuple[int, Step]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +45,7 @@ class Verdict:
     violation: Violation | None
 
 
+@collector_off()
 def check(
     config: Any, properties: Iterable[Liveness], *, ttls: bool = True, max_states: int = 200_000
 ) -> dict[str, Verdict]:
@@ -54,43 +54,37 @@ def check(
     Without ``ttls`` no TTL runs out: what comes to pass even so, nobody has to wait for one. Meant for runs in which
     nobody crashes.
     """
-    parents: Parents = {relation(config).initial(config): None}
-    graph: dict[State, list[tuple[int | None, State]]] = {}
-    queue = list(parents)
-    for state in queue:
-        graph[state] = []
+    states = [relation(config).initial(config)]
+    numbers = {states[0]: 0}  # a state's hash takes long
+    parents: Parents = {}
+    graph: dict[int, list[tuple[int | None, int]]] = {}
+    for number, state in enumerate(states):
+        graph[number] = []
         for owed, step in fair_steps(config, state, ttls):
-            graph[state].append((owed, step.state))
-            if step.state not in parents:
-                parents[step.state] = (state, step)
-                queue.append(step.state)
-        if len(parents) > max_states:
+            target = numbers.setdefault(step.state, len(states))
+            graph[number].append((owed, target))
+            if target == len(states):
+                parents[target] = (number, step)
+                states.append(step.state)
+        if len(states) > max_states:
             raise MemoryError(f"more than {max_states} states")
-    return {liveness.name: _judge(config, liveness, graph, parents) for liveness in properties}
-
-
-def _judge(config: Any, liveness: Liveness, graph: Graph[State], parents: Parents) -> Verdict:
-    due = {state for state in graph if liveness.due(config, state)}
-    stuck = fair_ends(graph, {state for state in due if not liveness.goal(config, state)})
-    nearest = next((state for state in graph if state in stuck), None)
-    edges = sum(map(len, graph.values()))
-    violation = nearest and Violation(liveness.name, _run(nearest, parents))
-    return Verdict(len(graph), edges, _depth(parents), len(due), violation)
-
-
-def _depth(parents: Parents) -> int:
-    """The levels of the search, whose order is that of ``parents``."""
-    levels: dict[State, int] = {}
-    for state, parent in parents.items():
-        levels[state] = 1 if parent is None else levels[parent[0]] + 1
-    return max(levels.values())
+    sizes = len(states), sum(map(len, graph.values())), len(_run(len(states) - 1, parents)) + 1
+    verdicts = {}
+    for it in properties:
+        due = [number for number, state in enumerate(states) if it.due(config, state)]
+        stuck = fair_ends(graph, {number for number in due if not it.goal(config, states[number])})
+        violation = Violation(it.name, _run(min(stuck), parents)) if stuck else None
+        verdicts[it.name] = Verdict(*sizes, len(due), violation)
+    return verdicts
 
 
 def fair_ends(graph: Graph[Node], region: set[Node]) -> set[Node]:
     """Those states of the region among which a fair run can stay for ever; one that ends stays where it is."""
+    from networkx import DiGraph, strongly_connected_components  # it takes long, and few commands need it
+
     steps = {state: [step for step in graph[state] if step[1] != state] for state in region}  # else it is none
     inside = {state: [target for _, target in steps[state] if target in region] for state in region}
-    return set().union(*(it for it in components(inside) if _is_fair(it, steps)))
+    return set().union(*(it for it in strongly_connected_components(DiGraph(inside)) if _is_fair(it, steps)))
 
 
 def _is_fair(component: set[Node], graph: Graph[Node]) -> bool:
@@ -102,45 +96,9 @@ def _is_fair(component: set[Node], graph: Graph[Node]) -> bool:
     )
 
 
-def _run(state: State, parents: Parents) -> tuple[Step, ...]:
+def _run(state: int, parents: Parents) -> tuple[Step, ...]:
     run: list[Step] = []
-    while (parent := parents[state]) is not None:
-        state, step = parent
+    while state in parents:
+        state, step = parents[state]
         run.append(step)
     return tuple(reversed(run))
-
-
-def components(graph: Mapping[Node, Iterable[Node]]) -> list[set[Node]]:
-    """The strongly connected sets (Tarjan's algorithm, without recursion)."""
-    number: dict[Node, int] = {}
-    low: dict[Node, int] = {}
-    stack: list[Node] = []
-    on_stack: set[Node] = set()
-    found: list[set[Node]] = []
-    for root in graph:
-        if root in number:
-            continue
-        work = [(root, iter(graph[root]))]
-        number[root] = low[root] = len(number)
-        stack.append(root)
-        on_stack.add(root)
-        while work:
-            node, targets = work[-1]
-            target = next(targets, None)
-            if target is None:
-                work.pop()
-                if work:
-                    low[work[-1][0]] = min(low[work[-1][0]], low[node])
-                if low[node] == number[node]:
-                    at = stack.index(node)
-                    found.append(set(stack[at:]))
-                    on_stack.difference_update(stack[at:])
-                    del stack[at:]
-            elif target not in number:
-                number[target] = low[target] = len(number)
-                stack.append(target)
-                on_stack.add(target)
-                work.append((target, iter(graph[target])))
-            elif target in on_stack:
-                low[node] = min(low[node], number[target])
-    return found

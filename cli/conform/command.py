@@ -13,7 +13,7 @@ from rallypoint.cli.conform.report import COLUMNS, Report, as_json, cell, conclu
 from rallypoint.cli.conform.run import HARNESS_FAILED, HOLDS, VIOLATED, Run, differences, running
 from rallypoint.cli.conform.tests import TestFile, find_tests
 from rallypoint.cli.conform.words import LANGUAGES, Words
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.facts import facts
 from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
 from rich.console import Console
@@ -50,8 +50,8 @@ def command(tests: Path, lang: str, record: Path | None, json_file: Path | None)
     report = _run(find_tests(tests), console)
     console.print(_table(report, words))
     for line in (*failures(report, words), *map(words.difference, differences(report.runs))):
-        console.print(line, highlight=False, soft_wrap=True)
-    console.print(report.npu.text, highlight=False)
+        console.print(line, soft_wrap=True)
+    console.print(report.npu.text)
     for line in conclusion(report, words):
         console.print(Text(line, "bold green" if report.holds else "bold red"), soft_wrap=True)
     if json_file:
@@ -72,7 +72,7 @@ def _run(files: list[TestFile], console: Console) -> Report:
                 with running(file, UPSTREAM, loaded) as upstream, running(file, OURS, loaded) as ours:
                     runs += [upstream(), ours()]
                 for one in runs[-2:] if npu.installed or not loaded else ():
-                    console.print(_line(one), highlight=False)
+                    console.print(_line(one))
     return Report(files, runs, npu, facts(), datetime.now(timezone.utc).strftime("%Y-%m-%d"))
 
 
@@ -82,11 +82,8 @@ def _line(one: Run) -> str:
 
 
 def _table(report: Report, words: Words) -> Table:
-    table = Table(title="rallypoint conform", title_justify="left")
-    table.add_column(words["file"], no_wrap=True)
-    for column in COLUMNS:
-        table.add_column(words.column(*column), overflow="fold")
+    rows = []
     for file in report.files:
         runs = [report.run_of(file, *column) for column in COLUMNS]
-        table.add_row(file.name, *(Text(cell(one, words), STYLES.get(one.verdict, "yellow")) for one in runs))
-    return table
+        rows.append((file.name, *(Text(cell(one, words), STYLES.get(one.verdict, "yellow")) for one in runs)))
+    return table("rallypoint conform", [words["file"], *(words.column(*column) for column in COLUMNS)], rows)

@@ -1,7 +1,7 @@
 """Runs one test file on one side in a child process, and judges what came of it.
 
 May live here: the child's environment, bounds and end, and the verdict on its findings. Must not live here: what a
-test file is (``conform_tests``), or how a report looks (``conform``, ``conform_record``).
+test file is (``tests.py``), or how a report looks (``report.py``, ``record.py``).
 """
 
 from __future__ import annotations

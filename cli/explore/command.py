@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 from rallypoint.cli.shared import spaces
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
-from rallypoint.cli.shared.spaces import Found, Sampled
+from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sequence import svg
@@ -18,18 +18,12 @@ from rallypoint.tla.manifest import Config, changed, load_manifest, select
 from rich.console import Console
 from rich.table import Table
 
-Results = Sequence[tuple[Config, Found | Sampled]]
+Results = Sequence[tuple[Config, Found]]
 
 
 @click.command("explore")
 @click.argument("names", nargs=-1, metavar="[CONFIG]...")
-@click.option(
-    "--set",
-    "changes",
-    multiple=True,
-    metavar="NAME=NUMBER",
-    help="Another number for a constant of the named configurations, such as LostReplies=2 or N=3.",
-)
+@spaces.set_option
 @click.option("--all-invariants", is_flag=True, help="Check all invariants, not only those of the configuration.")
 @click.option(
     "--random",
@@ -99,26 +93,26 @@ def command(
     graph = spaces.dot(chosen[0]) if dot_file else ""
     free = all_invariants or bool(changes)
     if walks:
-        search: Callable[..., Found | Sampled] = spaces.sample
+        search: Callable[..., Found] = spaces.sample
         options: dict[str, Any] = {"walks": walks, "length": depth, "seed": seed}
     else:
         search, options = spaces.explore, {}
     results: Results = [(config, _watched(console, config, search, everything=free, **options)) for config in chosen]
     differences = {config.name: _surprises(config, found, free=free) for config, found in results}
     surprising = [f"{name} ({'; '.join(how)})" for name, how in differences.items() if how]
-    console.print(_sampled_table(results, seed) if walks else _table(results))
+    console.print(_table(f"model, random walks, seed {seed}" if walks else "model", results))
     if names:
         _print_runs(console, results)
     if good_is := _boundary(walks, results):
-        console.print(good_is, highlight=False)
+        console.print(good_is)
     if left:
-        console.print(f"left out: {', '.join(left)}", highlight=False)
+        console.print(f"left out: {', '.join(left)}")
     bad, good = (
         ("violated, or cut off", "nothing violated, no search cut off")
         if free
         else ("not as expected", "every search as expected")
     )
-    console.print(f"{bad}: {', '.join(surprising)}" if surprising else good, highlight=False)
+    console.print(f"{bad}: {', '.join(surprising)}" if surprising else good)
     if json_file:
         records = [_record(config, found) for config, found in results]
         mode = {"walks": walks, "depth": depth, "seed": seed} if walks else {}
@@ -130,9 +124,7 @@ def command(
     return 1 if surprising else 0
 
 
-def _watched(
-    console: Console, config: Config, search: Callable[..., Found | Sampled], **options: Any
-) -> Found | Sampled:
+def _watched(console: Console, config: Config, search: Callable[..., Found], **options: Any) -> Found:
     """Search, with a line of progress for somebody who watches."""
     if not console.is_terminal:
         return search(config, **options)
@@ -153,35 +145,22 @@ def _serve(chosen: Sequence[Config], changes: tuple[str, ...]) -> int:
     return serve(chosen[0], changes)
 
 
-def _surprises(config: Config, found: Found | Sampled, *, free: bool) -> list[str]:
+def _surprises(config: Config, found: Found, *, free: bool) -> list[str]:
     """How a result is another than the manifest's; ``free``: the manifest says nothing about it."""
-    if isinstance(found, Sampled):
+    if found.walks:
         return [found.verdict] if found.runs and (free or config.expected.verdict == "holds") else []
     return ([found.verdict] if found.runs or not found.complete else []) if free else found.surprises(config)
 
 
-def _table(results: Results) -> Table:
-    table = Table(title="model", title_justify="left")
-    for name in ("configuration", "states", "edges", "depth", "verdict", "seconds"):
-        words = name in ("configuration", "verdict")
-        table.add_column(name, justify="left" if words else "right", overflow="fold")
-    for config, found in results:
-        assert isinstance(found, Found)
-        sizes = f"{found.states:,}", f"{found.edges:,}", str(found.depth)
-        table.add_row(config.name, *sizes, found.verdict, f"{found.seconds:.1f}")
-    return table
+def _sizes(found: Found) -> dict[str, int]:
+    if found.walks:
+        return {"walks": found.walks, "steps": found.edges, "states": found.states, "longest walk": found.depth}
+    return {"states": found.states, "edges": found.edges, "depth": found.depth}
 
 
-def _sampled_table(results: Results, seed: int) -> Table:
-    table = Table(title=f"model, random walks, seed {seed}", title_justify="left")
-    for name in ("configuration", "walks", "steps", "states judged", "longest walk", "verdict", "seconds"):
-        words = name in ("configuration", "verdict")
-        table.add_column(name, justify="left" if words else "right", overflow="fold")
-    for config, found in results:
-        assert isinstance(found, Sampled)
-        sizes = [f"{number:,}" for number in (found.walks, found.steps, found.states, found.longest)]
-        table.add_row(config.name, *sizes, found.verdict, f"{found.seconds:.1f}")
-    return table
+def _table(title: str, results: Results) -> Table:
+    rows = ((config.name, *_sizes(found).values(), found.verdict, found.seconds) for config, found in results)
+    return table(title, ("configuration", *_sizes(results[0][1]), "verdict", "seconds"), rows)
 
 
 def _boundary(walks: int | None, results: Results) -> str:
@@ -197,10 +176,10 @@ def _print_runs(console: Console, results: Results) -> None:
     for config, found in results:
         for name, rows in found.runs.items():
             console.print(run_table(f"{config.name}: {name} is violated", rows))
-            console.print(f"{name} says: {spaces.meaning(config, name)}", highlight=False)
+            console.print(f"{name} says: {spaces.meaning(config, name)}")
 
 
-def _draw(file: Path, config: Config, found: Found | Sampled) -> None:
+def _draw(file: Path, config: Config, found: Found) -> None:
     """The first counterexample as a sequence diagram. UnusableError if there is none."""
     if not found.events:
         raise UnusableError("nothing to draw", f"{config.name} has no counterexample", "leave --svg out")
@@ -208,13 +187,11 @@ def _draw(file: Path, config: Config, found: Found | Sampled) -> None:
     write_text(file, svg(f"{config.name}: {name} is violated in {len(events)} steps", events), "the drawing")
 
 
-def _record(config: Config, found: Found | Sampled) -> dict[str, Any]:
-    record = {"name": config.name, "constants": dict(config.constants), "states": found.states}
-    if isinstance(found, Sampled):
+def _record(config: Config, found: Found) -> dict[str, Any]:
+    record = {"name": config.name, "constants": dict(config.constants), **_sizes(found)}
+    if found.walks:
         verdict = "violated" if found.runs else "not seen to fail"
-        sizes = {"walks": found.walks, "steps": found.steps, "longest walk": found.longest}
     else:
         verdict = "violated" if found.runs else "holds" if found.complete else "not checked"
-        sizes = {"edges": found.edges, "depth": found.depth}
         record["actions"] = dict(found.actions)
-    return {**record, **sizes, "verdict": verdict, "seconds": round(found.seconds, 2), "violations": dict(found.runs)}
+    return {**record, "verdict": verdict, "seconds": round(found.seconds, 2), "violations": dict(found.runs)}

@@ -9,6 +9,8 @@ from rallypoint.model.text import printable
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
+from rich.table import Table
+from rich.text import Text
 
 WIDEST = 60  # characters of a column; what is longer stands out
 
@@ -17,7 +19,7 @@ class _Harmless(Console):
     """Whatever is printed has been written by others, too: it is no markup, and steers no terminal."""
 
     def __init__(self) -> None:
-        super().__init__(markup=False, emoji=False)
+        super().__init__(markup=False, emoji=False, highlight=False)
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         for segment in super().render(renderable, options):
@@ -30,6 +32,24 @@ def wide_console() -> Console:
     if not console.is_terminal and os.environ.get("COLUMNS", "0") == "0":
         console.width = 120
     return console
+
+
+def table(title: str, heads: Sequence[str], rows: Iterable[Sequence[object]], *, lines: bool = False) -> Table:
+    """Numbers stand on the right, fractions with one decimal. No text is cut off. ``lines``: between the rows."""
+    made = Table(title=title, title_justify="left", show_lines=lines)
+    rows = list(rows)
+    for place, head in enumerate(heads):
+        numbers = any(isinstance(row[place], int | float) for row in rows)
+        made.add_column(head, justify="right" if numbers else "left", overflow="fold", no_wrap=not place)
+    for row in rows:
+        made.add_row(*map(_cell, row))
+    return made
+
+
+def _cell(value: object) -> Text:
+    if isinstance(value, int | float):
+        return Text(f"{value:,}" if isinstance(value, int) else f"{value:.1f}")
+    return value if isinstance(value, Text) else Text(str(value))
 
 
 def columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import click
 from rallypoint.cli.shared.steps import run_rows
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.explorer import Check, Explorer, Violation
@@ -26,6 +27,14 @@ DRAWN_STATES = 2_000
 CHOICES = {"rejoins", "closes", "finishes", "restarts", "sets", "gets"}
 """Budgets that pay for what somebody chose to do; all others pay for faults."""
 
+set_option = click.option(
+    "--set",
+    "changes",
+    multiple=True,
+    metavar="NAME=NUMBER",
+    help="Another number for a constant of the named configurations, such as LostReplies=2 or N=3.",
+)
+
 Rows = list[dict[str, Any]]
 
 
@@ -33,7 +42,8 @@ Rows = list[dict[str, Any]]
 class Found:
     """What a search found. Depth: levels, from 1; ``levels``: the states on each, where the search counts them.
 
-    ``runs``: for each violated invariant, a shortest run as rows; ``events``: the same to be drawn.
+    ``runs``: for each violated invariant, a shortest run as rows; ``events``: the same to be drawn. After random
+    ``walks`` nothing but these violations is proved: edges are their steps, and depth is the longest of them.
     """
 
     states: int
@@ -45,12 +55,15 @@ class Found:
     runs: Mapping[str, Rows]
     events: Mapping[str, Sequence[Event]] = field(default_factory=dict)
     levels: Sequence[int] = ()
+    walks: int = 0
 
     @property
     def verdict(self) -> str:
         """The verdict in words; a search that was cut off is "not checked"."""
         if self.runs:
             return ", ".join(f"{name} violated in {len(rows)} steps" for name, rows in self.runs.items())
+        if self.walks:
+            return "not seen to fail"
         return "holds" if self.complete else "not checked: too many states"
 
     def surprises(self, config: Config) -> list[str]:
@@ -71,25 +84,6 @@ class Found:
         return [
             f"{what} {have} where {pin} is expected" for what, (have, pin) in pairs.items() if pin not in (None, have)
         ]
-
-
-@dataclass(frozen=True, slots=True)
-class Sampled:
-    """What random walks found: nothing but their violations is proved. ``runs`` and ``events`` as for ``Found``."""
-
-    walks: int
-    steps: int
-    states: int
-    longest: int
-    seconds: float
-    runs: Mapping[str, Rows]
-    events: Mapping[str, Sequence[Event]]
-
-    @property
-    def verdict(self) -> str:
-        if self.runs:
-            return ", ".join(f"{name} violated in {len(rows)} steps" for name, rows in self.runs.items())
-        return "not seen to fail"
 
 
 def _predicates(protocol: Protocol) -> dict[str, Check]:
@@ -172,7 +166,7 @@ def sample(
     seed: int,
     everything: bool = False,
     on_progress: Callable[[int, int], None] | None = None,
-) -> Sampled:
+) -> Found:
     """Walk through one configuration at random."""
     if config.properties:
         where = f"{config.name} is about {', '.join(config.properties)}"
@@ -180,9 +174,8 @@ def sample(
     protocol = of_module(config.module)
     space = protocol.twin.model_config(config)
     found = wander(space, _checks(config, everything), walks=walks, length=length, seed=seed, on_progress=on_progress)
-    return Sampled(
-        found.walks, found.steps, found.states, found.longest, found.seconds, *_shown(protocol, space, found.violations)
-    )
+    runs, events = _shown(protocol, space, found.violations)
+    return Found(found.states, found.steps, found.longest, found.seconds, False, {}, runs, events, walks=found.walks)
 
 
 def _shown(

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from rallypoint.cli.protocols import PROTOCOLS, Protocol, etcd
+from rallypoint.cli.shared.console import table
 from rallypoint.spec.sequence import Event
 from rich.table import Table
-from rich.text import Text
 
 if TYPE_CHECKING:  # what a live run needs is not installed everywhere
     from rallypoint.live.recorded import RecordedRun, RecordedRun3
@@ -17,12 +17,7 @@ if TYPE_CHECKING:  # what a live run needs is not installed everywhere
 
 def run_table(title: str, rows: Sequence[Mapping[str, Any]]) -> Table:
     """A run as a table."""
-    table = Table(title=title, title_justify="left", show_lines=True)
-    for name in rows[0] if rows else ():
-        table.add_column(name, justify="right" if name == "step" else "left", overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(str(cell)) for cell in row.values()))
-    return table
+    return table(title, list(rows[0]) if rows else [], (list(row.values()) for row in rows), lines=True)
 
 
 def run_rows(rules: Any, run: Sequence[Any], protocol: Protocol = etcd) -> list[dict[str, Any]]:

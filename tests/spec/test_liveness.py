@@ -11,7 +11,7 @@ from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import liveness
 from rallypoint.spec.etcd import EVENTUALLY_FINAL, LIVENESS
-from rallypoint.spec.liveness import components, fair_ends
+from rallypoint.spec.liveness import fair_ends
 from rallypoint.tla import manifest
 from rallypoint.tla import twin_etcd as twin
 from rallypoint.tla.twin import TTLS_RUN_OUT
@@ -68,12 +68,9 @@ def test_where_a_fair_run_can_stay(case: tuple[Drawn, str, str]) -> None:
     assert fair_ends(graph, set(region)) == set(ends)
 
 
-def test_components() -> None:
-    graph = {1: [2], 2: [3], 3: [1, 4], 4: [5], 5: [6], 6: [5, 7], 7: [], 8: [1, 8]}
-    found = sorted(map(sorted, components(graph)))
-    assert found == [[1, 2, 3], [4], [5, 6], [7], [8]]
-    long = {n: [n + 1] for n in range(50_000)} | {50_000: [0]}
-    assert components(long) == [set(long)]  # deeper than any recursion
+def test_a_cycle_may_be_deeper_than_any_recursion() -> None:
+    long = {n: [(0, (n + 1) % 5_000)] for n in range(5_000)}
+    assert fair_ends(long, set(long)) == set(long)
 
 
 # --- the manifest -------------------------------------------------------------------------------------------------
