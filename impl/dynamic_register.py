@@ -6,6 +6,7 @@ what follows from them (``model/dynamic/worker.py``).
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from datetime import datetime, timezone
 from typing import Any, NamedTuple
 
 from rallypoint.impl import dynamic_wire as wire
+from rallypoint.impl.trace import LIFE
 from rallypoint.model.dynamic import store as requests
 from rallypoint.model.dynamic.document import is_plain
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
@@ -21,9 +23,10 @@ from rallypoint.model.errors import Unavailable
 from torch.distributed import DistError
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousStateError
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend, _RendezvousState
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend, _NodeDesc, _RendezvousState
 
 SHORTEST, LONGEST = 0.05, 1.0  # seconds between two looks, more and more while nothing happens
+INDEX = "rallypoint/index"  # a mark that counts the changes of the document: it orders the records of all nodes
 
 
 class Beat(NamedTuple):
@@ -72,6 +75,12 @@ class Register:
         self._token: Any = None
         self._beats: dict[str, Beat] = {}
         self._looked = 0.0
+        self._shown = threading.local()
+
+    @property
+    def last_index(self) -> int:
+        """Of the view that the calling thread was given last; 0: there was no state."""
+        return _index_of(getattr(self._shown, "state", self._state))
 
     def perform(self, request: Request, deadline: float) -> Reply | None:
         """The reply; None if nothing came before the deadline. Raises Unavailable, RendezvousStateError."""
@@ -108,6 +117,7 @@ class Register:
             if time.monotonic() - self._looked >= age and not self._beat():
                 with self._reached() as backend:
                     self._take(backend.get_state())
+            self._shown.state = self._state
             return View(wire.document_of(self._state), tuple(sorted(filter(self._is_lost, self._beats))))
 
     def renew(self, _: Any, deadline: float) -> bool:
@@ -149,11 +159,14 @@ class Register:
         """Compares what the state says: its heartbeats change all the time."""
         with self._lock:
             while wire.document_of(self._state) == request.seen:
-                if self._write(wire.state_of(request.document, self._state, self.node, self._last_call, self._bounds)):
+                state = wire.state_of(request.document, self._state, self.node, self._last_call, self._bounds)
+                index = _index_of(self._state) or time.time_ns() // 10**6 * LIFE
+                state.redundancy_list.add(_NodeDesc(INDEX, index + 1, 0))
+                if self._write(state):
                     break
                 if time.monotonic() >= deadline:
                     return None
-            return self.look(LONGEST)
+            return self.look(math.inf)
 
     def _beat(self) -> bool:
         """A heartbeat was due; so the state is known now."""
@@ -191,6 +204,10 @@ class Register:
         except RendezvousConnectionError as error:
             self._backend = None
             raise Unavailable(str(error.__cause__ or error)) from None
+
+
+def _index_of(state: _RendezvousState) -> int:
+    return next((node.pid for node in state.redundancy_list if node.addr == INDEX), 0)
 
 
 @contextmanager

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import NoReturn
 
-from rallypoint.impl import ends
+from rallypoint.impl import ends, trace
 from rallypoint.impl.agent_store import AgentStore
 from rallypoint.impl.course import Course
 from rallypoint.impl.dynamic_register import LONGEST, Register, round_key
@@ -100,8 +100,6 @@ class DynamicRendezvous:
     reached.
     """
 
-    trace = None
-
     def __init__(
         self,
         register: Callable[[str], Register],
@@ -140,6 +138,9 @@ class DynamicRendezvous:
         register = self._register(self.node)
         self._driver = Driver(register, self.rules)
         self._closing = Driver(register, self.rules)
+        self.trace = trace.started(self.rules, trace.DYNAMIC, self._run_id)
+        if self.trace is not None:
+            self.trace.records(self._driver, self._closing)
         self._ending = weakref.finalize(self, self._driver.withdraw)
 
     def rendezvous_barrier(self) -> tuple[str, int, int]:
@@ -218,9 +219,13 @@ class DynamicRendezvous:
         with rendezvous_errors(f"run {self._run_id!r}"):
             view = driver.tended()
             driver.worker = machine.notice(self.rules, driver.worker, view)
+            standing = machine.standing(self.rules, driver.worker, view)
+            if self.trace is not None:
+                told = trace.Told(standing.waiting, view)
+                self.trace.heard(trace.Poll(driver.worker.version), told, driver.client.last_index)
             if self._round_store is not None and self._round_store.let_go:
                 return Standing(1, True, f"the exchange of ranks in round {driver.worker.version} was broken off")
-            return machine.standing(self.rules, driver.worker, view)
+            return standing
 
     def is_closed(self) -> bool:
         """The run is over. Raises RendezvousConnectionError, RendezvousStateError."""

@@ -1,4 +1,4 @@
-"""What one worker asks etcd and is told, one JSON line each, if RALLYPOINT_TRACE names a directory.
+"""What one worker asks its store and is told, one JSON line each, if RALLYPOINT_TRACE names a directory.
 
 May live here: the lines and their file. Must not live here: judgement; ``rallypoint trace`` judges. The format is
 ``spec/TRACE_FORMAT.md``. Off, there is nothing on the way of a request: ``started`` is asked once per rendezvous
@@ -21,6 +21,8 @@ from collections.abc import Callable
 from dataclasses import asdict, fields
 from typing import Any, NamedTuple
 
+from rallypoint.model.dynamic import store as dynamic
+from rallypoint.model.dynamic import worker as dynamic_machine
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as machine
@@ -44,15 +46,33 @@ class Format(NamedTuple):
 
 ETCD = Format(5, machine, (etcd.Get, etcd.List))  # 1 knew no crowd, 3 no address in the document, 4 no index of a Done
 ETCD3 = Format(2, machine3)
+DYNAMIC = Format(6, dynamic_machine, (dynamic.Await,))
+LIFE = 10**9  # the index of a dynamic rendezvous: LIFE * (when its state was first written, in ms) + changes since
 
 
-def started(rules: Any, form: Format) -> Trace | None:
-    """A new file in the directory that RALLYPOINT_TRACE names; None if it names none. ValueError if that fails."""
+class Poll(NamedTuple):
+    """The agent of a member of this round of a dynamic rendezvous asks whether to meet again."""
+
+    round: int | None
+
+
+class Told(NamedTuple):
+    """What num_nodes_waiting() says, and by which view."""
+
+    waiting: int
+    view: dynamic.View
+
+
+def started(rules: Any, form: Format, root: str = "") -> Trace | None:
+    """A new file in the directory that RALLYPOINT_TRACE names; None if it names none. ValueError if that fails.
+
+    ``root``: the name of the run, if its rules have none.
+    """
     directory = os.environ.get(VARIABLE, "")
     if not directory:
         return None
     try:
-        return Trace(directory, rules, form)
+        return Trace(directory, rules, form, root)
     except OSError as error:
         reason = UnusableError(f"no trace can be written ({error.strerror})", directory, f"name another in {VARIABLE}")
         raise ValueError(str(reason)) from error
@@ -62,7 +82,7 @@ def encoded(value: Any) -> dict[str, Any] | None:
     """A request or reply as a JSON object: its fields, and its kind under "is"; so for what is in its fields."""
     if value is None:
         return None
-    names = getattr(value, "_fields", None) or [field.name for field in fields(value)]
+    names = value._fields if hasattr(value, "_fields") else [field.name for field in fields(value)]
     return {"is": type(value).__name__, **{name: _plain(getattr(value, name)) for name in names}}
 
 
@@ -79,9 +99,9 @@ class Trace:
     warning: nobody's training stops for it. Raises OSError if there cannot be a file.
     """
 
-    def __init__(self, directory: str, rules: Any, form: Format) -> None:
+    def __init__(self, directory: str, rules: Any, form: Format, root: str = "") -> None:
         self._directory = directory
-        self._rules = rules
+        self._rules = {"root": root, **asdict(rules)}
         self._form = form
         self._lock = threading.Lock()
         self._meets = threading.local()
@@ -99,9 +119,7 @@ class Trace:
         name = f"{socket.gethostname()}-{self._pid}-{secrets.token_hex(4)}.jsonl".replace("/", "-")
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
         self._file = os.open(os.path.join(self._directory, name), flags, 0o644)
-        self._write(
-            "open", format=self._form.number, host=socket.gethostname(), pid=self._pid, rules=asdict(self._rules)
-        )
+        self._write("open", format=self._form.number, host=socket.gethostname(), pid=self._pid, rules=self._rules)
 
     def __del__(self) -> None:
         if self._file is not None:
