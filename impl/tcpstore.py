@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import os
 import socket
 import struct
 import threading
@@ -47,6 +48,11 @@ class Query(IntEnum):
     APPEND = 9
     CANCEL_WAIT = 12
     PING = 13
+    LIST_KEYS = 17
+
+
+ECHO = 0x52414C4C
+PING = struct.pack("=BI", Query.PING, ECHO)  # follows the requests that have no answer
 
 
 class NotAStoreError(DistNetworkError):
@@ -77,8 +83,8 @@ class _Line:
         self.close = self._socket.close
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self.send(Query.VALIDATE, struct.pack("=I", HELLO))
-            self.ping()
+            self.send(Query.VALIDATE, struct.pack("=I", HELLO) + PING)
+            self.pong()
         except (TimeoutError, ConnectionError) as error:
             self.close()
             raise self._foreign() from error
@@ -100,11 +106,9 @@ class _Line:
             raise self._foreign()
         return self._receive(length)
 
-    def ping(self) -> None:
-        """Wait until the store has carried out what was sent before."""
-        number = time.monotonic_ns() & 0xFFFFFFFF
-        self.send(Query.PING, struct.pack("=I", number))
-        if self.receive("=I") != number:
+    def pong(self) -> None:
+        """Wait until the store has carried out what was sent before a PING."""
+        if self.receive("=I") != ECHO:
             raise self._foreign()
 
     def _receive(self, length: int) -> bytes:
@@ -126,7 +130,7 @@ class _Line:
 
 
 class TcpStore(Store):
-    """torch's Store interface on the TCPStore at ``host``:``port``, but for queues and lists of keys.
+    """torch's Store interface on the TCPStore at ``host``:``port``, but for queues.
 
     Connects when it is first asked. Safe for several threads, which ask one after the other: who waits for a key keeps
     the others waiting, so give each of them a store of its own.
@@ -143,11 +147,12 @@ class TcpStore(Store):
         self.set_timeout(timeout)
         self._lock = threading.Lock()
         self._line: _Line | None = None
+        self._pid = os.getpid()
 
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
-        with self._asking(Query.SET, _key(key) + _text(value)) as line:
-            line.ping()
+        with self._asking(Query.SET, _key(key) + _text(value) + PING) as line:
+            line.pong()
 
     def get(self, key: Text) -> bytes:
         """The value of the key, waiting for it if need be."""
@@ -176,8 +181,8 @@ class TcpStore(Store):
 
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
-        with self._asking(Query.APPEND, _key(key) + _text(value)) as line:
-            line.ping()
+        with self._asking(Query.APPEND, _key(key) + _text(value) + PING) as line:
+            line.pong()
 
     def check(self, keys: Iterable[Text]) -> bool:
         """Are all keys there now?"""
@@ -186,7 +191,7 @@ class TcpStore(Store):
 
     def wait(self, keys: Iterable[Text], timeout: timedelta | None = None) -> None:
         """Wait until all keys are there."""
-        wanted, seconds = list(keys), (timeout or self.timeout).total_seconds()
+        wanted, seconds = list(keys), (self.timeout if timeout is None else timeout).total_seconds()
         with self._asking(Query.WAIT, _keys(wanted)) as line:
             allowed, line.deadline = line.deadline, time.monotonic() + seconds
             try:
@@ -207,6 +212,11 @@ class TcpStore(Store):
     def num_keys(self) -> int:
         with self._asking(Query.GETNUMKEYS, b"") as line:
             return line.receive("=q")
+
+    def list_keys(self) -> list[str]:
+        """The names of all keys. The store of an older torch does not know this request, and ends the connection."""
+        with self._asking(Query.LIST_KEYS, b"") as line:
+            return [line.text().decode(errors="replace").removeprefix("/") for _ in range(line.receive("=q"))]
 
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
         """The values of several keys, waiting for all of them."""
@@ -233,6 +243,9 @@ class TcpStore(Store):
     @contextmanager
     def _asking(self, query: Query, body: bytes) -> Iterator[_Line]:
         """The answer is to be read inside. A failure ends the connection: late answers would be taken for others."""
+        if self._pid != os.getpid():  # a fork would read its parent's answers
+            self._pid, self._lock = os.getpid(), threading.Lock()
+            self.close()
         with self._lock:
             deadline = time.monotonic() + min(ANSWER, self.timeout.total_seconds())
             try:

@@ -64,9 +64,22 @@ def test_a_wait_ends_with_the_key_or_in_time() -> None:
     for _ in range(2):  # the connection goes on
         with pytest.raises(dist.DistStoreError, match=r"not there after 0\.3 s: never"):
             ours.wait(["never"], SHORT)
+    with pytest.raises(dist.DistStoreError, match="not there after 0 s"):
+        ours.wait(["never"], timedelta(0))
     threading.Timer(0.2, other.set, ["soon", "v"]).start()
     assert ours.get("soon") == b"v"
     assert server is not None
+
+
+@isolated(60)
+def test_a_fork_has_a_connection_of_its_own() -> None:
+    server, store = serve(PORT), TcpStore("127.0.0.1", PORT)
+    store.multi_set(["parent", "fork"], ["parent", "fork"])
+    me = "parent" if (fork := os.fork()) else "fork"
+    right = all(store.get(me) == me.encode() for _ in range(500))
+    if not fork:
+        os._exit(not right)
+    assert (right, os.waitpid(fork, 0)[1], server is None) == (True, 0, False)
 
 
 def keep_silent(connection: socket.socket) -> None:
