@@ -10,7 +10,7 @@ from rallypoint.live import walks
 from rallypoint.live.coverage import Coverage, Row, possible_kinds
 from rallypoint.live.paths import UNPLAYABLE
 from rallypoint.live.record import MEET, Attempt, History, Record
-from rallypoint.live.run import HARNESS_FAILED, HOLDS
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.live.walks import PROFILES, WalksResult, judged
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as etcd

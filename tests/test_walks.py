@@ -17,7 +17,7 @@ from rallypoint.impl.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.live import faults, walks
 from rallypoint.live.paths import UNPLAYABLE
-from rallypoint.live.run import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.live.walks_wire import Numbers
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.walks import Graph, Transition, covering

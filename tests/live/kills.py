@@ -18,11 +18,11 @@ from pathlib import Path
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.record import History
-from rallypoint.live.run import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.live.scenes import Scene, planted
 from rallypoint.live.trace_file import Run
 from rallypoint.live.trace_judge import Judged, Judgement, judge_runs
 from rallypoint.live.trace_mutants import mutants
+from rallypoint.live.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rich.console import Console
 from rich.table import Table
 

@@ -22,8 +22,8 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live import paths
 from rallypoint.live.coverage import Coverage, Row, possible_kinds
 from rallypoint.live.paths import UNPLAYABLE, Chosen
-from rallypoint.live.run import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.live.shares import played
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.live.walks_player import DifferenceError, Player, plan, plan_of, timed
 from rallypoint.live.walks_seat import obedient
 from rallypoint.model.errors import UnusableError

@@ -1,0 +1,34 @@
+"""The four verdicts, and what no caller of next_rendezvous may ever be told."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from rallypoint.live.record import Met
+
+HOLDS, VIOLATED, NOT_CHECKED, HARNESS_FAILED = "holds", "violated", "not checked", "harness failed"
+
+
+def wrongly_returned(
+    sizes: tuple[int, int], number: int, one: Met, before: Iterable[tuple[int, Met]]
+) -> Iterator[tuple[str, str]]:
+    """What a worker met in, against what all had met in ``before``: each invariant that is broken, and how.
+
+    ``sizes``: min and max workers.
+    """
+    what = f"worker {number} met in version {one.version} as rank {one.rank} of {one.world}"
+    if not sizes[0] <= one.world <= sizes[1]:
+        yield "WorldBounds", f"{what}, not of {sizes[0]} to {sizes[1]}"
+    if not 0 <= one.rank < one.world:
+        yield "RanksDense", what
+    for other, theirs in before:
+        if theirs.version != one.version:
+            continue
+        if theirs.rank == one.rank:
+            yield "RankUnique", f"{what}, and so did worker {other}"
+        if theirs.world != one.world:
+            yield "WorldAgree", f"{what}, worker {other} as one of {theirs.world}"
+        if theirs.address != one.address:
+            yield "OneAddress", f"{what} at {one.address}, worker {other} at {theirs.address}"
