@@ -13,9 +13,11 @@ from typing import TypeAlias
 from rallypoint.model.dynamic import agent, fair, system
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.store import GONE
 from rallypoint.model.dynamic.system import Config, State
 from rallypoint.model.dynamic.worker import MEMBER, Worker
 from rallypoint.model.job import FAILED
+from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
 
 Check: TypeAlias = Callable[[Config, State], bool]
@@ -29,24 +31,27 @@ def judged(state: State) -> list[Worker]:
 
 def _lost(config: Config, state: State) -> bool:
     """The store has forgotten everything, so rounds are counted anew."""
-    return state.left.lost_runs < config.budget.lost_runs
+    hosts = (state.workers[slot] for slot in config.host)
+    died = any(host.pc == "crashed" or host.id != f"{slot_of(host)}.0" for host in hosts)
+    return died or state.left.lost_runs < config.budget.lost_runs
+
+
+def _strayed(config: Config, state: State) -> bool:
+    """The store has forgotten everything, and a rank 0 that it does not know has published an address."""
+    return state.history.stray and _lost(config, state)
 
 
 def _members(config: Config, state: State) -> list[Worker]:
-    """All for whom the handler has returned, in the rounds that are judged: if the store has forgotten everything,
-    without those that are told to meet again."""
-    here = [
-        worker
-        for worker in state.workers
-        if worker.pc in agent.HERE and not (_lost(config, state) and system.told(config, state, worker))
-    ]
-    rounds = {worker.version for worker in judged(state) if worker in here}
-    return [worker for worker in here if worker.version in rounds]
+    """All that are judged and for whom the handler has returned."""
+    return [worker for worker in judged(state) if worker.pc in agent.HERE]
 
 
 def _pairs(config: Config, state: State) -> list[tuple[Worker, Worker]]:
-    """Two members of one round."""
-    return [(a, b) for a, b in combinations(_members(config, state), 2) if a.version == b.version]
+    """Two members of one round, of which one at least is judged. Once rounds are counted anew, their numbers do not
+    tell them apart: then those of the round that is there."""
+    lost, now, members = _lost(config, state), state.store.document, _members(config, state)
+    here = [it for it in state.workers if it.pc in agent.HERE and not (lost and machine.is_broken(it, now))]
+    return [(a, b) for a, b in combinations(here, 2) if a.version == b.version and (a in members or b in members)]
 
 
 # ------------------------------------------------------------------------------------------------------- invariants
@@ -77,32 +82,34 @@ def world_agree(config: Config, state: State) -> bool:
 
 def world_bounds(config: Config, state: State) -> bool:
     """min <= world size <= max."""
-    low, high = config.rules.min_workers, config.rules.max_workers
-    return all(low <= (worker.world or 0) <= high for worker in _members(config, state))
+    sizes = ((system.rules_of(config, worker), worker.world or 0) for worker in _members(config, state))
+    return all(rules.min_workers <= world <= rules.max_workers for rules, world in sizes)
+
+
+def address_always_of_rank_0(config: Config, state: State) -> bool:
+    """``AddressOfRank0`` without its exception."""
+    return all(worker.address.partition("@")[0] == worker.roster[0] for worker in _members(config, state))
 
 
 def address_of_rank_0(config: Config, state: State) -> bool:
     """The address that a member returns is that of its round's rank 0 (unless the store has forgotten everything while
     one was published)."""
-    return _lost(config, state) or all(
-        worker.address.partition("@")[0] == worker.roster[0] for worker in _members(config, state)
-    )
+    return _strayed(config, state) or address_always_of_rank_0(config, state)
 
 
 def store_is_fresh(config: Config, state: State) -> bool:
-    """And it was made for this round: in an older store workers find the addresses of dead ones."""
+    """The address that a member returns was made for this round: in an older store workers find dead peers."""
     return all(worker.address.endswith(f"@{worker.version}") for worker in _members(config, state))
 
 
 def final_all_confirmed(config: Config, state: State) -> bool:
     """A round gets its address only when every node of ours that is still in it has seen it complete."""
-    return _lost(config, state) or not state.history.unconfirmed
+    return _strayed(config, state) or not state.history.unconfirmed
 
 
 def one_live_version(config: Config, state: State) -> bool:
     """At most one round has members that believe in it; a member of any other is told when it asks."""
-    members = [worker for worker in judged(state) if worker.pc in agent.HERE]
-    believe = {worker.version for worker in members if not system.told(config, state, worker)}
+    believe = {(it.version, it.roster) for it in _members(config, state) if not system.told(config, state, it)}
     return len(believe) <= 1
 
 
@@ -144,7 +151,8 @@ INVARIANTS: dict[str, Check] = {
 
 
 def _over(state: State) -> bool:
-    return state.store.document.closed
+    """The run is closed, or the host of its store has not come back."""
+    return state.store.document.closed or state.store.away == GONE
 
 
 def _trying(worker: Worker) -> bool:
@@ -156,13 +164,13 @@ def _trying(worker: Worker) -> bool:
 def lacks_a_member(config: Config, state: State) -> bool:
     """Some member's peers are not all members of its round."""
     here = {worker.id: worker.version for worker in state.workers if worker.pc in agent.HERE}
-    members = [worker for worker in judged(state) if worker.pc in agent.HERE]
+    members = _members(config, state)
     return not _over(state) and any(here.get(other) != worker.version for worker in members for other in worker.roster)
 
 
 def two_worlds(config: Config, state: State) -> bool:
     """There are members of two rounds."""
-    return not _over(state) and len({worker.version for worker in judged(state) if worker.pc in agent.HERE}) > 1
+    return not _over(state) and len({(worker.version, worker.roster) for worker in _members(config, state)}) > 1
 
 
 def somebody_waits(config: Config, state: State) -> bool:
@@ -178,7 +186,13 @@ def somebody_waits(config: Config, state: State) -> bool:
 
 def somebody_fails(config: Config, state: State) -> bool:
     """A healthy agent has ended by an exception."""
-    return any(docs.is_plain(worker.id) and "failed" in (worker.pc, worker.outcome) for worker in judged(state))
+    return any(docs.is_plain(worker.id) and "failed" in (worker.pc, worker.outcome) for worker in state.workers)
+
+
+def barrier_stands(config: Config, state: State) -> bool:
+    """An agent waits for the others' end, though no workers of its round run any more."""
+    running = {worker.version for worker in state.workers if worker.pc in (MEMBER, "closed")}
+    return any(worker.pc == agent.BARRIER and worker.version not in running for worker in judged(state))
 
 
 def too_many_rounds(config: Config, state: State) -> bool:
@@ -192,9 +206,29 @@ LIVENESS = {
         Liveness("MembersWhole", lacks_a_member),
         Liveness("OneWorld", two_worlds),
         Liveness("NobodyWaits", somebody_waits),
+        Liveness("BarrierEnds", barrier_stands),
         Liveness("RestartsEnd", too_many_rounds),
         Liveness("NobodyFails", somebody_fails),
     )
 }
-"""A round that has lost a member ends; the members come to be of one round; who comes gets in; that ends; and nobody is
-lost by it."""
+"""None of these lasts."""
+
+# -------------------------------------------------------------------------------------------------- must be violated
+
+
+def _nobody(it: Callable[[Worker], bool]) -> Check:
+    return lambda config, state: not any(map(it, state.workers))
+
+
+NEVER: dict[str, Check] = {
+    "NeverGrown": _nobody(lambda it: it.pc == MEMBER and bool(it.version) and len(it.roster) > 1),
+    "NeverSpare": lambda config, state: not state.store.document.spares,
+    "NeverTwoVersions": lambda config, state: not two_worlds(config, state),
+    "NeverLetGo": _nobody(lambda it: it.then == "wait"),
+    "NeverMismatch": _nobody(lambda it: it.pc == "mismatch"),
+    "NeverOverruled": _nobody(lambda it: it.pc == "overruled"),
+    "NeverFailureHeard": lambda config, state: state.store.document.outcome != FAILED or not _members(config, state),
+    "NeverMetAnew": lambda config, state: not (_lost(config, state) and _pairs(config, state)),
+    "AddressAlwaysOfRank0": address_always_of_rank_0,
+}
+"""Each is violated in a state that the properties above are about."""

@@ -9,29 +9,18 @@ members. ``waits_in_vain`` lets an agent go on: with our handler as soon as a pe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any
 
 from rallypoint.model.dynamic.store import Round, Store, also
 from rallypoint.model.dynamic.worker import MEMBER, Worker
-from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.relation import Move
 
 EXCHANGE, BARRIER = "exchange", "barrier"
 """Where a member is while its agent waits for the others; with workers it is at ``MEMBER``."""
 HERE = (EXCHANGE, MEMBER, BARRIER)
-
-Closing = Callable[[Worker, str], Worker]
-"""``start_closing`` of the node's machine."""
-
-
-class Act(NamedTuple):
-    """A step of an agent. ``cost`` names the budget that it draws on."""
-
-    action: str
-    store: Store
-    worker: Worker
-    cost: str | None = None
 
 
 def arrived(store: Store, worker: Worker) -> tuple[Store, Worker]:
@@ -46,19 +35,23 @@ def _round(store: Store, worker: Worker) -> Round:
     return store.of_round(worker.version or 0)
 
 
-def acts(store: Store, worker: Worker, in_vain: bool, close: Closing) -> Iterator[Act]:
-    """The steps of a member's agent. ``in_vain``: what it waits for will not come, and the handler's store says so."""
+def moves(its: Any, rules: Any, store: Store, worker: Worker, in_vain: bool) -> Iterator[Move]:
+    """The steps of a member's agent. ``its``: the node's machine. ``in_vain``: what the agent waits for will not come,
+    and the handler's store says so."""
     now, everybody = _round(store, worker), tuple(range(worker.world or 0))
     if worker.pc == EXCHANGE:
-        if worker.rank == 0 and now.here == everybody:
-            yield Act("StartWorkers", store.with_round(now._replace(numbered=True)), replace(worker, pc=MEMBER))
-        elif worker.rank and now.numbered:
-            yield Act("StartWorkers", store, replace(worker, pc=MEMBER))
+        if not store.away and (now.numbered if worker.rank else now.here == everybody):
+            yield Move("StartWorkers", store.with_round(now._replace(numbered=True)), replace(worker, pc=MEMBER))
         elif in_vain:
-            yield Act("LetGo", store, replace(worker, pc=MEMBER))
+            yield Move("BreakOff", store, rules.let_go(replace(worker, pc=MEMBER)))
     elif worker.pc == BARRIER:
-        if in_vain or now.done == everybody:
-            yield Act("LetGo" if now.done != everybody else "End", store, close(worker, SUCCEEDED))
+        if not store.away and now.done == everybody:
+            yield Move("End", store, its.start_closing(worker, SUCCEEDED))
+        elif in_vain:
+            yield Move("BreakOff", store, its.start_closing(worker, SUCCEEDED))
     else:
-        after = store.with_round(now._replace(done=also(now.done, worker.rank or 0)))
-        yield Act("Finish", after, replace(worker, pc=BARRIER), "finishes")
+        yield Move("Rejoin", store, its.reenter(rules, worker, worker.id), "rejoins")
+        yield Move("FailForGood", store, its.start_closing(worker, FAILED), "failures")
+        if not store.away:
+            after = store.with_round(now._replace(done=also(now.done, worker.rank or 0)))
+            yield Move("Finish", after, replace(worker, pc=BARRIER), "finishes")

@@ -21,8 +21,9 @@ class Document(NamedTuple):
     ``last_call``: a round with min nodes waits for more, until a deadline. ``waiting``: who is to be let in; the
     members meet again for that. ``spares``: who waits behind a full round. ``beating``: who has a heartbeat.
 
-    Ours alone: ``size``, with how many the round was completed (0: by a plain node, which leaves no word of it), and
-    ``outcome``, how the job has ended that the run was closed for ("": nobody says).
+    Ours alone: ``size``, with how many the round was completed (0: by a plain node, which leaves no word of it),
+    ``outcome``, how the job has ended that the run was closed for ("": nobody says), and ``bounds``, min and max of the
+    nodes of ours that it names (empty: none has come yet).
     """
 
     round: int = 0
@@ -35,6 +36,7 @@ class Document(NamedTuple):
     beating: tuple[str, ...] = ()
     size: int = 0
     outcome: str = ""
+    bounds: tuple[int, ...] = ()
 
 
 NOTHING = Document()

@@ -14,6 +14,8 @@ from rallypoint.model.dynamic.worker import MEMBER, Worker
 
 TIMED = {"LastCallOver": "LastCallEnds", "OthersStay": "OthersHaveStayed"}
 """Steps that take long against a request, and their names when time is fair."""
+STORE = -1
+"""Who owes it that a store which hangs answers again."""
 
 
 def is_off(worker: Worker) -> bool:
@@ -25,7 +27,7 @@ def most_rounds(config: Config) -> int:
     """The highest number of a round for which there is a reason: each node that comes, comes back, or goes."""
     left = config.budget
     comes = config.workers - 1 + left.restarts + left.pauses
-    return comes + left.crashes + left.pauses + left.rejoins + left.deadlines + left.lost_runs
+    return comes + left.crashes + left.pauses + left.rejoins + left.deadlines + left.lost_runs + left.hangs
 
 
 def steps(config: Config, state: State, ttls: bool) -> Iterator[tuple[int | None, Step]]:
@@ -39,28 +41,35 @@ def steps(config: Config, state: State, ttls: bool) -> Iterator[tuple[int | None
     for slot, worker in enumerate(state.workers):
         if (
             worker.pc == MEMBER
+            and not (state.store.away or worker.id in state.store.silent)
             and system.told(config, state, worker)
             and state.store.document.round <= most_rounds(config)
         ):
             again = system.machine_of(worker.id).reenter(system.rules_of(config, worker), worker, worker.id)
             workers = (*state.workers[:slot], again, *state.workers[slot + 1 :])
             possible.append(Step("MeetAgain", slot, state._replace(workers=workers)))
-    paid = [step.state.left != state.left or is_off(state.workers[step.slot or 0]) for step in possible]
-    awake = any(not cost and step.action not in TIMED for cost, step in zip(paid, possible, strict=True))
+    owed = [(_owed_by(state, step), step) for step in possible if step.action not in TIMED]
+    yield from owed
+    if any(who is not None for who, _ in owed):
+        return
     timed = [step for step in possible if step.action in TIMED and (ttls or not state.store.document.round)]
-    for cost, step in zip(paid, possible, strict=True):
-        if step.action not in TIMED:
-            yield None if cost else step.slot, step
-    if not awake:
-        yield from ((step.slot, step._replace(action=TIMED[step.action])) for step in timed)
-    if not awake and not timed:
+    yield from ((step.slot, step._replace(action=TIMED[step.action])) for step in timed)
+    if not timed:
         yield from _late(config, state)
+
+
+def _owed_by(state: State, step: Step) -> int | None:
+    if step.state.left != state.left:
+        return None
+    if step.slot is None:
+        return STORE
+    return None if is_off(state.workers[step.slot]) else step.slot
 
 
 def _late(config: Config, state: State) -> Iterator[tuple[int | None, Step]]:
     """The waits of plain nodes that time out. A spare waits for ever."""
     for slot, worker in enumerate(state.workers):
-        plain = docs.is_plain(worker.id) and worker.id not in state.store.document.spares
+        plain = docs.is_plain(worker.id) and worker.id not in state.store.document.spares and not is_off(worker)
         for move in system.moves(config, state.store, worker) if plain else ():
             if move.action == "TimeOut":
                 workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])

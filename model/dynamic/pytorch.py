@@ -172,6 +172,10 @@ def last_call_over(worker: Worker) -> Worker:
     return replace(worker, pc="complete")
 
 
+def has_deadline(worker: Worker) -> bool:
+    return worker.pc != MEMBER and not is_leaving(worker)
+
+
 def deadline(rules: Rules, worker: Worker) -> Worker:
     """The time to join is over, or that of a wait for a key of the round's store."""
     return fail(worker) if worker.version is not None else replace(worker, pc="sync", seen=None, then="late")
@@ -191,10 +195,6 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 def standing(rules: Rules, worker: Worker, view: View) -> Standing:
     """Only who waits calls a member back to meet again, room or not."""
     return Standing(len(_sanitized(rules, view).waiting), False, "")
-
-
-def waits_in_vain(rules: Rules, worker: Worker, view: View) -> bool:
-    return False
 
 
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:

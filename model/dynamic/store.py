@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import combinations
 from typing import NamedTuple, TypeAlias
 
 from rallypoint.model.dynamic.document import NOTHING, Document
@@ -111,12 +112,17 @@ class Round(NamedTuple):
     done: tuple[int, ...] = ()
 
 
+HUNG, GONE = "hung", "gone"
+
+
 class Store(NamedTuple):
-    """``silent``: the nodes of the document whose heartbeats do not change any more."""
+    """``silent``: the nodes of the document whose heartbeats do not change any more. ``away``: it answers nobody, for
+    a while (HUNG) or until its host starts again (GONE)."""
 
     document: Document = NOTHING
     rounds: tuple[Round, ...] = ()
     silent: tuple[str, ...] = ()
+    away: str = ""
 
     def of_round(self, number: int) -> Round:
         return next((one for one in self.rounds if one.number == number), Round(number))
@@ -137,10 +143,9 @@ def also(ranks: tuple[int, ...], rank: int) -> tuple[int, ...]:
 def views(store: Store, node: str, known: View | None) -> Iterator[View]:
     """What the node may be told of the document now. ``known``: by its last view it knows who was lost then."""
     silent = tuple(other for other in store.silent if other != node)
-    yield View(store.document, silent)
-    before = tuple(other for other in silent if known is not None and other in known.lost)
-    if before != silent:
-        yield View(store.document, before)
+    before = {other for other in silent if known is not None and other in known.lost}
+    for count in range(len(silent), -1, -1):
+        yield from (View(store.document, lost) for lost in combinations(silent, count) if before.issubset(lost))
 
 
 def enabled(store: Store, request: Request, view: View) -> bool:

@@ -17,10 +17,9 @@ from rallypoint.model.dynamic import agent, pytorch
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.store import Store, View, views
+from rallypoint.model.dynamic.store import GONE, HUNG, Store, View, views
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
-from rallypoint.model.job import FAILED
-from rallypoint.model.relation import Event, Move, Step, held_keys, steps
+from rallypoint.model.relation import Event, Move, Step, held_keys, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]
 
@@ -31,7 +30,8 @@ class Budget:
 
     ``pauses``: a node does nothing, and sends no heartbeat, for longer than others wait for one. ``rejoins``: a member
     meets again, because its workers have failed or because it is told to. ``finishes``: the workers of a node succeed;
-    ``failures``: they fail for good. ``lost_runs``: the store forgets everything.
+    ``failures``: they fail for good. ``deadlines``: a node gives up, or its agent is stopped. ``lost_runs``: the store
+    forgets everything; ``hangs``: it answers nobody for a while.
     """
 
     crashes: int = 0
@@ -43,27 +43,33 @@ class Budget:
     lost_replies: int = 0
     deadlines: int = 0
     lost_runs: int = 0
+    hangs: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
     """One bounded system. ``theirs``: the slots of plain nodes, with PyTorch's own handler. ``sharing``: as of
-    ``pytorch.Rules``."""
+    ``pytorch.Rules``. ``host``: the slot whose process serves the store, if any. ``others``: slots that were started
+    with ``other_bounds``."""
 
     rules: Rules
     workers: int
     budget: Budget
     theirs: tuple[int, ...] = ()
     sharing: bool = True
+    host: tuple[int, ...] = ()
+    others: tuple[int, ...] = ()
+    other_bounds: tuple[int, int] = (1, 1)
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Two things that must not have happened: a round got its address without the confirmation of a node of ours that
-    is in it, or was completed after the run was closed."""
+    """What has happened: a round got its address without the confirmation of a node of ours that is in it; one was
+    completed after the run was closed; one got its address from a node that the shared state did not name."""
 
     unconfirmed: bool = False
     reopened: bool = False
+    stray: bool = False
 
 
 class State(NamedTuple):
@@ -93,29 +99,45 @@ def machine_of(name: str) -> Any:
 
 def rules_of(config: Config, worker: Worker) -> Any:
     """The parameters of this node's machine."""
-    if not docs.is_plain(worker.id):
-        return config.rules
-    return pytorch.Rules(config.rules.min_workers, config.rules.max_workers, config.sharing)
+    rules = config.rules
+    if slot_of(worker) in config.others:
+        rules = replace(rules, min_workers=config.other_bounds[0], max_workers=config.other_bounds[1])
+    return pytorch.Rules(rules.min_workers, rules.max_workers, config.sharing) if docs.is_plain(worker.id) else rules
+
+
+def is_alive(worker: Worker) -> bool:
+    """The node takes part, or tries to."""
+    return worker.pc == MEMBER or worker.pc not in machine_of(worker.id).ENDED
 
 
 def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
-    """All steps of one node on this store, whatever the budget."""
-    its, rules = machine_of(worker.id), rules_of(config, worker)
+    """All steps of one node on this store, whatever the budget. The store ends with the process of its host."""
+    its, rules, is_host = machine_of(worker.id), rules_of(config, worker), slot_of(worker) in config.host
     if worker.pc == "crashed":
-        return (Move("Restart", store, its.fresh(next_id(worker)), "restarts"),)
+        return (Move("Restart", Store() if is_host else store, its.fresh(next_id(worker)), "restarts"),)
+    crash = Move("Crash", Store(away=GONE) if is_host else _silenced(store, worker.id), its.crash(worker), "crashes")
+    if not is_alive(worker):
+        return (*(_of_ended(rules, store, worker) if its is machine else ()), *((crash,) if is_host else ()))
     if worker.id in store.silent:
         awake = tuple(node for node in store.silent if node != worker.id)
         return (Move("Resume", store._replace(silent=awake), worker),)
-    if worker.pc in agent.HERE:
-        found = list(_of_member(its, rules, store, worker))
-    elif worker.pc in its.ENDED:
-        after = config.rules.leave(worker)
-        return () if after == worker else (Move("CloseForAll", store, after),)
-    else:
-        found = list(_of_seeker(its, rules, store, worker))
-    silent = {*store.silent, worker.id} & {*store.document.beating}
-    found.append(Move("Crash", store._replace(silent=tuple(sorted(silent))), its.crash(worker), "crashes"))
-    return tuple(found)
+    found = list((_of_member if worker.pc in agent.HERE else _of_seeker)(its, rules, store, worker))
+    if its is machine or pytorch.has_deadline(worker):
+        late = its.deadline(rules, worker)
+        found.append(Move("TimeOut", store if is_alive(late) else _silenced(store, worker.id), late, "deadlines"))
+    return (*found, crash)
+
+
+def _silenced(store: Store, node: str) -> Store:
+    return store._replace(silent=tuple(sorted({*store.silent, node} & {*store.document.beating})))
+
+
+def _of_ended(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    """Whose time was up may try again, as a spare always does."""
+    if worker.pc == "timed_out":
+        yield Move("Rejoin", store, machine.reenter(rules, worker, worker.id), "rejoins")
+    if (after := rules.leave(worker)) != worker:
+        yield Move("CloseForAll", store, after)
 
 
 def full_view(store: Store, worker: Worker) -> View:
@@ -125,13 +147,12 @@ def full_view(store: Store, worker: Worker) -> View:
 
 def _of_member(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
     view, member = full_view(store, worker), replace(worker, pc=MEMBER)
-    for act in agent.acts(store, worker, its.waits_in_vain(rules, member, view), its.start_closing):
-        yield Move(*act)
-    if worker.pc == MEMBER:
-        yield Move("Rejoin", store, its.reenter(rules, worker, worker.id), "rejoins")
-        yield Move("FailForGood", store, its.start_closing(worker, FAILED), "failures")
-    elif its is pytorch:
-        yield Move("TimeOut", store, pytorch.deadline(rules, worker), "deadlines")
+    in_vain = its is machine and (bool(store.away) or machine.waits_in_vain(rules, member, view))
+    yield from agent.moves(its, rules, store, worker, in_vain)
+    if store.away:
+        return
+    if its is machine and (noticed := machine.notice(rules, worker, view)) != worker:
+        yield Move("SeeClosed", store, noticed)
     request = its.upkeep(rules, member, view)
     if request is not None:
         after, reply = stores.apply(store, request, view)
@@ -139,6 +160,12 @@ def _of_member(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[M
 
 
 def _of_seeker(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
+    if its.owns_last_call(rules, worker):
+        yield Move("LastCallOver", store, its.last_call_over(worker))
+    if its is machine and machine.awaits_others(worker):
+        yield Move("OthersStay", store, machine.others_stay(rules, worker))
+    if store.away:
+        return
     if worker.pc == "publish" and not worker.address:
         worker = machine.addressed(worker, f"{worker.id}@{worker.version}")
     request, action = its.want(rules, worker), its.action(worker)
@@ -149,12 +176,6 @@ def _of_seeker(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[M
     if isinstance(request, stores.WRITES):
         after, _ = stores.apply(store, request, View(store.document))
         yield Move("LoseReply", after, worker, "lost_replies", request)
-    if its.owns_last_call(rules, worker):
-        yield Move("LastCallOver", store, its.last_call_over(worker))
-    if its is machine and machine.awaits_others(worker):
-        yield Move("OthersStay", store, machine.others_stay(rules, worker))
-    if not its.is_leaving(worker):
-        yield Move("TimeOut", store, its.deadline(rules, worker), "deadlines")
 
 
 def told(config: Config, state: State, worker: Worker) -> bool:
@@ -165,27 +186,28 @@ def told(config: Config, state: State, worker: Worker) -> bool:
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """The nodes for which this one sends heartbeats: itself, as long as it takes part or tries to."""
-    return () if worker.pc in machine_of(worker.id).ENDED and worker.pc != MEMBER else (worker.id,)
+    return (worker.id,) if is_alive(worker) else ()
 
 
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event, ...]:
     """All steps that no node takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
-    found = [
-        Event("Pause", store._replace(silent=tuple(sorted((*store.silent, node)))), "pauses", node)
-        for node in store.document.beating
-        if node in held and node not in store.silent
-    ]
-    return (*found, Event("LoseRun", Store(), "lost_runs")) if store != Store() else ()
+    if store.away:
+        return (Event("AnswerAgain", store._replace(away=""), None),) if store.away == HUNG else ()
+    awake = (node for node in store.document.beating if node in held and node not in store.silent)
+    found = [Event("Pause", _silenced(store, node), "pauses", node) for node in awake]
+    found.append(Event("Hang", store._replace(away=HUNG), "hangs"))
+    return tuple(found) if store == Store() else (*found, Event("LoseRun", Store(), "lost_runs"))
 
 
 def remember(rules: Rules, history: History, before: Store, after: Store) -> History:
     """The history after a step."""
     old, new = before.document, after.document
     completed = new.complete and (not old.complete or old.round != new.round)
-    published = [one for one in after.rounds if one.address and not before.of_round(one.number).address]
+    published = [one for one in after.rounds if one.address != before.of_round(one.number).address]
     return History(
         history.unconfirmed or any(not _confirmed(old, one) for one in published),
         history.reopened or (old.closed and completed),
+        history.stray or any(one.address.partition("@")[0] not in old.beating for one in published),
     )
 
 

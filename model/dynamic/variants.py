@@ -6,6 +6,11 @@ from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.worker import Rules, Worker, start_closing
 
 
+class _BoundsAgreed(Rules):
+    def bounds_agreed(self, worker: Worker, now: Document) -> bool:
+        return True
+
+
 class _Roster(Rules):
     def roster(self, now: Document) -> bool:
         return True
@@ -31,6 +36,11 @@ class _TellLoss(Rules):
         return False
 
 
+class _LetGo(Rules):
+    def let_go(self, worker: Worker) -> Worker:
+        return worker
+
+
 class _Spares(Rules):
     def spares(self, now: Document) -> int:
         return len(now.waiting)
@@ -47,11 +57,13 @@ class _Leave(Rules):
 
 
 VARIANTS: dict[str, type[Rules]] = {
+    "bounds_agreed": _BoundsAgreed,
     "roster": _Roster,
     "confirmed": _Confirmed,
     "address_per_round": _AddressPerRound,
     "watch": _Watch,
     "tell_loss": _TellLoss,
+    "let_go": _LetGo,
     "spares": _Spares,
     "all_expected": _AllExpected,
     "leave": _Leave,

@@ -7,6 +7,7 @@ PyTorch's own handler decides (``pytorch.py``). Driven as the machines of the ot
 A node decides by what is there, never by what has happened: a refused or repeated write leads to another look, no more.
 
     wait, enter     it makes the shared state name it: as a participant, as waiting, or as a spare; leave: it makes room
+    foreign         the nodes that are there have another --nnodes: it waits whether they are alive
     complete        the last call is over, or everybody who can be expected is in
     confirm         the round is complete, and this node has seen it
     gather, publish rank 0 waits until all nodes of ours have, and gives the round an address of its own
@@ -45,7 +46,8 @@ class Worker:
     ``seen``: the view that it decided by. ``version``: the number of its round; on its way, of the one it has left.
     ``roster``: the members of its round by rank. ``expected``: who is to be in the next one before its last call is cut
     short, beyond those that have asked; () if this node knows of nobody. ``address``: of rank 0. ``then``: how it ends
-    after leaving. ``outcome``: of the job, as it closes the run or has found it closed.
+    after leaving; "wait" for a member that must meet again. ``outcome``: of the job, as it closes the run or has found
+    it closed.
     """
 
     id: str
@@ -89,11 +91,16 @@ class Rules:
         if not 1 <= self.min_workers <= self.max_workers:
             raise ValueError(f"min_workers={self.min_workers}, max_workers={self.max_workers}: must be 1 <= min <= max")
 
+    def bounds_agreed(self, worker: Worker, now: Document) -> bool:
+        """Only nodes with the same min and max meet. Plain nodes do not say theirs."""
+        alone = all(node == worker.id or docs.is_plain(node) for node in now.beating)
+        return alone or now.bounds in ((), (self.min_workers, self.max_workers))
+
     def roster(self, now: Document) -> bool:
         """Nobody takes a place in a complete round that has lost a participant since: its ranks have a gap, or its
-        members different world sizes. A plain node leaves no word of the size; then a gap is all that can be seen."""
+        members different world sizes. A plain node leaves no word of the size; then only a gap shows, or too few."""
         ranks = sorted(rank for _, rank in now.participants)
-        return len(ranks) == now.size if now.size else ranks == list(range(len(ranks)))
+        return len(ranks) == now.size if now.size else ranks == list(range(max(len(ranks), self.min_workers)))
 
     def confirmed(self, worker: Worker) -> tuple[int, ...]:
         """Rank 0 gives its round an address once these have seen it complete. Plain nodes never say so."""
@@ -110,6 +117,10 @@ class Rules:
     def tell_loss(self, worker: Worker, now: Document) -> bool:
         """The members of a broken round meet again."""
         return is_broken(worker, now)
+
+    def let_go(self, worker: Worker) -> Worker:
+        """A member whose exchange of ranks was broken off meets again, even if its round is whole."""
+        return replace(worker, then="wait")
 
     def spares(self, now: Document) -> int:
         """For how many others a round's members meet again: only if there is room."""
@@ -137,6 +148,8 @@ def _entered(rules: Rules, worker: Worker, now: Document) -> Document:
     """The state that names the worker: it takes part, or waits to be let in, or waits behind a full round."""
     if worker.id in docs.inside(now):
         return now
+    if worker.id not in now.beating:
+        now = now._replace(bounds=(rules.min_workers, rules.max_workers))
     if now.complete:
         return (docs.asked if len(now.participants) < rules.max_workers else docs.spared)(now, worker.id)
     after = docs.joined(now, worker.id, rules.min_workers, rules.max_workers)
@@ -156,6 +169,8 @@ def _seek(rules: Rules, worker: Worker, view: View) -> Worker:
     now, me = _tidied(rules, worker, view), worker.id
     if now.closed:
         return _closed(worker, now)
+    if not rules.bounds_agreed(worker, now):
+        return Worker(me, "foreign", view)
     inside = docs.inside(now)
     if now.complete and me in inside and now.round != worker.version and rules.roster(now):
         roster, rank = docs.members(now), dict(now.participants)[me]
@@ -287,6 +302,7 @@ class Row(NamedTuple):
 
 TABLE: dict[str, Row] = {
     "wait": Row("Wait", lambda r, w: Await(w.seen), _look, "waiting"),
+    "foreign": Row("AwaitOthers", lambda r, w: Await(w.seen), _look, "waiting whether the other nodes are alive"),
     "enter": Row("Enter", lambda r, w: _swap(w, _entered(r, w, _now(r, w))), _look, "asking to take part"),
     "leave": Row("Leave", _want_leave, _look, "leaving a round"),
     "complete": Row("Complete", lambda r, w: _swap(w, _completed(_now(r, w))), _look, "completing the round"),
@@ -347,12 +363,14 @@ def last_call_over(worker: Worker) -> Worker:
 
 
 def awaits_others(worker: Worker) -> bool:
-    """A plain rank 0 may keep the address of an earlier round, and never publish one for this."""
-    return worker.pc == "find" and docs.is_plain(worker.roster[0])
+    """Nodes with other bounds may be dead; a plain rank 0 may keep an earlier address, and publish none."""
+    return worker.pc == "foreign" or (worker.pc == "find" and docs.is_plain(worker.roster[0]))
 
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
-    """It has had time enough (only for who waits for that)."""
+    """They have had time enough (only for who waits for that)."""
+    if worker.pc == "foreign":
+        return replace(worker, pc="mismatch")
     return Worker(worker.id, "withdraw", worker.seen, then="mismatch")
 
 
@@ -360,6 +378,8 @@ def deadline(rules: Rules, worker: Worker) -> Worker:
     """The time for the whole rendezvous is up: leave no trace, then give up (at once if that takes too long, too)."""
     if worker.pc == "withdraw":
         return Worker(worker.id, worker.then, outcome=worker.outcome)
+    if worker.pc == "foreign":
+        return others_stay(rules, worker)
     return Worker(worker.id, "withdraw", worker.seen, then="timed_out")
 
 
@@ -400,6 +420,8 @@ def standing(rules: Rules, worker: Worker, view: View) -> Standing:
     now = view.document
     if now.closed and now.outcome == FAILED:
         return Standing(1, True, NODE_FAILED)
+    if worker.then == "wait":
+        return Standing(1, True, f"the exchange of ranks in round {worker.version} was broken off")
     if worker.pc == "closed" or _may_finish(worker, now):
         return Standing(0, False, "")
     if now.closed or rules.tell_loss(worker, now):
@@ -451,6 +473,12 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
 
 def reason(rules: Rules, worker: Worker) -> str:
     """What the worker waits for, for logs, errors and status pages."""
+    if worker.pc in ("foreign", "mismatch") and worker.seen is not None:
+        low, high = worker.seen.document.bounds
+        return (
+            f"the run is for --nnodes={low}:{high}, and this node has --nnodes={rules.min_workers}:{rules.max_workers}"
+            ": give all nodes the same, or another job an --rdzv-id of its own"
+        )
     if worker.pc == "mismatch":
         return "PyTorch's handler, as rank 0, has given no address: set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 there"
     if worker.pc in ENDED:

@@ -67,6 +67,7 @@ def test_pytorchs_handler_does_not(budget: Budget, sharing: bool, broken: set[st
 
 
 NEEDED = {
+    "let_go": (2, Budget(hangs=1), "NobodyWaits"),
     "roster": (2, Budget(pauses=1), "RanksDense"),
     "confirmed": (2, Budget(), "FinalAllConfirmed"),
     "address_per_round": (2, Budget(rejoins=1), "StoreIsFresh"),
@@ -90,7 +91,7 @@ def test_who_has_met_before_waits_for_no_last_call() -> None:
     budget = Budget(rejoins=1)
     assert violated(Config(Rules(1, 3), 2, budget), ttls=False) == set()
     assert violated(Config(VARIANTS["all_expected"](1, 3), 2, budget), ttls=False) == {"NobodyWaits"}
-    assert NEEDED.keys() | {"all_expected"} == VARIANTS.keys()
+    assert NEEDED.keys() | {"all_expected", "bounds_agreed"} == VARIANTS.keys()
 
 
 # --- the machines -------------------------------------------------------------------------------------------------
@@ -100,6 +101,7 @@ SMALL = {
     "ours": Config(Rules(1, 2), 2, Budget(crashes=1, deadlines=1)),
     "paused": Config(Rules(1, 2), 2, Budget(pauses=1, finishes=2)),
     "mixed": MIXED,
+    "other bounds": Config(Rules(1, 2), 2, Budget(), others=(1,)),
     "plain": Config(Rules(1, 2), 2, Budget(deadlines=1, rejoins=1), theirs=(0, 1)),
 }
 
@@ -148,14 +150,14 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 
 def test_two_nodes_meet_request_by_request() -> None:
     rules, one, two = Rules(2, 2), machine.fresh("a"), machine.fresh("b")
-    alone = docs.joined(Document(), "a", 2, 2)
+    alone = docs.joined(Document(bounds=(2, 2)), "a", 2, 2)
     both = docs.completed(docs.joined(alone, "b", 2, 2), 2)
     assert both.participants == (("a", 0), ("b", 1))
     dialogue: Sequence[tuple[str, object, object]] = (
         ("a", Await(None), View(Document())),
         ("a", Swap(Document(), alone), View(alone)),
         ("b", Await(None), View(Document())),
-        ("b", Swap(Document(), docs.joined(Document(), "b", 2, 2)), View(alone)),  # refused: a was first
+        ("b", Swap(Document(), docs.joined(Document(bounds=(2, 2)), "b", 2, 2)), View(alone)),  # refused: a was first
         ("b", Swap(alone, both), View(both)),
         ("b", Confirm(0, 1), Done()),
         ("a", Await(View(alone)), View(both)),
