@@ -66,7 +66,7 @@ def _lines(judged: Judged) -> list[str]:
     """A run in words."""
     sources = judged.run.sources
     items = len(judged.timeline.trace.items)
-    lines = [f"{judged.verdict}: {judged.run.rules.root}, {len(sources)} files, {items} events"]
+    lines = [f"{judged.verdict}: {judged.run.root}, {len(sources)} files, {items} events"]
     if judged.replayed is not None:
         hidden = f"{judged.replayed.expiries} expiries and {judged.replayed.lost} writes without a reply inferred"
         lines[0] += f", {hidden}"
@@ -135,7 +135,7 @@ EVENTS = {Rules: _to_the_refused, worker3.Rules: _all}
 
 def _record(judged: Judged) -> dict[str, Any]:
     record: dict[str, Any] = {
-        "root": judged.run.rules.root,
+        "root": judged.run.root,
         "verdict": judged.verdict,
         "files": [str(source.path) for source in judged.run.sources],
         "cut": [str(source.path) for source in judged.run.sources if source.cut],

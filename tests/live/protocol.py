@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
-from rallypoint.live.record import MEET, Record
+from rallypoint.live.record import MEET, History, Record
 from rallypoint.tla.trace import Specification
 
 Where: TypeAlias = "tuple[int, int]"
@@ -57,6 +57,7 @@ class Past(ABC):
 
     worker: Any
     store: Any
+    index = "etcd index"
 
     def __init__(self, rules: Any, slots: int, lost: Sequence[Record]) -> None:
         self.rules = rules
@@ -74,7 +75,7 @@ class Past(ABC):
         if not self.same(record, reply):
             raise RejectedError(
                 event.where,
-                f", etcd index {record.index}: expected {reply}, found {record.reply} in reply to {record.request}",
+                f", {self.index} {record.index}: expected {reply}, found {record.reply} in reply to {record.request}",
                 "outcome",
                 str(reply),
             )
@@ -82,7 +83,7 @@ class Past(ABC):
         if record.kind == MEET or event.worker.pc == "crashed":
             self.workers[event.slot] = event.worker
         for name in self.broken(before):
-            text = f", etcd index {record.index}: expected {name} to hold after {record.request}"
+            text = f", {self.index} {record.index}: expected {name} to hold after {record.request}"
             raise RejectedError(event.where, text, name)
 
     @abstractmethod
@@ -133,6 +134,11 @@ class Protocol(ABC):
         """How an attempt of this name can start. ``first``: of its process."""
         return [self.machine.reenter(rules, old, name) for old in (self.worker(""), before)]
 
+    def closer(self, before: Any, found: Any) -> Any:
+        """How the attempt to close must start that has started as ``found``. ``before``: its process's worker."""
+        closer = self.worker(found.id, version=before.version)
+        return replace(self.machine.start_closing(closer, found.outcome), pc=found.pc)
+
     def events(self, rules: Any, worker: Any, cut: bool) -> Iterator[tuple[str, Any]]:
         """What can happen to a worker without a request, and the worker then. ``cut``: its last had no answer."""
         if self.machine.owns_last_call(rules, worker):
@@ -148,6 +154,14 @@ class Protocol(ABC):
     def noticed(self, rules: Any, worker: Any, record: Record) -> Any:
         """A member that has asked outside its machine."""
         return worker
+
+    def instead(self, rules: Any, worker: Any, record: Record) -> str:
+        """What was due in the place of a record outside the machine; "" if the record is right."""
+        return ""
+
+    def ordered(self, histories: Sequence[History]) -> Sequence[History]:
+        """The same items, with indexes that order the records of all workers."""
+        return histories
 
     def is_placed(self, record: Record) -> bool:
         """Etcd's index is known: from the reply, or from who saw the reply that was lost."""

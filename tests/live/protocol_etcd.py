@@ -184,4 +184,4 @@ class Etcd(Protocol):
         return found
 
 
-__all__ = ["Etcd"]
+PROTOCOL = Etcd()

@@ -145,4 +145,4 @@ class Etcd3(Protocol):
         return set() if found is None else {found[1].leader, *found[1].members}
 
 
-__all__ = ["Etcd3"]
+PROTOCOL = Etcd3()

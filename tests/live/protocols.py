@@ -1,14 +1,14 @@
-"""All protocols whose runs are recorded and judged: adding one means adding its line."""
+"""The protocols of ``spec/protocols.py``, as their recorded runs need them."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from rallypoint.live.protocol import Protocol
-from rallypoint.live.protocol_etcd import Etcd
-from rallypoint.live.protocol_etcd3 import Etcd3
+from rallypoint.spec import protocols
 
-PROTOCOLS: tuple[Protocol, ...] = (Etcd(), Etcd3())
+PROTOCOLS: dict[Protocol, protocols.Protocol] = {it.part("live.protocol_{}").PROTOCOL: it for it in protocols.PROTOCOLS}
+"""Each with its line in that list, which leads to its other parts."""
 _BY_RULES = {protocol.rules: protocol for protocol in PROTOCOLS}
 
 

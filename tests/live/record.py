@@ -66,6 +66,7 @@ class Record:
 
     ``number`` counts the records of one worker, ``kind`` says on whose behalf it was. ``after``: where the machine
     is then, None if it was not asked. ``by``: the id of its attempt, "" for the last one that began.
+    ``action``: of its machine. ``turn``: among the records with its index, where the record alone does not tell.
     """
 
     number: int
@@ -75,6 +76,8 @@ class Record:
     index: int
     after: Stand | None = None
     by: str = ""
+    action: str = ""
+    turn: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +145,10 @@ def decoded(kind: Any, data: Any) -> Any:
             return built(named, {name: value for name, value in data.items() if name != "is"})
     elif isinstance(data, list):
         if (many := types.get("tuple")) is not None:
-            return tuple(decoded(get_args(many)[0], item) for item in data)
+            kinds = get_args(many)
+            kinds = kinds[:1] * len(data) if kinds[-1] is ... else kinds
+            if len(kinds) == len(data):
+                return tuple(map(decoded, kinds, data))
     elif type(data).__name__ in types or (isinstance(data, int) and "float" in types):
         return data
     raise ValueError

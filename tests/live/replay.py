@@ -11,7 +11,7 @@ events (last call over, deadline) are inferred from the request that follows the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
@@ -38,6 +38,7 @@ def replay(rules: Any, histories: Sequence[History], others: Sequence[Any] = ())
     Raises RejectedError.
     """
     own = others or [rules] * len(histories)
+    histories = of(rules).ordered(histories)
     events = [event for slot, history in enumerate(histories) for event in replay_worker(own[slot], slot, history)]
     return _replay_store(rules, len(histories), events)
 
@@ -82,8 +83,7 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
 def _started(rules: Any, where: Where, before: Any, found: Any) -> Any:
     protocol = of(rules)
     if found.pc in protocol.closing:
-        closer = protocol.worker(found.id, version=before.version)
-        expected = [replace(protocol.machine.start_closing(closer, found.outcome), pc=found.pc)]
+        expected = [protocol.closer(before, found)]
     else:
         expected = protocol.starts(rules, before, found.id, where[1] == 0)
     if found not in expected:
@@ -93,8 +93,10 @@ def _started(rules: Any, where: Where, before: Any, found: Any) -> Any:
 
 
 def _noticed(rules: Any, where: Where, worker: Any, record: Record) -> Any:
-    """A member has asked outside its machine."""
+    """It has asked outside its machine."""
     protocol = of(rules)
+    if due := protocol.instead(rules, worker, record):
+        raise RejectedError(where, f": expected {due}, found {record.request} and {record.reply}", "request", due)
     try:
         return protocol.noticed(rules, worker, record) if worker.pc == protocol.machine.MEMBER else worker
     except BrokenDocumentError as error:
@@ -196,7 +198,7 @@ def _check_order(events: Sequence[Event]) -> None:
     for before, event in pairwise(of_thread):
         if event.place < before.place:
             least = before.record.index
-            text = f": expected an etcd index from {least} on, found {event.record.index}"
+            text = f": expected an index from {least} on, found {event.record.index}"
             raise RejectedError(event.where, text, "order", f"an index from {least} on")
 
 

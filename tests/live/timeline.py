@@ -38,7 +38,7 @@ def timeline(rules: Any, histories: Sequence[History], others: Sequence[Any] = (
     """The items of a run. A closer has a slot of its own, as has every history. ``others``: as of ``replay``."""
     slots = _Slots()
     placed: list[tuple[Place, int, int, Item]] = []
-    for number, history in enumerate(histories):
+    for number, history in enumerate(of(rules).ordered(histories)):
         slots.rules = others[number] if others else rules
         following = (0, 0)
         for place, known, source, item in reversed(list(_items(slots, history))):
@@ -99,7 +99,7 @@ def _items(slots: _Slots, history: History) -> Iterator[tuple[Place, bool, int, 
                 place = item.index, protocol.order(item)
                 if place[1] == LOOK and protocol.tells_late:
                     place = max(now, place)
-                now = now if item.kind == LEASE else max(now, (item.index, LOOK))
+                now = now if item.kind == LEASE else max(now, place, (item.index, LOOK))
             if kind:
                 slot = slots.names[item.by][0] if item.by else meeting if item.kind == MEET else own
                 after = item.after.pc if item.after else ""

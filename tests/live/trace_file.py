@@ -43,6 +43,7 @@ class Source:
     """
 
     path: Path
+    root: str
     rules: Any
     pid: int
     events: list[dict[str, Any]] = field(default_factory=list)
@@ -65,10 +66,14 @@ class Source:
 
 @dataclass(slots=True)
 class Run:
-    """The files of one run: those with the same directory in etcd."""
+    """The files of one run: those with the same root, which is its directory in etcd or its id."""
 
     rules: Any
     sources: list[Source]
+
+    @property
+    def root(self) -> str:
+        return self.sources[0].root
 
     @property
     def histories(self) -> list[History]:
@@ -104,9 +109,9 @@ def read_runs(paths: Iterable[Path]) -> list[Run]:
     runs: dict[str, Run] = {}
     for path in _files(paths):
         source = read(path)
-        run = runs.setdefault(source.rules.root, Run(source.rules, []))
+        run = runs.setdefault(source.root, Run(source.rules, []))
         if type(run.rules) is not type(source.rules) or (run.rules != source.rules and not of(run.rules).others):
-            where = f"{path} and {run.sources[0].path}: {source.rules.root}"
+            where = f"{path} and {run.sources[0].path}: {source.root}"
             raise UnusableError("one run with two sets of rules", where, "judge workers with other rules by themselves")
         run.sources.append(source)
     return list(runs.values())
@@ -159,7 +164,7 @@ class _Reading:
             event = checked(number, line)
             try:
                 if number == 0:
-                    self.source = Source(path, _rules(event), event["pid"], cut=cut)
+                    self.source = Source(path, *_opened(event), event["pid"], cut=cut)
                     began = event["wall"]
                     self._protocol = of(self.source.rules)
                 else:
@@ -190,7 +195,8 @@ class _Reading:
                 _, asked = self._asked.pop(event["to"])
                 event["reply"] = self._decoded(self._protocol.reply | None, event["reply"])
                 if event["reply"] is None and not event["reason"]:
-                    self._add(line, Waited(self._records, asked["request"], asked["by"]))
+                    if asked["kind"] == MEET:
+                        self._add(line, Waited(self._records, asked["request"], asked["by"]))
                     return
                 if event["reply"] is not None:
                     self._answered[asked["by"]] = len(self.source.history)
@@ -233,7 +239,10 @@ class _Reading:
         return worker
 
     def _record(self, line: int, asked: dict[str, Any], reply: Any, index: int) -> None:
-        self._add(line, Record(self._records, asked["kind"], asked["request"], reply, index, None, asked["by"]))
+        record = Record(
+            self._records, asked["kind"], asked["request"], reply, index, None, asked["by"], asked["action"]
+        )
+        self._add(line, record)
         self._records += 1
 
     def _add(self, line: int, item: Any) -> None:
@@ -263,10 +272,15 @@ def checked(number: int, line: bytes) -> dict[str, Any]:
     return event
 
 
-def _rules(event: dict[str, Any]) -> Any:
+def _opened(event: dict[str, Any]) -> tuple[str, Any]:
+    """The root of the run, and its rules."""
     if event["event"] != "open":
         raise ValueError(f"the first line is {event['event']!r}, not 'open'")
     known = {protocol.format: protocol for protocol in PROTOCOLS}
     if event["format"] not in known:
         raise ValueError(f"format {event['format']}, known is {' and '.join(map(str, known))}")
-    return built(known[event["format"]].rules, event["rules"], LATER)
+    kind, given = known[event["format"]].rules, event["rules"]
+    rules = built(kind, {name: it for name, it in given.items() if name != "root" or hasattr(kind, name)}, LATER)
+    if not isinstance(given.get("root"), str):
+        raise ValueError("its rules have no root")
+    return given["root"], rules
