@@ -21,8 +21,8 @@ from rich.table import Table
 from rich.text import Text
 
 HOLDS, VIOLATED, HARNESS_FAILED = "holds", "violated", "harness failed"
-NOT_REPRODUCED, REPAIRED = "not reproduced here", "repaired"
-STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red"}
+NOT_REPRODUCED, REPAIRED, NOT_CHECKED = "not reproduced here", "repaired", "not checked"
+STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red", NOT_CHECKED: "yellow"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,11 +37,11 @@ class Row:
     def on_upstream(self) -> str:
         """ "violated" is what the row claims, or "repaired" for the installed torch."""
         held = REPAIRED if self.defect.repaired_in(version("torch")) else NOT_REPRODUCED
-        return {True: held, False: VIOLATED, None: HARNESS_FAILED}[self.upstream.ok]
+        return _verdict(self.upstream, held)
 
     @property
     def on_ours(self) -> str:
-        return {True: HOLDS, False: VIOLATED, None: HARNESS_FAILED}[self.ours.ok]
+        return _verdict(self.ours, HOLDS)
 
     @property
     def good(self) -> bool:
@@ -52,16 +52,20 @@ class Row:
         return max(self.upstream.seconds, self.ours.seconds)
 
 
+def _verdict(outcome: Outcome, held: str) -> str:
+    return {True: held, False: VIOLATED, None: HARNESS_FAILED if outcome.played else NOT_CHECKED}[outcome.ok]
+
+
 @click.command("defects")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option("--list", "only_list", is_flag=True, help="Only list the defects.")
 @click.option("--area", type=click.Choice(AREAS), help="Only the defects of one area.")
 @json_option
 def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: Path | None) -> int:
-    """Show the defects of PyTorch's etcd modules, and the same scenarios on rallypoint's.
+    """Show the defects of PyTorch's rendezvous, and the same scenarios on rallypoint's.
 
-    Each scenario plays twice on a real etcd with real faults: with the unmodified class of the installed torch
-    ("upstream"), and with ours. ID is the id of a defect or of a public report. All scenarios take about ten minutes.
+    Each scenario plays twice with real servers and real faults: with the unmodified class of the installed torch
+    ("upstream"), and with ours. ID is the id of a defect or of a public report. All scenarios take about 15 minutes.
     The exit code is 0 if upstream fails in each of them, or is repaired in the installed torch, and ours never fails.
     """
     chosen = _chosen(ids, area)
@@ -135,7 +139,8 @@ def _list(chosen: list[Defect]) -> Table:
     table.add_column("required")
     for defect in chosen:
         repaired = f" (repaired in torch {defect.repaired})" if defect.repaired else ""
-        table.add_row(defect.id, " ".join(defect.reports), defect.area, defect.title + repaired, defect.required)
+        same = f" (the same defect as {defect.same_as})" if defect.same_as else ""
+        table.add_row(defect.id, " ".join(defect.reports), defect.area, defect.title + repaired + same, defect.required)
     return table
 
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 if TYPE_CHECKING:
-    from rallypoint.defects.stage import Side
+    from rallypoint.defects.stage import Stage
 
-AREAS = ("legacy", "etcd-v2", "store", "server")
+C10D = "c10d"
+AREAS = (C10D, "legacy", "etcd-v2", "store", "server")
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +25,7 @@ class Observation:
     seen: str
 
 
-Scenario: TypeAlias = "Callable[[Side], Observation]"
+Scenario: TypeAlias = "Callable[[Stage], Observation]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +33,8 @@ class Defect:
     """One row. ``title``: what upstream does; ``required``: the property that it breaks.
 
     ``seconds``: what the scenario takes on our side. ``bound``: when it is ended, on either side. ``reports``: the
-    public reports of the same thing. ``repaired``: the first version of torch without it, as "2.15".
+    public reports of the same thing. ``repaired``: the first version of torch without it, as "2.15". ``same_as``: the
+    row that shows the same defect on another backend.
     """
 
     id: str
@@ -43,6 +46,7 @@ class Defect:
     bound: float = 60.0
     reports: tuple[str, ...] = ()
     repaired: str = ""
+    same_as: str = ""
 
     def repaired_in(self, torch: str) -> bool:
         """Whether this version of torch, such as "2.16.0+cpu", is one without it."""
@@ -51,3 +55,12 @@ class Defect:
 
 def _release(version: str) -> list[int]:
     return [int(part) for part in version.split(".")[:2]]
+
+
+def _row(area: str, name: str, title: str, required: str, seconds: float, **more: Any) -> Callable[[Scenario], Defect]:
+    """A decorator that makes a row of a scenario."""
+    return partial(Defect, name, title, area, required, seconds, **more)
+
+
+of_c10d = partial(_row, C10D, bound=100)
+of_legacy, of_etcd_v2, of_store, of_server = (partial(_row, area) for area in AREAS[1:])

@@ -16,10 +16,16 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
+from multiprocessing.connection import Connection, wait
 from typing import IO, TYPE_CHECKING, Any
 
+from rallypoint.defects.record import C10D, Defect, Observation
+from rallypoint.defects.scenarios import DEFECTS
+from rallypoint.defects.stage import Side, Stage
+from rallypoint.live.network import NoNetworkError, isolated
 from rallypoint.live.nursery import ENVIRONMENT, READY
+from rallypoint.live.torchrun_agents import FORK
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:
@@ -30,11 +36,12 @@ MARGIN = 20.0  # seconds that the runner's process may take beyond a scenario's 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """``ok`` None: the scenario itself failed, and ``seen`` says how."""
+    """``ok`` None: the scenario itself failed, and ``seen`` says how; or it could not be ``played`` here."""
 
     ok: bool | None
     seen: str
     seconds: float
+    played: bool = True
 
 
 class Runner:
@@ -97,53 +104,41 @@ class Runner:
 # --- in the runner's process ----------------------------------------------------------------------------------------
 
 
-def _child(defect_id: str, side: str, place: str, report: int) -> None:
-    """Play the scenario and write the observation; never returns."""
+def _observed(defect: Defect, side: str) -> Observation:
+    with Stage(Side(side)) as stage:
+        return defect.run(stage)
+
+
+def _child(defect: Defect, side: str, place: str, report: Connection) -> None:
+    os.setsid()
+    os.environ["TMPDIR"] = tempfile.tempdir = place
+    observed = isolated(defect.bound)(_observed) if defect.area == C10D else _observed
     try:
-        os.setsid()
-        os.environ["TMPDIR"] = tempfile.tempdir = place
-        from rallypoint.defects.scenarios import DEFECTS
-        from rallypoint.defects.stage import Side
-
-        try:
-            found = DEFECTS[defect_id].run(Side(side))
-            answer: list[Any] = [found.ok, found.seen]
-        except BaseException as error:
-            answer = [None, f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"]
-        os.write(report, json.dumps(answer).encode())
-    finally:
-        os._exit(0)
+        report.send((*astuple(observed(defect, side)), True))
+    except NoNetworkError as error:
+        report.send((None, str(error), False))
+    except BaseException as error:
+        report.send((None, f"{type(error).__name__}: {' '.join(str(error).split())[-200:]}", True))
 
 
-def _play(defect_id: str, side: str, bound: float, orders: IO[bytes]) -> list[Any]:
-    """Fork, wait, sweep; what the child saw, and the seconds."""
+def _play(defect_id: str, side: str, bound: float, orders: IO[bytes]) -> Outcome:
+    """Fork, wait, sweep. No order is due meanwhile: if one can be read, they have been closed."""
     started = time.monotonic()
-    reading, writing = os.pipe()
+    reading, writing = FORK.Pipe()
     place = tempfile.mkdtemp(prefix="rallypoint-defect-")
-    pid = os.fork()
-    if pid == 0:
-        os.close(reading)
-        _child(defect_id, side, place, writing)
-    os.close(writing)
-    data = b""
+    child: Any = FORK.Process(target=_child, args=(DEFECTS[defect_id], side, place, writing))
+    child.start()
     try:
-        while (left := started + bound - time.monotonic()) > 0:
-            readable = select.select([reading, orders.fileno()], [], [], left)[0]
-            if orders.fileno() in readable:  # nothing is due: it has been closed
-                break
-            if reading in readable:
-                piece = os.read(reading, 65536)
-                data += piece
-                if not piece or data.endswith(b"]"):
-                    break
+        wait([reading, child.sentinel, orders.fileno()], bound)
     finally:
-        os.close(reading)
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+            os.killpg(child.pid, signal.SIGKILL)
+        child.kill()
+        child.join()
         _emptied(place)
     seconds = time.monotonic() - started
-    return [*(json.loads(data) if data.endswith(b"]") else [None, f"ended after {seconds:.0f} s"]), seconds]
+    ok, seen, played = reading.recv() if reading.poll() else (None, f"ended after {seconds:.0f} s", True)
+    return Outcome(ok, seen, seconds, played)
 
 
 def _emptied(place: str) -> None:
@@ -156,10 +151,9 @@ def _emptied(place: str) -> None:
 
 def serve() -> None:
     """Play what is ordered on stdin until it is closed."""
-    import rallypoint.defects.scenarios  # noqa: F401  (this and what follows: once for all children)
-    from rallypoint.impl import etcd_rendezvous, etcd_rendezvous_backend  # noqa: F401
+    import torch.distributed.run  # noqa: F401  (this and what follows: once for all children)
+    from rallypoint.impl import dynamic_rendezvous, etcd_rendezvous, etcd_rendezvous_backend  # noqa: F401
     from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs  # noqa: F401
-    from torch.distributed.elastic.rendezvous import registry  # noqa: F401
 
     orders = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115
     reports = os.dup(1)
@@ -167,7 +161,7 @@ def serve() -> None:
     os.write(reports, b"[]\n")
     while line := orders.readline():
         defect_id, side, bound = json.loads(line)
-        os.write(reports, json.dumps(_play(defect_id, side, bound, orders)).encode() + b"\n")
+        os.write(reports, json.dumps(astuple(_play(defect_id, side, bound, orders))).encode() + b"\n")
 
 
 if __name__ == "__main__":

@@ -9,26 +9,25 @@ from __future__ import annotations
 import importlib
 import json
 import os
-import queue
-import select
 import signal
-import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import cached_property
 from http.client import HTTPConnection
-from typing import TYPE_CHECKING, Any
+from multiprocessing.connection import Connection
+from typing import Any
 from urllib.parse import quote
 
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
 from rallypoint.live.proxy import Exchange, FaultProxy, Predicate
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
+from rallypoint.live.torchrun_agents import FORK
+from rallypoint.live.torchrun_agents import becomes as becomes  # noqa: PLC0414
+from rallypoint.live.torchrun_worker import end_with_parent
 
 UPSTREAM, OURS = "upstream", "ours"
 PACKAGES = {UPSTREAM: "torch.distributed.elastic.rendezvous", OURS: "rallypoint.impl"}
-BACKENDS = {UPSTREAM: ("etcd", "etcd-v2"), OURS: ("rallypoint-etcd", "rallypoint-etcd-v2")}
 CONSTANTS = {
     "setup_ttl": "CONST_ETCD_SETUP_TTL",
     "joinable_ttl": "CONST_ETCD_JOINABLE_EPHEMERAL_TTL",
@@ -47,7 +46,6 @@ class Side:
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_upstream = name == UPSTREAM
-        self.backend_name, self.dynamic_name = BACKENDS[name]
 
     def _module(self, name: str) -> Any:
         return importlib.import_module(f"{PACKAGES[self.name]}.{name}")
@@ -70,24 +68,29 @@ class Side:
 
     def handler(self, endpoint: str, min_nodes: int, max_nodes: int, **options: Any) -> Any:
         """A handler for the run "job", made as torch makes it. TTLs that are not scaled here stay at their defaults."""
-        from torch.distributed.elastic.rendezvous import RendezvousParameters
-
         config = {"timeout": 20, "last_call_timeout": 1, **options}
         for name, constant in CONSTANTS.items():
             if name in config and (self.is_upstream or name == DIRECTORY_TTL):
                 seconds = config.pop(name)
                 if self.is_upstream:
                     setattr(self.rendezvous, constant, seconds)
-        parameters = RendezvousParameters(
-            backend="etcd",
-            endpoint=endpoint,
-            run_id="job",
-            min_nodes=min_nodes,
-            max_nodes=max_nodes,
-            local_addr="127.0.0.1",
-            **config,
-        )
-        return self.rendezvous.create_rdzv_handler(parameters)
+        return self.rendezvous.create_rdzv_handler(parameters("etcd", endpoint, min_nodes, max_nodes, **config))
+
+    def named(self, backend: str) -> str:
+        """This side's name for one of PyTorch's backends."""
+        return backend if self.is_upstream else f"rallypoint-{backend}"
+
+    def registered(self, backend: str, *arguments: Any, **options: Any) -> Any:
+        """The handler that torchrun gets for this side's backend, and for ``parameters``."""
+        from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+        return get_rendezvous_handler(parameters(self.named(backend), *arguments, **options))
+
+
+def parameters(backend: str, endpoint: str, low: int = 1, high: int = 2, run_id: str = "job", **options: Any) -> Any:
+    from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+    return RendezvousParameters(backend, endpoint, run_id, low, high, **{"local_addr": "127.0.0.1", **options})
 
 
 class Attempt:
@@ -128,16 +131,6 @@ class Attempt:
         return f"{self.value!r} after {self.seconds:.1f} s"
 
 
-def becomes(condition: Callable[[], bool], seconds: float) -> bool:
-    """The condition comes true in time. For what etcd and other processes do, of which no event is sent here."""
-    end = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() >= end:
-            return False
-        time.sleep(0.05)
-    return True
-
-
 def writes(key: str, *texts: str) -> Predicate:
     """Picks the writes to a key (by its end) whose value holds all the texts."""
 
@@ -151,93 +144,79 @@ def writes(key: str, *texts: str) -> Predicate:
 class Participant:
     """A worker process of its own, to be killed or paused. Make it first: it is a fork, and forks want no threads."""
 
-    def __init__(self, side: Side) -> None:
-        self._socket, theirs = socket.socketpair()
-        self._lines = b""
-        self.pid = os.fork()
-        if self.pid == 0:
-            self._socket.close()
-            _participate(side, theirs)
+    def __init__(self, make: Callable[..., Any]) -> None:
+        self._pipe, theirs = FORK.Pipe()
+        self._process: Any = FORK.Process(target=self._obey, args=(make, theirs), daemon=True)
+        self._process.start()
         theirs.close()
 
-    def order(self, call: str, endpoint: str = "", min_nodes: int = 1, max_nodes: int = 1, **options: Any) -> None:
-        """Have it call a method: "rendezvous_barrier" on a new handler, later others on the same."""
-        self._socket.sendall(json.dumps([call, endpoint, min_nodes, max_nodes, options]).encode() + b"\n")
+    def order(self, call: str, *arguments: Any, **options: Any) -> None:
+        """Have it call a method of its handler, which it makes of the first order's arguments."""
+        self._pipe.send((call, arguments, options))
 
     def answer(self, seconds: float) -> Any:
-        """What the call returned; for an error its name and text. Raises TimeoutError."""
-        end = time.monotonic() + seconds
-        while b"\n" not in self._lines:
-            if not select.select([self._socket], [], [], max(0.0, end - time.monotonic()))[0]:
-                raise TimeoutError(f"the worker process did not answer in {seconds} s")
-            data = self._socket.recv(65536)
-            if not data:
-                raise EOFError("the worker process has ended")
-            self._lines += data
-        line, _, self._lines = self._lines.partition(b"\n")
-        return json.loads(line)
+        """What the call returned: of a meeting, rank and world size; of an error, name and text."""
+        if not self._pipe.poll(seconds):
+            raise TimeoutError(f"the worker process did not answer in {seconds} s")
+        return self._pipe.recv()
 
     def pause(self) -> None:
-        os.kill(self.pid, signal.SIGSTOP)
+        os.kill(self._process.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
-        os.kill(self.pid, signal.SIGCONT)
+        os.kill(self._process.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL, and reap."""
-        if self.pid:
-            os.kill(self.pid, signal.SIGKILL)
-            os.waitpid(self.pid, 0)
-            self.pid = 0
-            self._socket.close()
+        self._process.kill()
+        self._process.join()
+
+    @staticmethod
+    def _obey(make: Callable[..., Any], pipe: Connection) -> None:
+        end_with_parent()
+        handler: Any = None
+        while True:
+            call, arguments, options = pipe.recv()
+            try:
+                handler = handler or make(*arguments, **options)
+                answer = getattr(handler if hasattr(handler, call) else handler._rdzv_impl, call)()
+                pipe.send((answer.rank, answer.world_size) if call == "next_rendezvous" else answer)
+            except Exception as error:
+                pipe.send(f"{type(error).__name__}: {error}")
 
 
-def _participate(side: Side, sock: socket.socket) -> None:
-    """The life of a worker process: it ends with its creator, also in the midst of a call."""
-    orders: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    threading.Thread(target=_obey, args=(side, sock, orders), daemon=True).start()
-    for line in sock.makefile("rb"):
-        orders.put(json.loads(line))
-    os._exit(0)
+class Stage(ExitStack):
+    """One etcd of its own and a fault proxy in front of it, which start when they are first needed.
 
-
-def _obey(side: Side, sock: socket.socket, orders: queue.SimpleQueue[Any]) -> None:
-    handler: Any = None
-    while True:
-        call, endpoint, min_nodes, max_nodes, options = orders.get()
-        try:
-            if handler is None:
-                handler = side.handler(endpoint, min_nodes, max_nodes, **options)
-            answer = getattr(handler if hasattr(handler, call) else handler._rdzv_impl, call)()
-        except Exception as error:
-            answer = f"{type(error).__name__}: {error}"
-        sock.sendall(json.dumps(answer).encode() + b"\n")
-
-
-class Stage:
-    """One etcd of its own and a fault proxy in front of it; a context manager.
-
-    etcd advertises the proxy, so that a client which looks for other servers stays behind it; with ``advertised`` (a
-    URL) it advertises that. ``participants``: worker processes to fork before anything else.
+    etcd advertises the proxy, so that a client which looks for other servers stays behind it; or ``advertised``, a URL.
     """
 
-    def __init__(self, side: Side, *, participants: int = 0, advertised: str = "") -> None:
+    advertised = ""
+
+    def __init__(self, side: Side, *, participants: int = 0) -> None:
+        super().__init__()
         self.side = side
-        self.participants = [Participant(side) for _ in range(participants)]
+        self.participants = [self.participant() for _ in range(participants)]
+
+    def participant(self, make: Callable[..., Any] | None = None) -> Participant:
+        """``make`` makes its handler; by default, that of ``etcd``."""
+        made = Participant(make or self.side.handler)
+        self.callback(made.kill)
+        return made
+
+    @cached_property
+    def _started(self) -> tuple[EtcdServer, FaultProxy]:
         reserved = find_free_port()
-        advertised = advertised or f"http://127.0.0.1:{reserved.getsockname()[1]}"
-        self.server = EtcdServer(extra_args=["--advertise-client-urls", advertised])
-        self.server.start()
-        self.proxy = FaultProxy(("127.0.0.1", self.server.get_port()), reserved)
+        advertised = self.advertised or f"http://127.0.0.1:{reserved.getsockname()[1]}"
+        server = self.enter_context(EtcdServer(extra_args=["--advertise-client-urls", advertised]))
+        return server, self.enter_context(FaultProxy(("127.0.0.1", server.get_port()), reserved))
 
-    def __enter__(self) -> Self:
-        return self
+    @property
+    def server(self) -> EtcdServer:
+        return self._started[0]
 
-    def __exit__(self, *_: object) -> None:
-        for participant in self.participants:
-            participant.kill()
-        self.proxy.close()
-        self.server.stop()
+    @property
+    def proxy(self) -> FaultProxy:
+        return self._started[1]
 
     @property
     def direct(self) -> str:

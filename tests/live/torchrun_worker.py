@@ -1,6 +1,6 @@
 """The worker of ``torchrun_agents.py``: tells what it was given, and works until it is let go.
 
-With the argument "gloo" it forms a process group first, and tells the sum of the ones that all members contributed.
+If it is given a device, it forms a process group first, and tells the sum of the ones that all members contributed.
 """
 
 from __future__ import annotations
@@ -9,15 +9,20 @@ import ctypes
 import json
 import os
 import signal
-import sys
 import time
 from pathlib import Path
+
+PLACE, NODE, DEVICE = "RALLYPOINT_PLACE", "RALLYPOINT_NODE", "RALLYPOINT_DEVICE"
+
+
+def end_with_parent() -> None:
+    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 
 
 def main() -> None:
     agent = os.getppid()
-    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: a node is lost as a whole
-    place, node = Path(os.environ["RALLYPOINT_PLACE"]), os.environ["RALLYPOINT_NODE"]
+    end_with_parent()  # a node is lost as a whole
+    place, node = Path(os.environ[PLACE]), os.environ[NODE]
 
     def tell(total: int) -> None:
         met = {"node": node, "rank": int(os.environ["RANK"]), "world": int(os.environ["WORLD_SIZE"])}
@@ -27,16 +32,24 @@ def main() -> None:
             file.write(json.dumps(line) + "\n")
 
     tell(0)
-    if "gloo" in sys.argv:
+    if device := os.environ.get(DEVICE):
         import torch
         import torch.distributed as dist
 
-        dist.init_process_group("gloo")
-        total = torch.ones(1)
+        if device == "npu":
+            import torch_npu
+
+            # By rank: each agent of this machine has a worker of local rank 0.
+            torch_npu.npu.set_device(int(os.environ["RANK"]) % torch_npu.npu.device_count())
+        dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device])
+        total = torch.ones(1, device=device)
         dist.all_reduce(total)
-        tell(int(total))
+        tell(int(total.item()))
     while not (place / "go").exists() and os.getppid() == agent:
         time.sleep(0.05)
+    if device:
+        dist.barrier()
+        dist.destroy_process_group()
 
 
 if __name__ == "__main__":
