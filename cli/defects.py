@@ -10,14 +10,13 @@ from importlib.metadata import version
 from pathlib import Path
 
 import click
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import json_option, write_json
 from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
 from rallypoint.model.errors import UnusableError
-from rich.table import Table
 from rich.text import Text
 
 HOLDS, VIOLATED, HARNESS_FAILED = "holds", "violated", "harness failed"
@@ -71,7 +70,7 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
     chosen = _chosen(ids, area)
     console = wide_console()
     if only_list:
-        console.print(_list(chosen))
+        console.print(table("defects", ("id", "reports", "area", "upstream", "required"), map(_listed, chosen)))
         if json_file:
             write_json(json_file, {"defects": [_described(defect) for defect in chosen]})
         return 0
@@ -79,8 +78,8 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
     rows = []
     for row in _run(chosen):
         rows.append(row)
-        console.print(f"{row.defect.id}: {row.on_ours}, upstream {row.on_upstream}", highlight=False)
-    console.print(_table(rows))
+        console.print(f"{row.defect.id}: {row.on_ours}, upstream {row.on_upstream}")
+    console.print(table("track record", ("id", "what", "upstream", "rallypoint", "s"), map(_cells, rows), lines=True))
     good = bool(rows) and all(row.good for row in rows)
     summary = (
         f"rallypoint holds {sum(row.on_ours == HOLDS for row in rows)} of {len(rows)}, upstream fails "
@@ -130,30 +129,14 @@ def _reported(row: Row) -> dict[str, object]:
     return {**_described(row.defect), **sides}
 
 
-def _list(chosen: list[Defect]) -> Table:
-    table = Table(title="defects", title_justify="left")
-    table.add_column("id", no_wrap=True)
-    table.add_column("reports")
-    table.add_column("area", no_wrap=True)
-    table.add_column("upstream")
-    table.add_column("required")
-    for defect in chosen:
-        repaired = f" (repaired in torch {defect.repaired})" if defect.repaired else ""
-        same = f" (the same defect as {defect.same_as})" if defect.same_as else ""
-        table.add_row(defect.id, " ".join(defect.reports), defect.area, defect.title + repaired + same, defect.required)
-    return table
+def _listed(defect: Defect) -> tuple[str, ...]:
+    repaired = f" (repaired in torch {defect.repaired})" if defect.repaired else ""
+    same = f" (the same defect as {defect.same_as})" if defect.same_as else ""
+    return defect.id, " ".join(defect.reports), defect.area, defect.title + repaired + same, defect.required
 
 
-def _table(rows: list[Row]) -> Table:
-    table = Table(title="track record", title_justify="left", show_lines=True)
-    table.add_column("id", no_wrap=True)
-    table.add_column("what")
-    table.add_column("upstream")
-    table.add_column("rallypoint")
-    table.add_column("s", justify="right", no_wrap=True)
-    for row in rows:
-        theirs = Text.assemble((row.on_upstream, "" if row.on_upstream in (VIOLATED, REPAIRED) else "bold yellow"))
-        theirs.append(f": {row.upstream.seen}")
-        mine = Text.assemble((row.on_ours, STYLES[row.on_ours]), f": {row.ours.seen}")
-        table.add_row(row.defect.id, row.defect.title, theirs, mine, f"{row.seconds:.0f}")
-    return table
+def _cells(row: Row) -> tuple[object, ...]:
+    style = "" if row.on_upstream in (VIOLATED, REPAIRED) else "bold yellow"
+    theirs = Text.assemble((row.on_upstream, style), f": {row.upstream.seen}")
+    mine = Text.assemble((row.on_ours, STYLES[row.on_ours]), f": {row.ours.seen}")
+    return row.defect.id, row.defect.title, theirs, mine, round(row.seconds)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from importlib.metadata import version
@@ -11,10 +12,12 @@ from pathlib import Path
 import pytest
 from rallypoint.cli import defects
 from rallypoint.cli.main import main
+from rallypoint.defects import runner as runners
 from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
+from rallypoint.live import network
 
 QUICK, SLOW = 2, 6  # seconds
 
@@ -49,7 +52,7 @@ def test_upstream_does_not(defect: Defect, runner: Runner) -> None:
 def test_the_register_is_whole() -> None:
     assert len(DEFECTS) >= 25
     assert {defect.area for defect in DEFECTS.values()} == set(AREAS)
-    assert all(defect.run.__doc__ and defect.run.__doc__.startswith(defect.id) for defect in DEFECTS.values())
+    assert all(defect.run.__doc__ and defect.same_as in ("", *DEFECTS) for defect in DEFECTS.values())
 
 
 REPORTS = {
@@ -129,6 +132,16 @@ def test_what_upstream_has_repaired_is_no_failure(
         assert main(["defects", "E-K", "--json", str(report)]) == code
         [row] = json.loads(report.read_text())["defects"]
         assert (row["upstream"]["verdict"], row["repaired"]) == (verdict, "2.15")
+
+
+def test_without_a_network_of_its_own_a_row_is_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(network, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
+    reading, writing = os.pipe()
+    with open(reading, "rb") as orders, open(writing, "wb"):
+        outcome = runners._play("C-A", OURS, 30, orders)
+    row = defects.Row(DEFECTS["C-A"], outcome, outcome)
+    assert (row.on_ours, row.on_upstream, row.good) == ("not checked", "not checked", False)
+    assert "allow user namespaces" in outcome.seen
 
 
 def test_the_list(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,7 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
-from rallypoint.cli.doctor import probes
+from rallypoint.cli.doctor import probes, servers
 from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, examine, run
 from rallypoint.impl.etcd_server import EtcdServer
 
@@ -242,7 +242,7 @@ def test_without_a_compiler_there_is_no_emulation(monkeypatch: pytest.MonkeyPatc
 def found_on(server: EtcdServer, **access: str) -> tuple[Finding, Finding]:
     """What doctor finds on an etcd with these options."""
     options = json.dumps({"prefix": None, "protocol": "http", **access})
-    return probes.endpoint(server.get_endpoint(), options), probes.endpoint_api(server.get_endpoint(), options)
+    return servers.etcd(server.get_endpoint(), options), servers.etcd_api(server.get_endpoint(), options)
 
 
 def post(server: EtcdServer, path: str, **body: object) -> None:

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
 import click
 from rallypoint.cli.doctor.conditions import Condition, Verdict, examine
-from rallypoint.cli.doctor.probes import ENVIRONMENT, endpoint_probes
+from rallypoint.cli.doctor.probes import ENVIRONMENT
 from rallypoint.cli.shared.access_options import access_options
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import json_option, write_json
 from rallypoint.model.errors import UnusableError
-from rich.table import Table
 from rich.text import Text
 
 STYLES = {
@@ -40,7 +38,7 @@ def _host_and_port(ctx: click.Context, param: click.Parameter, value: str | None
     "--endpoint",
     metavar="HOST:PORT",
     callback=_host_and_port,
-    help="Check this etcd server, and what jobs on it need. Nothing is written to it.",
+    help="Check this etcd or TCPStore, and what jobs on it need. Nothing is written to it.",
 )
 @click.option(
     "--patches",
@@ -66,7 +64,12 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
         from rallypoint.cli.doctor.patches import show
 
         return show(wide_console(), json_file)
-    probes = endpoint_probes(*endpoint, access) if endpoint else ENVIRONMENT
+    user, probes = "rallypoint check needs", ENVIRONMENT
+    if endpoint:
+        from rallypoint.cli.doctor.servers import server_probes
+
+        server, probes = server_probes(*endpoint, access)
+        user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
     with console.status("looking") as status:
@@ -74,11 +77,11 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
             conditions.append(condition)
             if len(conditions) < len(probes):
                 status.update(f"looking at {probes[len(conditions)].name}")
-    console.print(_table(conditions))
-    user = "jobs on this etcd need" if endpoint else "rallypoint check needs"
+    shown = table("outside conditions", ("condition", "verdict", "found, and what to do"), map(_cells, conditions))
+    console.print(shown)
     unmet = [condition.name for condition in conditions if not condition.met]
     summary = f"not met: {', '.join(unmet)}" if unmet else f"everything that {user} is there"
-    console.print(summary, highlight=False, soft_wrap=True)
+    console.print(summary, soft_wrap=True)
     if json_file:
         found = [{**asdict(condition), "met": condition.met} for condition in conditions]
         write_json(json_file, {"usable": not unmet, "conditions": found})
@@ -89,14 +92,6 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
     return 1 if unmet else 0
 
 
-def _table(conditions: Sequence[Condition]) -> Table:
-    table = Table(title="outside conditions", title_justify="left")
-    table.add_column("condition", no_wrap=True)
-    table.add_column("verdict", no_wrap=True)
-    table.add_column("found, and what to do", overflow="fold")  # a path must stay whole, to be copied
-    for condition in conditions:
-        text = Text(condition.found)
-        if condition.todo:
-            text.append(f"\n→ {condition.todo}", style="bold")
-        table.add_row(condition.name, Text(condition.verdict.value, STYLES[condition.verdict]), text)
-    return table
+def _cells(condition: Condition) -> tuple[str, Text, Text]:
+    text = Text.assemble(condition.found, (f"\n→ {condition.todo}" if condition.todo else "", "bold"))
+    return condition.name, Text(condition.verdict.value, STYLES[condition.verdict]), text

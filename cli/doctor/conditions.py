@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
@@ -86,13 +86,19 @@ def examine(probes: Iterable[Probe]) -> Iterator[Condition]:
         yield Condition(probe.name, finding.verdict, finding.found, finding.todo, probe.only_for, seconds)
 
 
-def run(probe: Probe) -> Finding:
+def run(probe: Probe, environment: Mapping[str, str] | None = None) -> Finding:
     """The probe's finding, from a child process that is ended after ``probe.seconds``."""
-    code = f"import sys; sys.path[:] = {sys.path!r}; from {__name__} import answer; answer()"
+    path = "" if environment else f"import sys; sys.path[:] = {sys.path!r}; "
+    code = f"{path}from {__name__} import answer; answer()"
     command = [sys.executable, "-c", code, probe.ask.__module__, probe.ask.__name__, *probe.arguments]
     try:
         child = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True
+            command,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
         )
     except OSError as error:
         return Finding(
@@ -123,3 +129,4 @@ def answer() -> None:
     finding: Finding = getattr(importlib.import_module(sys.argv[1]), sys.argv[2])(*sys.argv[3:])
     with open(stdout, "w", encoding="utf-8") as file:
         json.dump([finding.verdict.value, finding.found, finding.todo], file)
+    os._exit(0)  # torch_npu's own end may hang where a device is in use

@@ -9,12 +9,8 @@ from __future__ import annotations
 import contextlib
 import importlib
 import json
-import os
 import pkgutil
 import re
-import signal
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -22,10 +18,11 @@ from types import ModuleType
 from typing import Any
 
 from rallypoint.cli.conform.npu import find_npu
+from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
+from rallypoint.cli.shared.console import table
 from rallypoint.cli.shared.json_file import write_json
 from rallypoint.model.errors import UnusableError
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 LONGEST = 180.0  # seconds for importing torch, its launcher and torch_npu on a busy machine
@@ -88,29 +85,10 @@ class Patches:
 
 def find_patches(environment: Mapping[str, str]) -> Patches:
     """Compare, in a process with the environment. Raises UnusableError if torch_npu cannot be imported there."""
-    child = subprocess.Popen(
-        [sys.executable, "-m", __name__],
-        env={**environment, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        start_new_session=True,
-    )
-    try:
-        out, err = child.communicate(timeout=LONGEST)
-    except subprocess.TimeoutExpired:
-        raise UnusableError(
-            f"torch_npu was not imported in {LONGEST:g} s", "doctor --patches", "see what holds it up"
-        ) from None
-    finally:
-        if child.poll() is None:
-            os.killpg(child.pid, signal.SIGKILL)
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                child.communicate(timeout=5)
-    if child.returncode:
-        last = err.decode(errors="replace").strip().rpartition("\n")[2]
-        raise UnusableError("torch_npu cannot be imported", last, "`rallypoint doctor` finds the cause")
-    found = json.loads(out)
+    answer = run(Probe("patches", compare, seconds=LONGEST), {**environment, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"})
+    if answer.verdict is not Verdict.OK:
+        raise UnusableError("torch_npu cannot be imported", answer.found, "`rallypoint doctor` finds the cause")
+    found = json.loads(answer.found)
     release = found["torch_npu"].partition("+")[0].partition(".post")[0]
     on_path = tuple(change for change in found["changes"] if _on_path(change))
     beside = len(found["changes"]) - len(on_path)
@@ -134,20 +112,16 @@ def show(console: Console, json_file: Path | None) -> int:
     if npu.environment is None:
         raise UnusableError("nothing to compare", npu.text, "see to that, then run this again")
     found = find_patches(npu.environment)
-    console.print(f"torch {found.torch}, torch_npu {found.torch_npu}; {npu.text}", highlight=False)
-    table = Table(title="changed by importing torch_npu, on the path of a rendezvous", title_justify="left")
-    table.add_column("change", overflow="fold")
-    table.add_column("verdict", no_wrap=True)
-    for change in found.changes:
-        new = change in found.unexpected
-        table.add_row(Text(change), Text("not expected", "bold red") if new else Text("expected", "green"))
-    for change in found.gone:
-        table.add_row(Text(change), Text("expected, not there", "yellow"))
-    console.print(table)
-    console.print(f"beside that path (collectives, process groups): {found.beside} changes", highlight=False)
+    console.print(f"torch {found.torch}, torch_npu {found.torch_npu}; {npu.text}")
+    verdicts = dict.fromkeys(found.changes, Text("expected", "green"))
+    verdicts |= dict.fromkeys(found.unexpected, Text("not expected", "bold red"))
+    verdicts |= dict.fromkeys(found.gone, Text("expected, not there", "yellow"))
+    title = "changed by importing torch_npu, on the path of a rendezvous"
+    console.print(table(title, ("verdict", "change"), ((verdict, change) for change, verdict in verdicts.items())))
+    console.print(f"beside that path (collectives, process groups): {found.beside} changes")
     good = found.expected is not None and not found.unexpected and not found.gone
     pinned = "" if found.expected else f"; nothing is pinned for torch_npu {found.torch_npu}, compared with the others"
-    console.print(f"{'as' if good else 'not as'} expected{pinned}", highlight=False)
+    console.print(f"{'as' if good else 'not as'} expected{pinned}")
     if json_file:
         report = {**asdict(found), "expected": sorted(found.expected or ()), "cann": npu.text, "as_expected": good}
         write_json(json_file, {**report, "unexpected": found.unexpected, "gone": found.gone})
@@ -199,9 +173,7 @@ def changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
     return sorted(told)
 
 
-def main() -> None:
-    stdout = os.dup(1)
-    os.dup2(2, 1)  # what else is printed is not the answer
+def compare() -> Finding:
     torch = importlib.import_module("torch")
     modules = list(_modules())
     before = _attributes(modules)
@@ -211,11 +183,4 @@ def main() -> None:
         "torch_npu": extension.__version__,
         "changes": changes(before, _attributes(modules)),
     }
-    with open(stdout, "w", encoding="utf-8") as file:
-        json.dump(found, file)
-        file.flush()
-        os._exit(0)  # torch_npu's own end may hang where a device is in use
-
-
-if __name__ == "__main__":
-    main()
+    return Finding(Verdict.OK, json.dumps(found))

@@ -10,28 +10,22 @@ import ctypes
 import importlib
 import importlib.metadata
 import importlib.util
-import json
 import os
 import platform
 import re
 import shutil
 import socket
-import ssl
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from http.client import HTTPConnection
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TypeVar
 
 from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict
-from rallypoint.model.errors import UnusableError
-
-if TYPE_CHECKING:
-    from rallypoint.impl.etcd_http import EtcdHttp
+from rallypoint.model.errors import Unavailable, UnusableError
 
 # CANN library -> the package that holds it, and the script that lets the loader find it.
 _TOOLKIT = ("the CANN toolkit", "its set_env.sh")
@@ -47,7 +41,6 @@ CANN_LIBRARIES: Mapping[str, tuple[str, str]] = {
     "libatb.so": _NNAL,
 }
 
-PATIENCE = 5  # seconds for an answer
 AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 
 Located = TypeVar("Located")
@@ -127,17 +120,19 @@ def etcd_binary() -> Finding:
 
 
 def embedded_v2() -> Finding:
+    from rallypoint.impl.etcd_http import Access, EtcdHttp
     from rallypoint.impl.etcd_server import EtcdServer
 
     server = EtcdServer()
     try:
         server.start(timeout=20)
         host, port = server.get_host(), server.get_port()
-        written = _http("PUT", host, port, "/v2/keys/rallypoint_doctor?value=1&prevExist=false")
-        if '"action":"create"' not in written:
-            return _without_v2(written)
+        http, deadline = EtcdHttp(Access(((host, port),))), time.monotonic() + 10
+        if not http.offered("/", deadline):
+            return Finding(Verdict.BROKEN, "no v2 API", "start etcd with --enable-v2; 3.6 and later have no v2 API")
+        http.call("PUT", "/rallypoint_doctor", {"value": "1"}, deadline)
         return Finding(Verdict.OK, f"started on {host}:{port}, made a key by the v2 API, stopped")
-    except (UnusableError, OSError) as error:
+    except (UnusableError, Unavailable, OSError) as error:
         return Finding(Verdict.BROKEN, f"the server did not serve: {error}", "see the reason; another etcd may do")
     finally:
         server.stop()
@@ -259,109 +254,6 @@ def crosshair() -> Finding:
     return _imported("crosshair", "crosshair-tool")
 
 
-def endpoint(where: str, options: str) -> Finding:
-    """``options``: those that get into etcd, as JSON."""
-    from rallypoint.impl.connections import Connections, NotConnectedError
-    from rallypoint.impl.etcd3_http import FULL
-    from rallypoint.impl.etcd_http import tls_of, trouble
-
-    try:
-        access = _connected(where, options)[0].access
-        [(host, port)] = access.endpoints
-        etcd = Connections(host, port, tls_of(access))
-    except UnusableError as error:
-        return Finding(Verdict.BROKEN, f"{error.what} ({error.where})", error.todo)
-
-    def ask(path: str) -> Any:
-        return json.loads(etcd.ask("GET", path, {}, b"", time.monotonic() + PATIENCE).content)
-
-    try:
-        version, health = ask("/version")["etcdserver"], ask("/health")
-        is_healthy, reason = health["health"] == "true", health.get("reason") or "it does not say why"
-    except NotConnectedError as error:
-        if isinstance(error.__cause__, TimeoutError):
-            todo = "see whether a firewall is on the way, or correct --endpoint"
-            return Finding(Verdict.MISSING, f"{where} cannot be reached: nobody answers at all", todo)
-        return Finding(
-            Verdict.MISSING,
-            f"{where}: {getattr(error.__cause__, 'strerror', error)}",
-            "start the server, or correct --endpoint",
-        )
-    except TimeoutError:
-        found = f"{where} takes connections, and does not answer within {PATIENCE} s"
-        return Finding(Verdict.BROKEN, found, "see whether etcd is stopped, overloaded, or short of disk or memory")
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        if access.protocol == "http" and _speaks_tls(host, port):
-            todo = "give --protocol https here, protocol=https to jobs, and cacert to both if its CA is your own"
-            return Finding(Verdict.BROKEN, f"{where} speaks TLS only", todo)
-        cause = trouble(error, where) if isinstance(error, OSError) else None
-        if isinstance(cause, UnusableError):
-            return Finding(Verdict.BROKEN, f"{cause.what} ({where})", cause.todo)
-        return Finding(Verdict.BROKEN, f"{where} answers, but not as an etcd does", "correct --endpoint")
-    if not is_healthy:
-        todo = "look at the other members: a majority of them has to live and reach each other"
-        found = f"etcd {version} answers that it is not healthy: {reason}"
-        return Finding(Verdict.BROKEN, found, FULL if "NOSPACE" in reason else todo)
-    return Finding(Verdict.OK, f"etcd {version} answers, and is healthy")
-
-
-def _connected(where: str, options: str) -> tuple[EtcdHttp, str]:
-    """A connection, and a key that jobs use."""
-    from rallypoint.cli.shared.etcd_access import connected
-    from rallypoint.impl.etcd_http import joined_key
-
-    given = json.loads(options)
-    http, settings = connected(where, given.pop("prefix"), given)
-    return http, joined_key(settings["etcd_prefix"], "run_")
-
-
-def _speaks_tls(host: str, port: int) -> bool:
-    context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent
-    try:
-        with socket.create_connection((host, port), timeout=PATIENCE) as plain, context.wrap_socket(plain):
-            return True
-    except ssl.SSLError as error:
-        return error.reason is not None and "ALERT" in error.reason  # it wants a client certificate
-    except OSError:
-        return False
-
-
-def endpoint_api(where: str, options: str) -> Finding:
-    """Which APIs there are, and whether they let this user in. Each has users of its own."""
-    from rallypoint.impl.access import is_open
-    from rallypoint.impl.etcd3_http import NO_V3, Etcd3Http
-    from rallypoint.impl.etcd_http import NO_V2, EtcdUnavailable
-
-    http, key = _connected(where, options)
-    refusals: dict[str, UnusableError] = {}
-    for name, api in (("v2", http), ("v3", Etcd3Http(http.access))):
-        try:
-            api.check(key, time.monotonic() + PATIENCE)
-        except UnusableError as error:
-            refusals[name] = error
-        except EtcdUnavailable as error:
-            return Finding(Verdict.BROKEN, f"{name}: {error}", "see etcd's log")
-    there = [name for name in ("v2", "v3") if name not in refusals or refusals[name].todo not in {NO_V2, NO_V3}]
-    if not there:
-        todo = "start etcd with --enable-v2, or with its gRPC gateway on, as it is by default"
-        return Finding(Verdict.BROKEN, "neither the v2 API nor v3 as JSON", todo)
-    found = {
-        "v2": "v2",
-        "v3": "v3, and no v2: for the backends rallypoint and rallypoint-etcd3",
-        "v2 v3": "v2 and v3: all backends work",
-    }[" ".join(there)]
-    refused = [name for name in there if name in refusals]
-    if refused and http.access.username:
-        first = refusals[refused[0]]
-        return Finding(Verdict.BROKEN, f"{' and '.join(refused)}: {first.what}", first.todo)
-    if len(there) == 2 and is_open(http, key, time.monotonic() + PATIENCE):
-        found += "; but only v3 asks for a user, and v2 lets in everybody"
-    elif refused:
-        found += "; etcd asks for a user: --username and --password-file try one"
-    return Finding(Verdict.OK, found)
-
-
 def _import(name: str, todo: str) -> ModuleType | Finding:
     try:
         return importlib.import_module(name)
@@ -386,21 +278,6 @@ def _located(find: Callable[[], Located], variable: str, tell: Callable[[Located
     except UnusableError as error:
         verdict = Verdict.BROKEN if os.environ.get(variable) else Verdict.MISSING
         return Finding(verdict, f"{error.what} ({error.where})", error.todo)
-
-
-def _http(method: str, host: str, port: int, path: str, body: str | None = None) -> str:
-    """The start of the reply's body, whatever its status. Raises OSError or HTTPException if there is no reply."""
-    connection = HTTPConnection(host, port, timeout=PATIENCE)
-    try:
-        connection.request(method, path, body)
-        return connection.getresponse().read(1 << 16).decode(errors="replace")
-    finally:
-        connection.close()
-
-
-def _without_v2(reply: str) -> Finding:
-    todo = "start etcd with --enable-v2; 3.6 and later have no v2 API"
-    return Finding(Verdict.BROKEN, f"no v2 API: the reply was {reply.strip()[:80]!r}", todo)
 
 
 ENVIRONMENT: Sequence[Probe] = (
@@ -428,13 +305,3 @@ ENVIRONMENT: Sequence[Probe] = (
     Probe("NPU", npu_devices, only_for="NPU workers on real devices"),
     Probe("crosshair", crosshair, only_for="symbolic property runs", seconds=60),
 )
-
-
-def endpoint_probes(host: str, port: int, access: Mapping[str, str | None]) -> Sequence[Probe]:
-    """What jobs need that meet on the etcd server that the user named, and gets into by these options."""
-    arguments = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}", json.dumps(access))
-    return (
-        *(probe for probe in ENVIRONMENT if probe.name in ("python", "python-etcd", "torch", "device autoload")),
-        Probe("endpoint", endpoint, arguments=arguments),
-        Probe("endpoint API", endpoint_api, needs=("endpoint",), arguments=arguments),
-    )

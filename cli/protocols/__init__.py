@@ -7,30 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rallypoint.cli.protocols import etcd, etcd3
-from rallypoint.cli.status.report import Report
-from rallypoint.impl.etcd_http import Access, Endpoints
+from rallypoint.cli.shared.runs import Runs
+from rallypoint.impl.etcd_http import Access
 from rallypoint.spec.sequence import Event
-
-
-class Runs(typing.Protocol):
-    """The live runs on one server. All calls raise UnusableError and EtcdUnavailable; nothing is written.
-
-    ``ABSENT``: what to do about a server without this protocol, as its UnusableError says it.
-    """
-
-    ABSENT: str
-
-    @property
-    def http(self) -> Endpoints: ...
-
-    def check(self, directory: str | None, deadline: float) -> None:
-        """May we look at this run (None: at all of them)?"""
-
-    def reports(self, *, leases: bool) -> Mapping[str, Report]:
-        """All runs by their directories. ``leases``: with what is left of them, where that takes more requests."""
-
-    def report(self, directory: str) -> Report | None:
-        """None: there is no such run."""
 
 
 class Words(typing.Protocol):
@@ -52,8 +31,8 @@ class Words(typing.Protocol):
 class Protocol(Words, typing.Protocol):
     """What each of the modules has."""
 
-    def Runs(self, access: Access, settings: Mapping[str, Any]) -> Runs:  # noqa: N802
-        """The live runs on a server."""
+    def live(self, access: Access, settings: Mapping[str, Any]) -> list[Runs]:
+        """Its live runs, on each kind of server that these options can mean."""
 
     def events(self, run: Any) -> tuple[Sequence[Event], Mapping[str, str]]:
         """A recorded run to be drawn, and shorter names for what its texts mention."""

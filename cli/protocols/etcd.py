@@ -12,10 +12,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from rallypoint.cli.shared.etcd_access import PATIENCE
+from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, Found, OnEtcd, Runs
 from rallypoint.cli.status.report import Report, member
 from rallypoint.impl.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
-from rallypoint.impl.identity import Met, began, members_in
+from rallypoint.impl.identity import Met, began, members_in, new_identity
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import outlook as future
@@ -105,25 +105,38 @@ def keys(state: State) -> list[tuple[str, str, bool]]:
 # --- live runs --------------------------------------------------------------------------------------------------------
 
 
-class Runs:
+def live(access: Access, settings: Mapping[str, Any]) -> list[Runs]:
+    return [EtcdRuns(access, settings)]
+
+
+class EtcdRuns(OnEtcd):
     """Below the settings' ``etcd_prefix``."""
 
     ABSENT = NO_V2
+    http: EtcdHttp
 
     def __init__(self, access: Access, settings: Mapping[str, Any]) -> None:
-        self.http, self._prefix = EtcdHttp(access, attempt_timeout=PATIENCE), settings["etcd_prefix"]
+        self.http, self.place = EtcdHttp(access, attempt_timeout=PATIENCE), settings["etcd_prefix"]
+        self.first = joined_key(self.place, "run_")
         self._rules = Rules(1, 1, keep_alive_ttl=settings["keep_alive_ttl"])
 
-    def check(self, directory: str | None, deadline: float) -> None:
-        self.http.check(directory or self._prefix, deadline)
+    def check(self, run_id: str | None) -> None:
+        self.http.check(self.keys_of(run_id)[0] if run_id else self.place, self.deadline())
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
-        read = at_once(self.http, self._prefix)
-        found = {directory: self._report(read, directory) for directory in runs(read, self._prefix)}
-        return {directory: report for directory, report in found.items() if report is not None}
+        read = at_once(self.http, self.place)
+        return {self.id_of(key): report for key in self._directories(read) if (report := self._report(read, key))}
 
-    def report(self, directory: str) -> Report | None:
-        return self._report(asking(self.http), directory)
+    def report(self, run_id: str) -> Report | None:
+        return next(filter(None, (self._report(asking(self.http), key) for key in self.keys_of(run_id))), None)
+
+    def collect(self, *, remove: bool) -> list[Found]:
+        read = at_once(self.http, self.place)
+        return [_collected(self.http, read, key, self.id_of(key), remove) for key in self._directories(read)]
+
+    def _directories(self, read: Read) -> list[str]:
+        found = read(self.place)
+        return sorted(node.key for node in found.node.children if node.key.startswith(self.first)) if found else []
 
     def _report(self, read: Read, directory: str) -> Report | None:
         found = look(read, directory)
@@ -160,6 +173,43 @@ def judged(rules: Rules, store: Store, seen: Report) -> Report:
         ),
         outcome=document.outcome or "",
     )
+
+
+def _collected(http: EtcdHttp, read: Read, directory: str, name: str, remove: bool) -> Found:
+    rules = Rules(1, 1, root=directory + "/rdzv")
+    why, text = _why_kept(read, directory, rules)
+    if why:
+        return Found(name, KEPT, why)
+    if not remove:
+        return Found(name, CAN_GO, "nobody lives there")
+    return _removed(http, directory, name, rules, text)
+
+
+def _why_kept(read: Read, directory: str, rules: Rules) -> tuple[str, str | None]:
+    """Why the run stays ("": it may go), and the text of its document."""
+    store = leases(read, directory)
+    if store is None:
+        return "no run: a key is in its place", None
+    try:
+        return future.kept_by(rules, store), store.value(active(rules))
+    except BrokenDocumentError as error:
+        return f"somebody else has written there: {error}", None
+
+
+def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str | None) -> Found:
+    """Take the document for ``setup_ttl`` seconds, in which nobody can join; look again; remove all at once."""
+    began, mine = time.monotonic(), docs.render(docs.setup(new_identity()))
+    guard = {"prevExist": "false"} if text is None else {"prevValue": text}
+    take = {"value": mine, "ttl": str(int(rules.setup_ttl)), **guard}
+    if not isinstance(http.call("PUT", active(rules), take, began + PATIENCE), Answer):
+        return Found(name, KEPT, "somebody has just come")
+    store = leases(asking(http), directory)
+    others = store is None or any(node.ttl for key, node in store.nodes if key != active(rules))
+    if others or time.monotonic() > began + PATIENCE / 2:
+        http.call("DELETE", active(rules), {"prevValue": mine}, time.monotonic() + PATIENCE)
+        return Found(name, KEPT, "somebody has just come" if others else "etcd answers too slowly to be sure")
+    http.call("DELETE", directory, {"recursive": "true"}, began + PATIENCE)
+    return Found(name, REMOVED, "nobody lived there")
 
 
 # --- what is read -----------------------------------------------------------------------------------------------------
@@ -208,12 +258,6 @@ def look(read: Read, directory: str) -> tuple[Store, Report] | None:
         if (None if now is None else now.node.value) == found.text:
             break
     return store, found
-
-
-def runs(read: Read, prefix: str) -> list[str]:
-    """The directories of the runs below a prefix."""
-    found, first = read(prefix), joined_key(prefix, "run_")
-    return sorted(node.key for node in found.node.children if node.key.startswith(first)) if found is not None else []
 
 
 def leases(read: Read, directory: str) -> Store | None:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from rallypoint.cli.shared.etcd_access import PATIENCE
+from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
 from rallypoint.impl.etcd3 import below, lease_id, node_of
 from rallypoint.impl.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
@@ -115,24 +115,30 @@ def keys(state: State) -> list[tuple[str, str, bool]]:
 # --- live runs --------------------------------------------------------------------------------------------------------
 
 
-class Runs:
+def live(access: Access, settings: Mapping[str, Any]) -> list[Runs]:
+    return [Etcd3Runs(access, settings)]
+
+
+class Etcd3Runs(OnEtcd):
     """Below the settings' ``etcd_prefix``."""
 
     ABSENT = NO_V3
+    TIDY = "over the v3 API, all keys of a run have leases"
+    http: Etcd3Http
 
     def __init__(self, access: Access, settings: Mapping[str, Any]) -> None:
-        self.http = Etcd3Http(access, attempt_timeout=PATIENCE)
-        self._first = joined_key(settings["etcd_prefix"], "run_")
+        self.http, self.place = Etcd3Http(access, attempt_timeout=PATIENCE), settings["etcd_prefix"]
+        self.first = joined_key(self.place, "run_")
 
-    def check(self, directory: str | None, deadline: float) -> None:
-        self.http.check(f"{directory}{ROOT}/" if directory else self._first, deadline)
+    def check(self, run_id: str | None) -> None:
+        self.http.check(f"{self.keys_of(run_id)[0]}{ROOT}/" if run_id else self.first, self.deadline())
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
-        seen = _looks(self.http, (self._first,), self._first.count("/"), time.monotonic() + PATIENCE)
-        return {place: report_of(place, self._with_leases(one) if leases else one) for place, one in seen.items()}
+        seen = _looks(self.http, (self.first,), self.first.count("/"), time.monotonic() + PATIENCE).items()
+        return {self.id_of(key): report_of(key, self._with_leases(one) if leases else one) for key, one in seen}
 
-    def report(self, directory: str) -> Report | None:
-        """The run below ``directory``; None if there is none. Raises EtcdUnavailable, UnusableError."""
+    def report(self, run_id: str) -> Report | None:
+        directory = self.keys_of(run_id)[0]
         places = f"{directory}{ROOT}/", f"{directory}{MET}/"
         seen = _looks(self.http, places, directory.count("/"), time.monotonic() + 2 * PATIENCE).get(directory)
         return None if seen is None else report_of(directory, self._with_leases(seen))

@@ -9,16 +9,16 @@ from __future__ import annotations
 import difflib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NoReturn
 
 import click
-from rallypoint.cli.shared.console import columns, wide_console
-from rallypoint.cli.shared.etcd_access import etcd_options
+from rallypoint.cli.shared.console import columns, table, wide_console
 from rallypoint.cli.shared.json_file import json_option, write_json
+from rallypoint.cli.shared.sight import Sight, sight_options
 from rallypoint.cli.status.report import Member, Report, clock, span
-from rallypoint.cli.status.sight import Sight
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.outlook import Prospect
@@ -33,9 +33,9 @@ ROWS = 40  # members that are listed; --json has all
 
 
 @click.command("status")
-@etcd_options
+@sight_options
 @click.option("--run-id", help="The id of the run: torchrun's --rdzv-id.")
-@click.option("--watch", is_flag=True, help="Follow the run until Ctrl-C. Nothing is written to etcd.")
+@click.option("--watch", is_flag=True, help="Follow the run until Ctrl-C. Nothing is written to it.")
 @click.option("--metrics", is_flag=True, help="Print metrics for Prometheus instead.")
 @click.option(
     "--keep-alive-ttl",
@@ -44,19 +44,16 @@ ROWS = 40  # members that are listed; --json has all
     help="The keep_alive_ttl of the run in seconds. It is needed to tell when a lease was renewed.",
 )
 @json_option
-def command(
-    endpoint: str, run_id: str | None, prefix: str, watch: bool, metrics: bool, json_file: Path | None, **options: str
-) -> int:
+def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: str) -> int:
     """Show a run: its state, who is missing since when, and what happens next.
 
     Without --run-id, this lists all runs. The exit code is 0, or 1 if the run's document is broken or in a state that
-    the protocol cannot reach. It is 2 with one line on stderr if etcd cannot be used, or has no such run. With --watch,
-    it is 0 after Ctrl-C.
+    the protocol cannot reach. It is 2 with one line on stderr if the server cannot be used, or has no such run. With
+    --watch, it is 0 after Ctrl-C.
     """
     if watch and (metrics or run_id is None):
         raise UnusableError("nothing to follow", "--watch", "give --run-id, and leave out --metrics")
-    sight = Sight(endpoint, prefix, options)
-    try:
+    with closing(Sight(**options)) as sight:
         if watch:
             return _follow(sight, str(run_id), json_file)
         all_of_it = metrics or json_file is not None
@@ -73,24 +70,20 @@ def command(
             described = {name: _described(sight, name, report) for name, report in reports.items()}
             write_json(json_file, {"runs": described} if run_id is None else described[run_id])
         return 1 if any(report.doubts for report in reports.values()) else 0
-    finally:
-        sight.close()
 
 
 def _one_report(sight: Sight, run_id: str) -> Report:
     report = sight.report(run_id)
     if report is None:
-        others = sight.names()
+        others = []
+        with suppress(UnusableError):
+            others = list(sight.reports(leases=False))
         near = difflib.get_close_matches(run_id, others, n=10, cutoff=0) or others[:10]
         there = f"there are {', '.join(near)}{', ...' if len(others) > 10 else ''}" if others else "there is none"
         todo = "check --run-id, and --prefix if the job has an etcd_prefix of its own"
-        where = f"{sight.prefix} on {sight.endpoint}: {there}{_unseen(sight)}"
+        where = f"{sight.first.place} on {sight.first.endpoint}: {there}{sight.unseen}"
         raise UnusableError(f"no run '{run_id}'", where, todo)
     return report
-
-
-def _unseen(sight: Sight) -> str:
-    return f"; not all could be seen: {sight.refused}" if sight.refused else ""
 
 
 def _show_all(reports: Mapping[str, Report], sight: Sight) -> None:
@@ -100,11 +93,11 @@ def _show_all(reports: Mapping[str, Report], sight: Sight) -> None:
         state = f"{one.state}: cannot be reached" if one.doubts and not one.broken else one.state
         since = "" if one.since is None else clock(one.since)
         rows.append((name, state, str(len(one.missing) or ""), since))
-    click.echo(f"runs in {printable(sight.prefix)}")
+    click.echo(f"runs in {printable(sight.first.place)}")
     for line in columns(rows) if reports else ():
         click.echo(line)
     shows = "; --run-id shows one" if reports else ""
-    click.echo(f"{len(reports)} runs{shows}{printable(_unseen(sight))}")
+    click.echo(f"{len(reports)} runs{shows}{printable(sight.unseen)}")
 
 
 # --- how it is shown --------------------------------------------------------------------------------------------------
@@ -115,12 +108,7 @@ def _shown(sight: Sight, run_id: str, report: Report) -> Group:
     if report.members:
         parts.append(_members(report.members))
     if prospects := report.prospects():
-        table = Table(title="what can happen next", title_justify="left")
-        for name in ("who", "what", "when"):
-            table.add_column(name, overflow="fold")
-        for row in _next(report, prospects):
-            table.add_row(*map(printable, row))
-        parts.append(table)
+        parts.append(_table("what can happen next", ("who", "what", "when"), _next(report, prospects)))
     if report.doubts:
         parts += [Text.assemble(("cannot be reached: ", "bold red"), printable(doubt)) for doubt in report.doubts]
         parts.append(Text(_advice(report), "bold"))
@@ -131,7 +119,7 @@ def _shown(sight: Sight, run_id: str, report: Report) -> Group:
 
 def _facts(sight: Sight, run_id: str, report: Report) -> Table:
     facts = Table.grid(padding=(0, 2))
-    facts.add_row("run", printable(f"{run_id} ({report.directory} on {sight.endpoint})"))
+    facts.add_row("run", printable(f"{run_id} ({report.directory} on {sight.first.endpoint})"))
     facts.add_row("state", Text(printable(report.state), "bold"))
     if report.missing:
         more = len(report.missing) - 10
@@ -157,15 +145,18 @@ def _facts(sight: Sight, run_id: str, report: Report) -> Table:
 
 
 def _members(members: tuple[Member, ...]) -> Table:
-    table = Table(title="who takes part", title_justify="left")
-    for name in ("who", "role", "lease", "here since"):
-        table.add_column(name, overflow="fold")
-    for one in sorted(members, key=lambda one: one.alive)[:ROWS]:  # the lost ones first
-        since = "" if one.since is None else clock(one.since)
-        table.add_row(*map(printable, (one.who, one.role, _lease(one), since)))
+    first = sorted(members, key=lambda one: one.alive)[:ROWS]  # the lost ones
+    rows = ((one.who, one.role, _lease(one), "" if one.since is None else clock(one.since)) for one in first)
+    made = _table("who takes part", ("who", "role", "lease", "here since"), rows)
     if len(members) > ROWS:
-        table.caption = f"and {len(members) - ROWS} more (--json FILE has all)"
-    return table
+        made.caption = f"and {len(members) - ROWS} more (--json FILE has all)"
+    return made
+
+
+def _table(title: str, heads: Sequence[str], rows: Iterator[Sequence[str]]) -> Table:
+    made = table(title, heads, (list(map(printable, row)) for row in rows))
+    made.columns[0].no_wrap = False  # names can be long
+    return made
 
 
 def _lease(one: Member) -> str:
@@ -205,7 +196,7 @@ def _described(sight: Sight, run_id: str, report: Report) -> dict[str, Any]:
     return {
         "run_id": run_id,
         "directory": report.directory,
-        "endpoint": sight.endpoint,
+        "endpoint": sight.first.endpoint,
         "status": report.status,
         "state": report.state,
         "outcome": report.ended or None,
@@ -249,7 +240,7 @@ def _watch(
     while True:
         started = time.monotonic()
         try:
-            report, said = sight.report(run_id), f"waiting for a run '{run_id}' in {sight.prefix}{_unseen(sight)}"
+            report, said = sight.report(run_id), f"waiting for a run '{run_id}' in {sight.first.place}{sight.unseen}"
         except UnusableError as error:
             report, said = None, str(error)
         if report is None:

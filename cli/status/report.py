@@ -1,7 +1,7 @@
 """What an operator is told of a run: how it stands, who is missing, since when, and what happens next and when.
 
-May live here: sentences and times for people, of whichever protocol. Must not live here: how a run is read (a file for
-each protocol: ``etcd.py``, ``etcd3.py``), or how any of it is laid out (``command.py``).
+May live here: sentences and times for people, of whichever protocol. Must not live here: how a run is read
+(``cli/protocols``), or how any of it is laid out (``command.py``).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 
 TIMEOUT = 900  # seconds that torchrun gives a rendezvous where its user says nothing
 LAST_CALL = 30  # seconds of a last call by default
+MOST = 100_000  # nodes of a run; a larger number is a stranger's
 WAITING = "waiting"
 
 
@@ -48,6 +49,8 @@ class Report:
     ``called``: when the owner of a last call began. ``met``: who met last, and in which version. ``outcome``: of the
     job, once the run is closed. ``awaited``: for whom or what it waits. ``prospects``: what can happen next.
     ``doubts``: why the model cannot be in this state; () if it can, None if nobody has judged that.
+    ``nameless``: how many are missing of whom the run keeps no name. ``own_then``: in the place of ``then``.
+    ``lowest`` is 0 where the run does not say.
     """
 
     directory: str
@@ -74,11 +77,13 @@ class Report:
     prospects: Callable[[], Sequence[Prospect]] = tuple
     doubts: tuple[str, ...] | None = None
     broken: str = ""
+    nameless: int = 0
+    own_then: str = ""
 
     @property
     def changes(self) -> object:
         """What has to change for the report to be worth repeating."""
-        return self.text, self.keys, self.doubts, self.outcome
+        return self.text, self.keys, self.doubts, self.outcome, self.missing
 
     @property
     def _inside(self) -> list[Member]:
@@ -102,7 +107,7 @@ class Report:
         missing = [f"{one.who} ({one.role}; its lease has run out, or it has left)" for one in lost]
         if self.met is not None and self.status != FINAL:
             missing += _not_back(*self.met, [one.who for one in self.members])
-        return tuple(missing)
+        return (*missing, *["a former member (it has left, or was lost)"] * min(self.nameless, MOST))
 
     @property
     def ended(self) -> str:
@@ -124,7 +129,7 @@ class Report:
             SETUP: "a version is being opened",
             JOINABLE: f"{size} of {wanted} workers are in"
             if size < self.lowest
-            else f"{workers} in, enough for {wanted}",
+            else f"{workers} in" + (f", enough for {wanted}" if self.lowest else ""),
             FROZEN: f"{workers} in, {self.confirmed} confirmed",
             FINAL: f"version {self.version} runs with {workers}",
         }[self.status] + (f", {lost} of them lost" if lost else "")
@@ -132,8 +137,8 @@ class Report:
     @property
     def then(self) -> str:
         """What happens next, and when."""
-        if self.doubts:
-            return ""
+        if self.doubts or self.own_then:
+            return self.own_then
         inside, left = self._inside, self.left.get(self.key)
         if self.status == ABSENT:
             return "the next worker that comes opens a version"
@@ -152,7 +157,7 @@ class Report:
             if left is None:
                 return "PyTorch's class has closed it for good"
             return f"the id is free again in {span(left)}, at {clock(int(time.time() + left))}"
-        if not all(one.alive for one in inside):
+        if self.nameless or not all(one.alive for one in inside):
             return "the other members are told when their agents ask, and meet again without the missing"
         if self.waiting and len(inside) < self.highest:
             return "the members are told when their agents ask, restart their workers and let the newcomers in"

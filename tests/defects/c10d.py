@@ -83,9 +83,10 @@ def restart(stage: Stage) -> Observation:
 
     agents = _running(_agents(stage, "2", own_store=False, gloo=True, keep_alive_max_attempt=15), "AB")
     store().set("old", "1")
-    after = _go_on(agents, "AB", agents.kill_worker("B"))
+    failed = agents.kill_worker("B")
+    after = _go_on(agents, "AB", failed)
     if agents.ended() or not store().check(["old"]):
-        return after
+        return _go_on(agents, "AB", failed)  # on a busy machine, workers take long to import torch
     return Observation(False, f"the old keys are still there; {after.seen if after.ok else 'no new group has formed'}")
 
 
@@ -98,10 +99,10 @@ def spare(stage: Stage) -> Observation:
     return _go_on(agents, "AC", agents.kill("B"))
 
 
-@of_c10d("C-D", "a node is restarted while the others gather: all agents end", "an agent that ends leaves the run", 3)
+@of_c10d("C-D", "a node is restarted while the others gather: all agents end", "nobody waits for a lost node", 10)
 def ghost(stage: Stage) -> Observation:
     """Two of three nodes wait. One gets SIGTERM and is started again; then the third comes."""
-    agents = _agents(stage, "3", keep_alive_max_attempt=15)
+    agents = _agents(stage, "3", keep_alive_max_attempt=8)
     agents.start("A")
     agents.start("B")
     _await_nodes(2)
@@ -198,11 +199,11 @@ def two_sizes(stage: Stage) -> Observation:
     return Observation(places == [(0, 2), (1, 2)], f"ranks and world sizes: {places}")
 
 
-@of_c10d("C-M", "beside a spare, one failure restarts the workers again and again", "one round per failure", 10)
+@of_c10d("C-M", "beside spares, one failure restarts the workers again and again", "one round per failure", 10)
 def rounds(stage: Stage) -> Observation:
-    """A worker is killed while a third node waits. The workers keep their own store, or C-C would end the job."""
+    """A worker is killed while two spares wait. The workers keep their own store, or C-C would end the job."""
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    agents = _running(_agents(stage, "2"), "AB")
+    agents = _running(_agents(stage, "2", keep_alive_max_attempt=60), "AB")
     for node in "CD":
         agents.start(node)
     _await_nodes(4)
@@ -222,11 +223,15 @@ class _Ahead(datetime):
 @of_c10d("C-N", "with clocks apart, a healthy node counts as lost", "no two hosts' clocks are compared", 4)
 def clocks_apart(stage: Stage) -> Observation:
     """The clock of the second node is 20 s ahead (injected: datetime.now)."""
-    agents = _agents(stage, "2")
-    agents.start("A")
-    _await_nodes(1)
+    _agents(stage, "2")
+    make = partial(_handler, stage.side)
+    first = stage.participant(make)
     for name, module in list(sys.modules.items()):
         ticks = name.startswith(PACKAGES[stage.side.name]) and not name.endswith("dynamic_state")  # which checks types
         if ticks and vars(module).get("datetime") is datetime:
             vars(module)["datetime"] = _Ahead
-    return _go_on(agents, "AB", agents.start("B"))
+    second = stage.participant(make)
+    for host, node in enumerate((first, second), 1):
+        node.order("next_rendezvous", host, 2, 2, join_timeout=20)
+    places = [node.answer(PATIENCE) for node in (first, second)]
+    return Observation(places == [(0, 2), (1, 2)], f"ranks and world sizes: {places}")

@@ -79,10 +79,10 @@ def test_gc_leaves_a_run_alone_to_which_somebody_comes(
             http.call("PUT", f"{root}/v_9/alive_w", {"value": "w", "ttl": "60"}, time.monotonic() + 5)
         return leases(*arguments)
 
-    monkeypatch.setattr("rallypoint.cli.gc.leases", late)
+    monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", late)
     assert collect("--remove") == {"job": "kept"}
     http.call("DELETE", f"{root}/v_9/alive_w", {}, time.monotonic() + 5)
-    monkeypatch.setattr("rallypoint.cli.gc.leases", lambda *arguments: Store())  # a look from before
+    monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", lambda *arguments: Store())  # a look from before
     http.call("PUT", f"{root}/active_version", {"value": FINAL}, time.monotonic() + 5)
     assert collect("--remove") == {"job": "kept"}
     assert isinstance(http.call("GET", f"{root}/active_version", {}, time.monotonic() + 5), Answer)

@@ -40,8 +40,7 @@ def test_each_id_comes_back_as_it_was_typed(
         assert printable(printed, "\n") == printed
         return printed
 
-    commands = ["status", "gc"] if make is create_rdzv_handler else ["status"]
-    for command in commands:
+    for command in ("status", "gc"):
         lines = said(command, "--json", str(file)).splitlines()
         assert [typed for typed in ids if not any(line.startswith(f"{printable(typed)} ") for line in lines)] == []
         runs = json.loads(file.read_text())["runs"]
