@@ -294,7 +294,7 @@ def test_doctor_finds_all_that_check_needs(shell: Shell) -> None:
 def test_doctor_on_a_server_asks_for_what_jobs_need(shell: Shell, etcd_server: EtcdServer) -> None:
     code, found = doctor(shell, "--endpoint", f"127.0.0.1:{etcd_server.get_port()}")
     assert code == 0
-    assert list(found) == ["python", "python-etcd", "torch", "device autoload", "endpoint", "endpoint API"]
+    assert list(found) == ["python", "python-etcd", "torch", "device autoload", "endpoint", "endpoint API", "runs"]
     assert found["endpoint"]["found"] == f"etcd {find_etcd().version} answers, and is healthy"
 
 

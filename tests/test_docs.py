@@ -364,8 +364,9 @@ def test_the_chinese_page_has_the_commands_of_the_english_ones() -> None:
 
 
 def test_the_readme_counts_the_defects() -> None:
+    count = sum(not row.same_as for row in DEFECTS.values())
     for page in ("README.md", "README.zh.md"):
-        assert re.search(r"\[(\d+) ", (ROOT / page).read_text())[1] == str(len(DEFECTS))  # type: ignore[index]
+        assert re.search(r"\[(\d+) ", (ROOT / page).read_text())[1] == str(count)  # type: ignore[index]
 
 
 def test_every_page_is_in_the_index() -> None:
