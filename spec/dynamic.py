@@ -86,15 +86,15 @@ def world_bounds(config: Config, state: State) -> bool:
     return all(rules.min_workers <= world <= rules.max_workers for rules, world in sizes)
 
 
-def address_always_of_rank_0(config: Config, state: State) -> bool:
+def never_stray_address(config: Config, state: State) -> bool:
     """``AddressOfRank0`` without its exception."""
-    return all(worker.address.partition("@")[0] == worker.roster[0] for worker in _members(config, state))
+    return all(system.node_at(worker.address) == worker.roster[0] for worker in _members(config, state))
 
 
 def address_of_rank_0(config: Config, state: State) -> bool:
     """The address that a member returns is that of its round's rank 0 (unless the store has forgotten everything while
     one was published)."""
-    return _strayed(config, state) or address_always_of_rank_0(config, state)
+    return _strayed(config, state) or never_stray_address(config, state)
 
 
 def store_is_fresh(config: Config, state: State) -> bool:
@@ -103,7 +103,7 @@ def store_is_fresh(config: Config, state: State) -> bool:
 
 
 def final_all_confirmed(config: Config, state: State) -> bool:
-    """A round gets its address only when every node of ours that is still in it has seen it complete."""
+    """A rank 0 of ours gives its round an address only when all of ours that are still in it have seen it complete."""
     return _strayed(config, state) or not state.history.unconfirmed
 
 
@@ -155,10 +155,10 @@ def _over(state: State) -> bool:
     return state.store.document.closed or state.store.away == GONE
 
 
-def _trying(worker: Worker) -> bool:
+def _trying(state: State, worker: Worker) -> bool:
     """On the way into a round."""
     its = system.machine_of(worker.id)
-    return worker.pc not in (*its.ENDED, *agent.HERE) and not its.is_leaving(worker) and not fair.is_off(worker)
+    return worker.pc not in (*its.ENDED, *agent.HERE) and not its.is_leaving(worker) and not fair.is_off(state, worker)
 
 
 def lacks_a_member(config: Config, state: State) -> bool:
@@ -177,7 +177,7 @@ def somebody_waits(config: Config, state: State) -> bool:
     """Somebody is on its way though enough are there, and it is no spare of a full round."""
     here = [worker for worker in state.workers if worker.pc in agent.HERE]
     running = sum(worker.pc != agent.EXCHANGE for worker in here)
-    trying = [worker for worker in state.workers if _trying(worker)]
+    trying = [worker for worker in state.workers if _trying(state, worker)]
     meeting = [worker for worker in judged(state) if worker in trying or worker.pc == agent.EXCHANGE]
     if _over(state) or not meeting or len(trying) + len(here) < config.rules.min_workers:
         return False
@@ -229,6 +229,6 @@ NEVER: dict[str, Check] = {
     "NeverOverruled": _nobody(lambda it: it.pc == "overruled"),
     "NeverFailureHeard": lambda config, state: state.store.document.outcome != FAILED or not _members(config, state),
     "NeverMetAnew": lambda config, state: not (_lost(config, state) and _pairs(config, state)),
-    "AddressAlwaysOfRank0": address_always_of_rank_0,
+    "NeverStrayAddress": never_stray_address,
 }
 """Each is violated in a state that the properties above are about."""

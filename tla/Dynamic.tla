@@ -189,7 +189,7 @@ Seek(x, v) ==
         ELSE IF d.complete /\ x.id \in Inside(d) THEN
             IF d.round # x.version /\ Roster(x, d)
             THEN [Placed(here, d) EXCEPT !.pc = IF RankOf(d, x.id) = 0 THEN "gather" ELSE "confirm", !.expected = {}]
-            ELSE [here EXCEPT !.pc = "leave", !.expected = Known(x, Inside(d))]
+            ELSE [here EXCEPT !.pc = "leave", !.expected = Known(x, @ \cup Inside(d))]
         ELSE IF Entered(x, d) # v.document THEN [here EXCEPT !.pc = "enter"]
         ELSE IF ~d.complete /\ Count(d) >= MinOf(x.id) /\ AllExpected(here, d) THEN [here EXCEPT !.pc = "complete"]
         ELSE here
@@ -264,7 +264,7 @@ Standing(x, v) ==
         ELSE IF d.closed \/ TellLoss(x, d) THEN 1
         ELSE Spares(x, d)
 
-WaitsInVain(x, v) == IF v.document.closed THEN ~MayFinish(x, v.document) ELSE Watch(x, v.document)
+WaitsInVain(x, v) == x.then = "wait" \/ IF v.document.closed THEN ~MayFinish(x, v.document) ELSE Watch(x, v.document)
 
 \* The document as a member owes it to the others: without the lost, and who waits behind a full round is a spare.
 Upkeep(x, v) ==
@@ -288,7 +288,7 @@ Remember(s) ==
     LET d == store.document
         published == {r \in s.rounds : r.address # OfRound(store, r.number).address}
         Lacks(r) == r.number = d.round /\ \E p \in d.participants : p[2] \notin r.confirmed \cup {0} /\ ~IsPlain(p[1])
-    IN  [unconfirmed |-> hist.unconfirmed \/ \E r \in published : Lacks(r),
+    IN  [unconfirmed |-> hist.unconfirmed \/ \E r \in published : ~IsPlain(r.address[1]) /\ Lacks(r),
          reopened |-> hist.reopened \/ (d.closed /\ s.document.complete /\ (d.complete => d.round # s.document.round)),
          stray |-> hist.stray \/ \E r \in published : r.address[1] \notin d.beating]
 
@@ -322,7 +322,7 @@ Publish(i) == IsAt(i, "publish") /\ Perform(i)
 Find(i) == IsAt(i, "find") /\ Perform(i)
 Withdraw(i) == IsAt(i, "withdraw") /\ Perform(i)
 Close(i) == IsAt(i, "close") /\ Perform(i)
-PlainRequest(i) == FALSE    \* see DynamicPyTorch
+PlainRequest(i) == i \in {}    \* see DynamicPyTorch
 
 LastCallOver(i) == Runs(i) /\ OwnsLastCall(w[i]) /\ Free /\ Move(i, store, [w[i] EXCEPT !.pc = "complete"])
 OthersStay(i) == Runs(i) /\ i \notin Theirs /\ AwaitsOthers(w[i]) /\ Free /\ Move(i, store, GivingUp(w[i], "mismatch"))
@@ -476,9 +476,9 @@ WorldAgree == \A i \in Members : \A j \in Peers(i) : w[i].world = w[j].world
 
 WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i].id) .. MaxOf(w[i].id)
 
-AddressAlwaysOfRank0 == \A i \in Members : w[i].address[1] = w[i].roster[1]
+NeverStrayAddress == \A i \in Members : w[i].address[1] = w[i].roster[1]
 
-AddressOfRank0 == Strayed \/ AddressAlwaysOfRank0
+AddressOfRank0 == Strayed \/ NeverStrayAddress
 
 StoreIsFresh == \A i \in Members : w[i].address[2] = w[i].version
 
@@ -495,7 +495,7 @@ FailureIsTold == store.document.outcome = "failed" => \A i \in Members : w[i].pc
 -----------------------------------------------------------------------------
 (* When time is fair (fair.py).  A node need not come.  Time passes only while nobody has anything to do. *)
 
-IsOff(i) == w[i] = Fresh(w[i].id)
+IsOff(i) == w[i].id \notin store.document.beating /\ w[i] = Fresh(w[i].id)
 
 \* A round for each node that comes, comes back, or goes.
 MostRounds == N - 1 + Crashes + Restarts + 2 * Pauses + Rejoins + Deadlines + LostRuns + Hangs

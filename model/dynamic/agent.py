@@ -21,6 +21,7 @@ from rallypoint.model.relation import Move
 EXCHANGE, BARRIER = "exchange", "barrier"
 """Where a member is while its agent waits for the others; with workers it is at ``MEMBER``."""
 HERE = (EXCHANGE, MEMBER, BARRIER)
+WAITS = {EXCHANGE: "exchanging the ranks of the workers", BARRIER: "waiting until the other nodes have finished"}
 
 
 def arrived(store: Store, worker: Worker) -> tuple[Store, Worker]:

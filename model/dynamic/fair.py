@@ -18,9 +18,9 @@ STORE = -1
 """Who owes it that a store which hangs answers again."""
 
 
-def is_off(worker: Worker) -> bool:
+def is_off(state: State, worker: Worker) -> bool:
     """The node has not come yet."""
-    return bool(worker == system.machine_of(worker.id).fresh(worker.id))
+    return worker.id not in state.store.document.beating and worker == system.machine_of(worker.id).fresh(worker.id)
 
 
 def most_rounds(config: Config) -> int:
@@ -63,13 +63,13 @@ def _owed_by(state: State, step: Step) -> int | None:
         return None
     if step.slot is None:
         return STORE
-    return None if is_off(state.workers[step.slot]) else step.slot
+    return None if is_off(state, state.workers[step.slot]) else step.slot
 
 
 def _late(config: Config, state: State) -> Iterator[tuple[int | None, Step]]:
     """The waits of plain nodes that time out. A spare waits for ever."""
     for slot, worker in enumerate(state.workers):
-        plain = docs.is_plain(worker.id) and worker.id not in state.store.document.spares and not is_off(worker)
+        plain = docs.is_plain(worker.id) and worker.id not in state.store.document.spares and not is_off(state, worker)
         for move in system.moves(config, state.store, worker) if plain else ():
             if move.action == "TimeOut":
                 workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Found, Publish, Reply, Request, Swap, View
-from rallypoint.model.dynamic.worker import MEMBER, Worker, crash
+from rallypoint.model.dynamic.worker import MEMBER, TABLE, Worker, crash
 from rallypoint.model.job import Standing
 
 __all__ = ["crash"]
@@ -130,6 +130,14 @@ def fail(worker: Worker, why: str = "failed") -> Worker:
 
 def action(worker: Worker) -> str:
     return {"sync": "Sync", "find": "GetAddress", "publish": "SetAddress"}.get(worker.pc, "Write")
+
+
+def reason(rules: Rules, worker: Worker) -> str:
+    if worker.pc in ENDED:
+        return worker.pc
+    if not worker.then:
+        return TABLE[worker.pc].about
+    return f"operation {worker.then}: " + ("waiting" if worker.pc == "sync" else f"about to write ({worker.pc})")
 
 
 def is_leaving(worker: Worker) -> bool:

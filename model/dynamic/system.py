@@ -178,6 +178,17 @@ def _of_seeker(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[M
         yield Move("LoseReply", after, worker, "lost_replies", request)
 
 
+def node_at(address: str) -> str:
+    """Who serves there. An address of this system is NODE@ROUND."""
+    return address.partition("@")[0]
+
+
+def reason(config: Config, worker: Worker) -> str:
+    """What the node waits for, or its agent."""
+    said: str = agent.WAITS.get(worker.pc) or machine_of(worker.id).reason(rules_of(config, worker), worker)
+    return said
+
+
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
     standing = machine_of(worker.id).standing(rules_of(config, worker), worker, full_view(state.store, worker))
@@ -205,9 +216,10 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
     completed = new.complete and (not old.complete or old.round != new.round)
     published = [one for one in after.rounds if one.address != before.of_round(one.number).address]
     return History(
-        history.unconfirmed or any(not _confirmed(old, one) for one in published),
+        history.unconfirmed
+        or any(not docs.is_plain(node_at(one.address)) and not _confirmed(old, one) for one in published),
         history.reopened or (old.closed and completed),
-        history.stray or any(one.address.partition("@")[0] not in old.beating for one in published),
+        history.stray or any(node_at(one.address) not in old.beating for one in published),
     )
 
 

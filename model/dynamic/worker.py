@@ -180,7 +180,7 @@ def _seek(rules: Rules, worker: Worker, view: View) -> Worker:
     left = worker.version if now.complete else None
     here = Worker(me, "wait", view, left, expected=expected, address=worker.address)
     if now.complete and me in inside:
-        return replace(here, pc="leave", expected=_known(me, inside))
+        return replace(here, pc="leave", expected=_known(me, (*expected, *inside)))
     if _entered(rules, here, now) != view.document:
         return replace(here, pc="enter")
     enough = not now.complete and len(inside) >= rules.min_workers
@@ -190,7 +190,7 @@ def _seek(rules: Rules, worker: Worker, view: View) -> Worker:
 def _known(me: str, members: tuple[str, ...]) -> tuple[str, ...]:
     """Whom a node of a complete round expects in the next one, beyond those that ask for it. Nodes of ours ask as they
     leave; plain ones are away for a moment."""
-    return (me, *(node for node in members if docs.is_plain(node)))
+    return (me, *sorted(set(filter(docs.is_plain, members))))
 
 
 def _meet_again(rules: Rules, worker: Worker) -> Worker:
@@ -440,7 +440,7 @@ def _loss(worker: Worker, now: Document) -> str:
 def waits_in_vain(rules: Rules, worker: Worker, view: View) -> bool:
     """What this member's agent waits for in the store of its round will not come."""
     now = view.document
-    return not _may_finish(worker, now) if now.closed else rules.watch(worker, now)
+    return worker.then == "wait" or (not _may_finish(worker, now) if now.closed else rules.watch(worker, now))
 
 
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
