@@ -12,9 +12,9 @@ from rallypoint.cli.protocols import etcd
 from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
 from rallypoint.cli.shared.steps import recorded
 from rallypoint.live.recorded import RecordedRun3
-from rallypoint.live.run import HOLDS
 from rallypoint.live.trace_file import Source, read_runs
 from rallypoint.live.trace_judge import Judged, Rejection, judge_runs
+from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.rules import Rules, active
 from rallypoint.model.etcd3 import worker as worker3

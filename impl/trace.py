@@ -51,9 +51,13 @@ LIFE = 10**9  # the index of a dynamic rendezvous: LIFE * (when its state was fi
 
 
 class Poll(NamedTuple):
-    """The agent of a member of this round of a dynamic rendezvous asks whether to meet again."""
+    """The agent of a member of this round of a dynamic rendezvous asks whether to meet again.
+
+    ``let_go``: its exchange of ranks was broken off.
+    """
 
     round: int | None
+    let_go: bool = False
 
 
 class Told(NamedTuple):

@@ -2,7 +2,7 @@
 
 May live here: what a recorded run is, how TLC is asked, and what its answer means. Must not live here: files of traces,
 what the model in Python thinks of them (``rallypoint.live``): the two judges share no judgement; or one protocol's
-values (``trace_etcd.py``, ``trace_etcd3.py``).
+values (``trace_PROTOCOL.py``).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,6 +31,7 @@ class Item:
     (0: by anybody); "met", what next_rendezvous returned: ``met`` is (version, rank, world size); "lost", a request
     whose reply did not come. Else a request that was answered, as the protocol's specification tells them apart.
     ``after``: the line of the worker's table that it was at then, "" if that was not recorded. ``index``: etcd's.
+    ``by``: the id of its worker. ``worker``: as an attempt starts. ``address``: what next_rendezvous returned.
     """
 
     slot: int
@@ -41,6 +42,9 @@ class Item:
     after: str = ""
     outcome: str = ""
     index: int = 0
+    by: str = ""
+    worker: Any = None
+    address: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,7 @@ class Specification(NamedTuple):
     """A module that TLC validates traces by: ``name`` and ``name``Trace, which has these ``variables``.
 
     ``constants``: but for the number of workers; ``own``: those that each run has its own values of. ``events``: the
-    items of a run as that module has them.
+    items of a run as that module has them, beyond what ``Tables.event`` gives all.
     """
 
     name: str
@@ -143,7 +147,7 @@ def module(specification: Specification, traces: Sequence[Trace], diagnose: bool
     for trace in traces:
         own = ", ".join(f"{name} <- {show(value)}" for name, value in specification.own(trace).items())
         number = parameters.setdefault(own, len(parameters) + 1)
-        events = [tables.event(event) for event in specification.events(trace, tables)]
+        events = map(tables.event, trace.items, specification.events(trace, tables))
         lines.append(f"[parameters |-> {number}, events |-> <<{', '.join(map(str, events))}>>]")
     named = {slot for trace in traces for slot, _ in trace.names.values()}
     slots = 1 + max(0, *named, *(item.slot for trace in traces for item in trace.items))  # who left may still look
@@ -160,6 +164,22 @@ def module(specification: Specification, traces: Sequence[Trace], diagnose: bool
     return "\n".join([*parts, "====", ""])
 
 
+def generous(budget: Any) -> dict[str, int]:
+    """The constants that stand for the fields of a model's ``Budget``."""
+    return {it.name.title().replace("_", ""): GENEROUS for it in fields(budget)}
+
+
+def bounds(trace: Trace) -> dict[str, int]:
+    """Of the world size: the run's, and those of the workers that were started with others."""
+    pairs = [(rules.min_workers, rules.max_workers) for rules in (trace.rules, *trace.others.values())]
+    return dict(zip(("Min", "Max", "OtherMin", "OtherMax"), (*pairs[0], *pairs[-1]), strict=True))
+
+
+def record(parts: Mapping[str, str]) -> str:
+    """A record of TLA+ from the texts of its fields."""
+    return "[" + ", ".join(f"{name} |-> {value}" for name, value in parts.items()) + "]"
+
+
 def _sequence(texts: Iterable[str]) -> str:
     return "<<\n" + ",\n".join(texts) + ">>"
 
@@ -174,6 +194,7 @@ class Tables:
     def document(self, value: Value) -> str:
         return f"D[{self.documents.setdefault(value, len(self.documents) + 1)}]"
 
-    def event(self, parts: Mapping[str, str]) -> int:
-        text = "[" + ", ".join(f"{name} |-> {value}" for name, value in parts.items()) + "]"
+    def event(self, item: Item, parts: Mapping[str, str]) -> int:
+        plain = {name: show(getattr(item, name)) for name in ("kind", "slot", "after", "outcome")}
+        text = record({**plain, "rank": show(item.met[1]), "world": show(item.met[2]), **parts})
         return self.events.setdefault(text, len(self.events) + 1)

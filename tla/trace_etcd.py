@@ -120,10 +120,7 @@ class _Translation:
         ok, none, document, number, keys = self._answer(item)
         crowd = item.reply.crowd if isinstance(item.reply, etcd.Snapshot) else ()
         guests = self._guests(item.request, crowd) if isinstance(item.request, etcd.Await) else ()
-        version, rank, world = item.met
         return {
-            "kind": show(item.kind),
-            "slot": str(item.slot),
             "ask": self._ask(item),
             "ok": show(ok),
             "none": show(none),
@@ -132,11 +129,7 @@ class _Translation:
             "keys": show(keys),
             "crowd": show(frozenset(map(self._leased, crowd))),
             "guests": show(guests),
-            "version": str(self._version(version or None) or 0),
-            "rank": str(rank),
-            "world": str(world),
-            "after": show(item.after),
-            "outcome": show(item.outcome),
+            "version": str(self._version(item.met[0] or None) or 0),
         }
 
     def _guests(self, request: etcd.Await, crowd: tuple[str, ...]) -> tuple[Value, ...]:

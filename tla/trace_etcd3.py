@@ -109,20 +109,13 @@ class _Translation:
         return _request(self.rules, Txn(compare, tuple(map(self._write, request.then))))
 
     def _event(self, item: Item) -> Mapping[str, str]:
-        version, rank, world = item.met
         values = {
-            "kind": item.kind,
-            "slot": item.slot,
             "ask": self._asked(item.request),
             "all": isinstance(item.request, Await) and item.request.prefix == machine.everything(self.rules),
             "held": getattr(item.reply, "held", False),
             "unleased": isinstance(item.reply, NoLease),
             "view": canonical(self._seen(getattr(item.reply, "view", ()))),
-            "version": self._revision(version),
-            "rank": rank,
-            "world": world,
-            "after": item.after,
-            "outcome": item.outcome,
+            "version": self._revision(item.met[0]),
         }
         return {name: show(value) for name, value in values.items()}
 

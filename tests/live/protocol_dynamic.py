@@ -27,8 +27,8 @@ from rallypoint.tla.trace_dynamic import DYNAMIC, view_of
 
 WROTE, SAW, GATHERED, FOUND = range(4)
 """The turns of the records that have one index: each can follow from the one before."""
-UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide")
-"""A real address does not say who made it, and any program may call set_closed."""
+UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds")
+"""A real address does not say who made it, any program may call set_closed, and each node has its own bounds."""
 
 
 def _lives(histories: Sequence[History]) -> dict[int, int]:
@@ -104,7 +104,7 @@ class _Past(Past):
             # Who has not looked since it wrote may have written into the new store.
             self.lost += [last for last in self._last.values() if isinstance(last.request, Confirm | Publish)]
             self.store, self._index, self._said = Store(), record.index // LIFE * LIFE, []
-            self.state = self.state._replace(left=Budget())
+            self.state = self.state._replace(left=Budget(), history=replace(self.state.history, stray=True))
         super().take(event)
         self._index = record.index
         if isinstance(record.request, Publish):
@@ -182,6 +182,7 @@ class Dynamic(Protocol):
     specification = DYNAMIC
     closing = ("close",)
     elapsed = "time"
+    others = True
 
     def ordered(self, histories: Sequence[History]) -> Sequence[History]:
         lives = _lives(histories)
@@ -192,20 +193,23 @@ class Dynamic(Protocol):
         return LOOK + record.turn
 
     def starts(self, rules: Rules, before: Worker, name: str, first: bool) -> list[Worker]:
-        return [machine.reenter(rules, before, name)]
+        """To meet, or to withdraw."""
+        return [machine.reenter(rules, before, name), machine.deadline(rules, machine.fresh(name))]
 
     def closer(self, before: Worker, found: Worker) -> Worker:
         """Without an outcome its round does not matter."""
         return machine.start_closing(replace(before, id=found.id) if found.outcome else found, found.outcome)
 
     def noticed(self, rules: Rules, worker: Worker, record: Record) -> Worker:
-        return machine.notice(rules, worker, record.reply.view) if isinstance(record.reply, Told) else worker
+        if not isinstance(record.reply, Told):
+            return worker
+        return machine.notice(rules, rules.let_go(worker) if record.request.let_go else worker, record.reply.view)
 
     def instead(self, rules: Rules, worker: Worker, record: Record) -> str:
         """It looks, is told how many wait, tends the state, or withdraws. Whom it removes, it has taken for lost."""
         match record.request, record.reply:
             case Poll(), Told(waiting, view):
-                due = machine.standing(rules, worker, view).waiting
+                due = machine.standing(rules, self.noticed(rules, worker, record), view).waiting
                 return "" if record.kind != ASK or due == waiting else f"to be told that {due} wait"
             case Swap(seen, document), View() | None:
                 view = View(seen, tuple(node for node in seen.beating if node not in document.beating))

@@ -27,9 +27,9 @@ from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.impl.trace import VARIABLE
 from rallypoint.live.faults import FAULTS
 from rallypoint.live.gate import Gate, Mode
-from rallypoint.live.judge import wrongly_returned
 from rallypoint.live.record import Met
 from rallypoint.live.trace_file import Run, read_runs
+from rallypoint.live.verdicts import wrongly_returned
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousTimeoutError

@@ -76,22 +76,29 @@ def _items(slots: _Slots, history: History) -> Iterator[tuple[Place, bool, int, 
     """With the earliest place of each, whether that is its place, and its number in the history."""
     protocol = of(slots.rules)
     own = meeting = slots.new()
-    now = (0, LOOK)
+    now, by = (0, LOOK), ""
     for source, item in enumerate(history):
         if isinstance(item, Killed):
             own = meeting = slots.new() if source + 1 < len(history) else own  # nobody goes on as the same
         elif isinstance(item, Attempt):
             closes = item.worker.pc in protocol.closing
             meeting = slots.new() if closes else own
-            first = slots.name(item.worker.id, meeting)
+            by = item.worker.id
+            first = slots.name(by, meeting)
             if closes or not first:
                 kind, met = ("close", (item.worker.version or 0, 0, 0)) if closes else ("attempt", (0, 0, 0))
-                yield now, True, source, Item(meeting, kind, None, None, met, item.worker.pc, item.worker.outcome)
+                start = item.worker
+                yield now, True, source, Item(meeting, kind, None, None, met, start.pc, start.outcome, 0, by, start)
         elif isinstance(item, Met):
-            yield now, True, source, Item(own, "met", met=(item.version, item.rank, item.world))
+            yield (
+                now,
+                True,
+                source,
+                Item(own, "met", met=(item.version, item.rank, item.world), by=by, address=item.address),
+            )
         elif isinstance(item, Moved):
             if protocol.elapsed and item.before != item.after.pc:
-                yield now, False, source, Item(slots.names[item.by][0], protocol.elapsed, after=item.after.pc)
+                yield now, False, source, Item(slots.names[item.by][0], protocol.elapsed, after=item.after.pc, by=by)
         elif isinstance(item, Record):
             kind = protocol.shown(slots.rules, item)
             place, known = now, item.reply is None or protocol.is_placed(item)
@@ -103,4 +110,9 @@ def _items(slots: _Slots, history: History) -> Iterator[tuple[Place, bool, int, 
             if kind:
                 slot = slots.names[item.by][0] if item.by else meeting if item.kind == MEET else own
                 after = item.after.pc if item.after else ""
-                yield place, known, source, Item(slot, kind, item.request, item.reply, after=after, index=item.index)
+                yield (
+                    place,
+                    known,
+                    source,
+                    Item(slot, kind, item.request, item.reply, after=after, index=item.index, by=by),
+                )

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from rallypoint.live.protocols import PROTOCOLS, of
 from rallypoint.live.record import Attempt, Met, Moved
 from rallypoint.live.replay import RejectedError, Replayed, replay
-from rallypoint.live.run import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.live.timeline import Timeline, timeline
 from rallypoint.live.trace_file import Run
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import Clause
 from rallypoint.tla.trace import Refusal, Specification, validate

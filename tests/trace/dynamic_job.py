@@ -20,12 +20,12 @@ def node(backend, endpoint, folder, low=2, high=3):
     options = {"last_call_timeout": 2, "join_timeout": 40, "keep_alive_interval": BEAT}
     options |= {"is_host": False} if backend == "rallypoint-c10d" else {}
     with mock.patch.dict(os.environ, {VARIABLE: str(folder)}):
-        return CREATE[backend](RendezvousParameters(backend, endpoint, "traced", low, high, "127.0.0.1", **options))
+        return CREATE[backend](RendezvousParameters(backend, endpoint, "traced", low, high, "localhost", **options))
 
 
 def told(*members):
     deadline = time.monotonic() + 40
-    while not all([member.num_nodes_waiting() for member in members]):
+    while 0 in [member.num_nodes_waiting() for member in members]:
         assert time.monotonic() < deadline, "a member was not told"
         time.sleep(0.05)
 

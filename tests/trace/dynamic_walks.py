@@ -32,9 +32,8 @@ def walk(seed, kind=Rules, length=70):
     for worker in state.workers:
         add(worker.id, Attempt, worker)
     for _ in range(length):
-        if not (steps := list(relation.steps(config, state))):
+        if (step := _drawn(config, state, choice)) is None:
             break
-        [step] = choice.choices(steps, [WEIGHTS.get(relation.paid(state.left, it.state.left), 0.02) for it in steps])
         if step.action == "LoseRun":
             index = 0
         elif isinstance(step.request, Swap) and step.request.seen == state.store.document:
@@ -48,8 +47,14 @@ def walk(seed, kind=Rules, length=70):
         view = system.full_view(state.store, asking)
         if asking.pc == MEMBER and machine.notice(config.rules, asking, view) == asking:
             told = Told(machine.standing(config.rules, asking, view).waiting, view)
-            add(asking.id, Record, ASK, Poll(asking.version), told, index)
+            add(asking.id, Record, ASK, Poll(asking.version, bool(asking.then)), told, index)
     return Rules(low, high), list(histories.values())
+
+
+def _drawn(config, state, choice):
+    steps = list(relation.steps(config, state))
+    costs = (None if step.state.left is state.left else relation.paid(state.left, step.state.left) for step in steps)
+    return choice.choices(steps, [WEIGHTS.get(cost, 0.02) for cost in costs])[0] if steps else None
 
 
 def _recorded(step, before, after, index):

@@ -20,10 +20,10 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.trace import VARIABLE
 from rallypoint.live.recorded import RecordedRun3
 from rallypoint.live.replay import RejectedError, Replayed, replay
-from rallypoint.live.run import HOLDS
 from rallypoint.live.timeline import timeline
 from rallypoint.live.trace_file import Run, read, read_runs
 from rallypoint.live.trace_judge import Judgement, judge_by_tlc
+from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.errors import UnusableError
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 

@@ -19,12 +19,12 @@ from rallypoint.impl.trace import VARIABLE
 from rallypoint.live import kills
 from rallypoint.live.kills import Kill
 from rallypoint.live.record import Attempt, Met
-from rallypoint.live.run import HOLDS
 from rallypoint.live.scenes import IMPLEMENTATION_FAULTS
 from rallypoint.live.trace_file import Run, read_runs
 from rallypoint.live.trace_judge import judge_runs
 from rallypoint.live.trace_mutants import TRACE_MUTANTS
 from rallypoint.live.trace_walks import traces
+from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import active
 from rallypoint.tla import trace as tlc_trace
