@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -204,15 +205,26 @@ class Scene:
 # --- faults in the implementation ---------------------------------------------------------------------------------
 
 
-def _performs(claim: Callable[[etcd.Request], etcd.Reply | None]) -> AbstractContextManager[Any]:
-    """Requests that ``claim`` answers are never sent."""
-    perform = EtcdV2.perform
+Planting = Callable[[], AbstractContextManager[Any]]
 
-    def wrong(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
-        claimed = claim(request)
-        return perform(self, request, deadline) if claimed is None else claimed
 
-    return mock.patch.object(EtcdV2, "perform", wrong)
+def _around(kind: type, name: str, wrong: Callable[..., Any]) -> Planting:
+    """``wrong`` is called in the place of a method: with that method, bound, and its arguments."""
+    right = getattr(kind, name)
+    return lambda: mock.patch.object(kind, name, lambda self, *given: wrong(partial(right, self), *given))
+
+
+def _unsent(picks: Callable[[Any], bool]) -> Planting:
+    """These requests are taken for done, and never sent."""
+
+    def wrong(perform: Any, request: etcd.Request, deadline: float) -> Any:
+        return etcd.Done(getattr(request, "value", None)) if picks(request) else perform(request, deadline)
+
+    return _around(EtcdV2, "perform", wrong)
+
+
+def _returned(change: Callable[[str, int, int], tuple[str, int, int]]) -> Planting:
+    return _around(EtcdRendezvous, "_meet", lambda meet: change(*meet()))
 
 
 def _writes(request: etcd.Request, status: str, before: str = "") -> bool:
@@ -222,133 +234,37 @@ def _writes(request: etcd.Request, status: str, before: str = "") -> bool:
     return docs.parse(request.value).status == status and (not before or old == before)
 
 
-def deadline_ignored() -> AbstractContextManager[Any]:
-    """The barrier's timeout is forgotten."""
-    run = Driver.run
-
-    def wrong(self: Driver, worker: Any, deadline: float, last_call: float, on_step: Any) -> Any:
-        return run(self, worker, deadline + 60, last_call, on_step)
-
-    return mock.patch.object(Driver, "run", wrong)
+def _refusal_ignored(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    reply = perform(request, deadline)
+    refused = reply == etcd.Failed(etcd.COMPARE_FAILED)
+    return etcd.Done(request.value) if refused and isinstance(request, etcd.Cas) else reply
 
 
-def last_call_skipped() -> AbstractContextManager[Any]:
-    """Nobody waits for more than min workers."""
-    run = Driver.run
-
-    def wrong(self: Driver, worker: Any, deadline: float, last_call: float, on_step: Any) -> Any:
-        return run(self, worker, deadline, 0, on_step)
-
-    return mock.patch.object(Driver, "run", wrong)
+def _without_ttl(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    if isinstance(request, etcd.Put | etcd.Refresh):
+        request = etcd.Put(request.key, getattr(request, "value", "renewed"))
+    return perform(request, deadline)
 
 
-def world_too_large() -> AbstractContextManager[Any]:
-    """One more is reported than there are."""
-    meet = EtcdRendezvous._meet
-
-    def wrong(self: EtcdRendezvous) -> tuple[str, int, int]:
-        version, rank, world = meet(self)
-        return version, rank, world + 1
-
-    return mock.patch.object(EtcdRendezvous, "_meet", wrong)
+def _renewed_once(renew: Any, *lease: Any) -> float:
+    renew(*lease)
+    return 60.0
 
 
-def old_version_returned() -> AbstractContextManager[Any]:
-    """The version before is reported."""
-    meet = EtcdRendezvous._meet
-
-    def wrong(self: EtcdRendezvous) -> tuple[str, int, int]:
-        version, rank, world = meet(self)
-        return str(int(version) - 1), rank, world
-
-    return mock.patch.object(EtcdRendezvous, "_meet", wrong)
-
-
-def counter_not_written() -> AbstractContextManager[Any]:
-    """A version number is taken without a write."""
-
-    def claim(request: etcd.Request) -> etcd.Reply | None:
-        return etcd.Done(request.value) if isinstance(request, etcd.Cas) and request.key.endswith("counter") else None
-
-    return _performs(claim)
-
-
-def refusal_ignored() -> AbstractContextManager[Any]:
-    """A refused compare-and-swap is taken for done."""
-    perform = EtcdV2.perform
-
-    def wrong(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
-        reply = perform(self, request, deadline)
-        refused = reply == etcd.Failed(etcd.COMPARE_FAILED) and isinstance(request, etcd.Cas)
-        return etcd.Done(request.value) if refused and isinstance(request, etcd.Cas) else reply
-
-    return mock.patch.object(EtcdV2, "perform", wrong)
-
-
-def leave_skipped() -> AbstractContextManager[Any]:
-    """The old keep-alive is not given up."""
-    return _performs(lambda request: etcd.Done(None) if isinstance(request, etcd.Delete) else None)
-
-
-def lease_not_written() -> AbstractContextManager[Any]:
-    """The keep-alive is never made."""
-    return _performs(lambda request: etcd.Done(request.value) if isinstance(request, etcd.Put) else None)
-
-
-def lease_without_ttl() -> AbstractContextManager[Any]:
-    """Keep-alives outlive their workers."""
-    perform = EtcdV2.perform
-
-    def wrong(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
-        if isinstance(request, etcd.Put | etcd.Refresh):
-            value = request.value if isinstance(request, etcd.Put) else "renewed"
-            request = etcd.Put(request.key, value)
-        return perform(self, request, deadline)
-
-    return mock.patch.object(EtcdV2, "perform", wrong)
-
-
-def announcement_skipped() -> AbstractContextManager[Any]:
-    """A waiting worker does not tell the members."""
-
-    def claim(request: etcd.Request) -> etcd.Reply | None:
-        final = isinstance(request, etcd.Cas) and _writes(request, docs.FINAL, docs.FINAL)
-        return etcd.Done(request.value) if final and isinstance(request, etcd.Cas) else None
-
-    return _performs(claim)
-
-
-def close_skipped() -> AbstractContextManager[Any]:
-    """The run is said to be closed, and is not."""
-
-    def claim(request: etcd.Request) -> etcd.Reply | None:
-        closes = isinstance(request, etcd.Cas) and _writes(request, docs.CLOSED)
-        return etcd.Done(request.value) if closes and isinstance(request, etcd.Cas) else None
-
-    return _performs(claim)
-
-
-def told_for_nothing() -> AbstractContextManager[Any]:
-    """The keeper gives leases up after their first renewal."""
-    renew = leases.LeaseKeeper._renew
-
-    def wrong(self: leases.LeaseKeeper, ticket: int, held: Any) -> float:
-        renew(self, ticket, held)
-        return 60.0
-
-    return mock.patch.object(leases.LeaseKeeper, "_renew", wrong)
-
-
-IMPLEMENTATION_FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {
+IMPLEMENTATION_FAULTS: dict[str, Planting] = {
     **FAULTS,
-    **{
-        fault.__name__: fault
-        for fault in (
-            *(deadline_ignored, world_too_large, old_version_returned, counter_not_written, refusal_ignored),
-            *(leave_skipped, lease_not_written, lease_without_ttl, announcement_skipped, close_skipped),
-            *(told_for_nothing, last_call_skipped),
-        )
-    },
+    "deadline_ignored": _around(Driver, "run", lambda run, worker, deadline, *rest: run(worker, deadline + 60, *rest)),
+    "world_too_large": _returned(lambda version, rank, world: (version, rank, world + 1)),
+    "old_version_returned": _returned(lambda version, rank, world: (str(int(version) - 1), rank, world)),
+    "counter_not_written": _unsent(lambda request: isinstance(request, etcd.Cas) and request.key.endswith("counter")),
+    "refusal_ignored": _around(EtcdV2, "perform", _refusal_ignored),
+    "leave_skipped": _unsent(lambda request: isinstance(request, etcd.Delete)),
+    "lease_not_written": _unsent(lambda request: isinstance(request, etcd.Put)),
+    "lease_without_ttl": _around(EtcdV2, "perform", _without_ttl),
+    "announcement_skipped": _unsent(lambda request: _writes(request, docs.FINAL, docs.FINAL)),
+    "close_skipped": _unsent(lambda request: _writes(request, docs.CLOSED)),
+    "told_for_nothing": _around(leases.LeaseKeeper, "_renew", _renewed_once),
+    "last_call_skipped": _around(Driver, "run", lambda run, worker, deadline, _, note: run(worker, deadline, 0, note)),
 }
 """Those of the live property run, and more."""
 

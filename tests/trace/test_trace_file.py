@@ -38,6 +38,25 @@ def test_the_page_names_every_event_and_every_field() -> None:
     assert f"Format number: **{trace.ETCD.number}**" in page
 
 
+STORED = Path(__file__).parent / "fe4b8a2"
+"""What two workers of that release wrote over each API of etcd: they meet twice, and close the run."""
+
+
+def test_traces_of_the_first_release_open_whole() -> None:
+    runs = read_runs([STORED])
+    assert [run.root.rpartition("/")[2] for run in runs] == ["rdzv", "rdzv3"]
+    for run in runs:
+        lines = [json.loads(line) for source in run.sources for line in source.path.read_text().splitlines()]
+        assert replay(run.rules, run.histories).requests == sum(bool(line.get("reply")) for line in lines) > 30
+        assert sorted(item.rank for one in run.histories for item in one if isinstance(item, Met)) == [0, 0, 1, 1]
+
+
+@pytest.mark.ci
+def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["trace", str(STORED)]) == 0
+    assert "2 runs, 111 events: 2 holds" in capsys.readouterr().out
+
+
 def test_off_there_is_nothing_on_the_way_of_a_request(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
