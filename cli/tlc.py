@@ -15,6 +15,7 @@ from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.editor import files, module_name
 from rallypoint.tla.manifest import Config, Counts, changed, load_manifest, select
+from rallypoint.tla.modules import sources
 from rallypoint.tla.tlc import UNNAMED, Progress, Simulation, TlcResult, find_jar, find_java, run_all
 from rallypoint.tla.values import State, changes, in_order, show
 from rich.console import Console
@@ -173,10 +174,9 @@ def _write(configs: Sequence[Config], folder: Path) -> int:
     except OSError as error:
         raise UnusableError("no folder", f"{folder}: {error.strerror}", "name another in --write") from error
     for config in configs:
-        specification = f"{config.module}.tla"
-        if not (folder / specification).exists():
-            source = (config.spec_dir / specification).read_text(encoding="utf-8")
-            write_text(folder / specification, source, "the specification")
+        for name, text in sources(config.spec_dir, config.module).items():
+            if not (folder / f"{name}.tla").exists():
+                write_text(folder / f"{name}.tla", text, "the specification")
         for name, text in files(config).items():
             write_text(folder / name, text, "the configuration")
         click.echo(f"{config.name}: open {folder / module_name(config)}.tla in your editor, or run there")

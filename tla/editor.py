@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rallypoint.tla.manifest import Config
+from rallypoint.tla.modules import declared
 
-STEPS = re.compile(r"\[\]\[(.*)\]_vars")
+STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
 
 
 def module_name(config: Config) -> str:
@@ -24,8 +25,9 @@ def files(config: Config) -> Mapping[str, str]:
 
     TLC calls the end of a run a deadlock unless it is told not to on its command line; here that end is a step, too.
     """
-    source = (config.spec_dir / f"{config.module}.tla").read_text(encoding="utf-8")
-    [formula] = re.findall(rf"^{config.specification} == (.*)$", source, re.M)
+    source = config.source()
+    formula = re.findall(rf"^{config.specification} == (.*)$", source, re.M)[-1]
+    constants = {name: value for name, value in config.constants.items() if name in declared(source)}
     name = module_name(config)
     lines = [
         f"---- MODULE {name} ----",
@@ -34,8 +36,11 @@ def files(config: Config) -> Mapping[str, str]:
         f"EXTENDS {config.module}",
         "",
         r"\* Each run has an end: without UNCHANGED, TLC would report it as a deadlock.",
-        "Checked == " + STEPS.sub(r"[][\1 \/ UNCHANGED vars]_vars", formula),
+        "Checked == " + STEPS.sub(r"[][\1 \/ UNCHANGED \2]_\2", formula),
         "====",
         "",
     ]
-    return {f"{name}.tla": "\n".join(lines), f"{name}.cfg": replace(config, specification="Checked").cfg()}
+    return {
+        f"{name}.tla": "\n".join(lines),
+        f"{name}.cfg": replace(config, specification="Checked", constants=constants).cfg(),
+    }

@@ -10,7 +10,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     module = "MCRendezvous"            # the file MCRendezvous.tla
     time = "quick"                     # or "full", or "long"
     without = ["early_lease"]          # optional: names of [variants], or members of the set constant Rules
-    replace = { Step = "OtherStep" }   # optional: operators that others stand in for
+    replace = { Step = "OtherStep" }   # optional: operators that others stand in for, or names of [variants]
     constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
     model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }                 # optional
     invariants = ["TypeOK", "RankUnique"]
@@ -29,11 +29,13 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, cast
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.modules import declared, sources, uncommented
 from rallypoint.tla.tlc import DEADLOCK, TEMPORAL, Job, TlcResult
 
 if sys.version_info >= (3, 11):
@@ -91,6 +93,10 @@ class Config:
     deadlock: bool = False
     without: tuple[str, ...] = ()
     replaced: Mapping[str, str] = field(default_factory=dict)
+
+    def source(self) -> str:
+        """The text of its module and of those that this one needs, without comments; "" if it is not there."""
+        return "".join(map(uncommented, sources(self.spec_dir, self.module).values()))
 
     def cfg(self, *, checking: bool = True) -> str:
         """The text of TLC's cfg file; without ``checking``, no property is in it (to get the whole state graph)."""
@@ -173,10 +179,17 @@ def _load(path: Path) -> tuple[Config, ...]:
     return configs
 
 
+@cache
+def replacements(file: str, *names: str) -> Mapping[str, str]:
+    """What these ``[variants]`` of one of the project's own manifests replace; of two for one operator, the later."""
+    variants = tomllib.loads((SPEC_DIR / file).read_text(encoding="utf-8"))["variants"]
+    return {old: new for name in names for old, new in variants[name].items()}
+
+
 def changed(config: Config, changes: Sequence[str]) -> Config:
     """The configuration with other numbers, each as "NAME=NUMBER". Raises UnusableError for what is none."""
     constants = dict(config.constants)
-    source = _source(config.spec_dir, config.module)
+    source = config.source()
     numbers = [name for name, value in constants.items() if type(value) is int and re.search(rf"\b{name}\b", source)]
     for change in changes:
         name, _, number = change.partition("=")
@@ -213,7 +226,13 @@ def _config(entry: Mapping[str, Any], defaults: Mapping[str, Any], variants: Map
     place = f"{path.name}: config {entry.get('name', '?')!r}"
     constants = {**_Table(defaults, place).table("constants"), **_Table(entry, place).table("constants")}
     table = _Table({**defaults, **entry, "constants": constants}, place)
-    without, replaced = table.texts("without"), table.table("replace")
+    without = table.texts("without")
+    named = table.texts("replace") if isinstance(entry.get("replace"), list) else ()
+    replaced = table.table("replace")
+    for name in named:
+        if name not in variants:
+            raise table.wrong(f"replace {name!r}, which is none of the [variants]")
+        replaced |= _Table(variants, place).table(name)
     for name in without:
         replaced |= _Table(variants, place).table(name)
         rules = constants.get("Rules")
@@ -243,7 +262,7 @@ def _config(entry: Mapping[str, Any], defaults: Mapping[str, Any], variants: Map
     )
     table.close()
     _refuse_nonsense(config, table)
-    _refuse_unknown(config, {*_Table(entry, place).table("constants"), *config.model_values}, table)
+    _refuse_unknown(config, {*_Table(entry, place).table("constants"), *config.model_values}, variants, table)
     return config
 
 
@@ -282,33 +301,22 @@ def _refuse_nonsense(config: Config, table: _Table) -> None:
             raise table.wrong(f"model value {name} = {named!r} is neither a name nor a list of names")
 
 
-def _refuse_unknown(config: Config, own: set[str], table: _Table) -> None:
+def _refuse_unknown(config: Config, own: set[str], variants: Mapping[str, Any], table: _Table) -> None:
     """TLC takes a constant that its module does not declare, and a text that occurs nowhere in it, without a word.
 
-    ``own``: the constants that this entry names itself; the defaults are for several modules.
+    ``own``: the constants that this entry names itself; the defaults are for several modules. ``Rules`` is for the
+    model, too: a module need not declare it, and then its members are names of ``variants``.
     """
-    source = re.sub(r"\\\*.*", "", _source(config.spec_dir, config.module))
+    source = config.source()
     if not source:  # TLC says so
         return
-    declared = {
-        name
-        for block in re.findall(r"^CONSTANTS?\b([\w\s,]*?)^(?=\S)", source, re.M)
-        for name in re.findall(r"\w+", block)
-    }
-    for name in sorted(own - declared):
+    known = {*declared(source), "Rules"}
+    for name in sorted(own - known):
         raise table.wrong(f"constant {name!r}, which {config.module} does not declare")
     for name, value in config.constants.items():
-        for text in value if isinstance(value, list) and name in declared else ():
-            if isinstance(text, str) and f'"{text}"' not in source:
+        for text in value if isinstance(value, list) and name in known else ():
+            if isinstance(text, str) and text not in variants and f'"{text}"' not in source:
                 raise table.wrong(f"{name} has {text!r}, of which {config.module} knows nothing")
-
-
-def _source(folder: Path, module: str) -> str:
-    """The text of a module and of those in the folder that it extends; "" if it is not there."""
-    file = folder / f"{module}.tla"
-    text = file.read_text(encoding="utf-8") if file.is_file() else ""
-    extended = re.findall(r"^EXTENDS (.*)$", text, re.M)
-    return text + "".join(_source(folder, name.strip()) for names in extended for name in names.split(","))
 
 
 def _constant(value: Constant) -> str:

@@ -96,9 +96,7 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
             transitions=TRANSITIONS,
             levels=[_space(config, found) for config, found in seen.spaces if found.levels and not found.runs],
             actions=list(_actions(seen)),
-            kills=[
-                _kill(config, found, manifest) for config, found in seen.spaces if config.expected.verdict == "violated"
-            ],
+            kills=[_kill(config, found) for config, found in seen.spaces if config.expected.verdict == "violated"],
             planted=matrix(),
             counterexamples=[one for config, found in seen.spaces for one in _counterexamples(config, found)],
             runs=[_run(number, run) for number, run in enumerate(_chosen(seen.runs), start=1)],
@@ -168,11 +166,11 @@ def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
 # --- what must be violated --------------------------------------------------------------------------------------------
 
 
-def _kill(config: Config, found: Found, manifest: Sequence[Config]) -> dict[str, Any]:
+def _kill(config: Config, found: Found) -> dict[str, Any]:
     name = config.expected.property or ""
     return {
         "config": config,
-        "rules": _rules(config, manifest),
+        "rules": _rules(config),
         "property": name,
         "steps": len(found.runs.get(name, ())),
         "anchor": anchor("run", config.name, name) if name in found.events else "",
@@ -180,23 +178,11 @@ def _kill(config: Config, found: Found, manifest: Sequence[Config]) -> dict[str,
     }
 
 
-def _rules(config: Config, manifest: Sequence[Config]) -> str:
+def _rules(config: Config) -> str:
     """Whose rules a configuration follows, and which of ours are off."""
-    known: dict[str, None] = {}
-    for other in manifest:
-        if other.module == config.module:
-            known |= dict.fromkeys(_switches(other))
-    on = _switches(config)
-    off = [name for name in known if name not in on and name != "reread"]
-    if off and not set(on) - {"reread"}:
-        return "PyTorch's"
-    return f"ours without {', '.join(off)}" if off else "ours"
-
-
-def _switches(config: Config) -> list[Any]:
-    switches = config.constants.get("Rules", [])
-    assert isinstance(switches, list)
-    return switches
+    if config.without:
+        return f"ours without {', '.join(config.without)}"
+    return "PyTorch's" if "upstream" in config.name.split("-") else "ours"
 
 
 def _counterexamples(config: Config, found: Found) -> Iterator[dict[str, Any]]:

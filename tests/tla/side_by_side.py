@@ -13,58 +13,57 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.graph import Edge, Graph
 from rallypoint.tla.manifest import Config
+from rallypoint.tla.modules import declared, flattened
 from rallypoint.tla.tlc import Job
 from rallypoint.tla.values import State, Value
 
 MODULE = "SideBySide"
 
 
-def actions(source: str) -> tuple[list[str], list[str]]:
-    """The names of the workers' actions, and of those of etcd, as ``Next`` lists them."""
-    definitions = re.findall(r"^(\w+)(?:\(i\))? ==\n((?: +\\/ .*\n)+)", source, re.M)
-    disjuncts = {name: re.findall(r"\\/ (.*)", body) for name, body in definitions}
-    of_workers: list[str] = []
-    of_etcd: list[str] = []
-    for line in disjuncts["Next"]:
-        name = re.sub(r"\\E i \\in Slots : |\(i\)", "", line)
-        (of_workers if "(i)" in line else of_etcd).extend(
-            inner.removesuffix("(i)") for inner in disjuncts.get(name, [name])
-        )
-    return of_workers, of_etcd
+def actions(source: str, name: str = "Next") -> list[str]:
+    """The actions that ``name`` lists, or its lists do: "Crash(i)" of a worker, "LoseRun" of nobody."""
+    [body] = re.findall(rf"^{re.escape(name)} ==(.*\n(?: .*\n)*)", source, re.M)
+    listed = re.sub(r"\\E i \\in Slots :|\\/", " ", body).split()
+    if not all(re.fullmatch(r"\w+(\(i\))?", one) for one in listed):
+        return [name]
+    return [action for one in listed for action in actions(source, one)]
 
 
 def job(configs: Sequence[Config], formulas: Sequence[str], place: Path) -> Job:
-    """The run that gives all their graphs. ``configs`` are of one module. ``formulas``: what to say of each state;
+    """The run that gives all their graphs. ``configs`` are of one protocol. ``formulas``: what to say of each state;
     ``S!`` stands before the module's names. ``place``: a folder for the modules."""
-    specification = configs[0].module
-    source = (SPEC_DIR / f"{specification}.tla").read_text(encoding="utf-8")
-    [variables] = re.findall(r"^vars == <<(.*)>>", source, re.M)
-    of_workers, of_etcd = actions(source)
+    kinds = [(config.module, config.replaced) for config in configs]
+    names = [f"Kind{kinds.index(kind)}" for kind in kinds]
+    texts = {name: flattened(*kind, name) for name, kind in dict(zip(names, kinds, strict=True)).items()}
+    listed = {name: actions(text) for name, text in texts.items()}
+    every = dict.fromkeys(action for some in listed.values() for action in some)
+    [variables] = re.findall(r"^vars == <<(.*)>>", texts[names[0]], re.M)
 
-    def by_space(formula: str, first: int = 1, last: int = len(configs)) -> str:
-        """The formula of the module's instance for the state's space, found by halves."""
+    def by_space(formula: str, action: str = "", first: int = 1, last: int = len(configs)) -> str:
+        """The formula of the module's instance for the state's space, found by halves; FALSE without that action."""
         if first == last:
-            return formula.replace("S!", f"S{first}!")
+            return formula.replace("S!", f"S{first}!") if action in ("", *listed[names[first - 1]]) else "FALSE"
         half = (first + last) // 2
-        return f"IF space <= {half} THEN {by_space(formula, first, half)} ELSE {by_space(formula, half + 1, last)}"
+        lower, upper = by_space(formula, action, first, half), by_space(formula, action, half + 1, last)
+        return f"IF space <= {half} THEN {lower} ELSE {upper}"
 
     lines = [f"---- MODULE {MODULE} ----", "EXTENDS Integers", f"VARIABLES {variables}, space, says"]
-    for number, config in enumerate(configs, 1):
+    for number, (config, kind) in enumerate(zip(configs, names, strict=True), 1):
         values = re.findall(r"CONSTANT (\w+) = (.*)", config.cfg())
-        given = ", ".join(f"{name} <- {text}" for name, text in values)
-        lines.append(f"S{number} == INSTANCE {specification} WITH {given}")
+        given = ", ".join(f"{name} <- {text}" for name, text in values if name in declared(texts[kind]))
+        lines.append(f"S{number} == INSTANCE {kind} WITH {given}")
     lines += ["Says == " + by_space(f"<<{', '.join(formulas)}>>")]
     lines += [rf"Init == space \in 1 .. {len(configs)} /\ ({by_space('S!Init')}) /\ says = Says"]
     lines += [r"After == space' = space /\ says' = Says'"]
-    lines += [name + "(i) == (" + by_space(rf"i \in S!Slots /\ S!{name}(i)") + r") /\ After" for name in of_workers]
-    lines += [name + " == (" + by_space(f"S!{name}") + r") /\ After" for name in of_etcd]
+    for action in every:
+        formula = rf"i \in S!Slots /\ S!{action}" if "(i)" in action else f"S!{action}"
+        lines += [rf"{action} == ({by_space(formula, action)}) /\ After"]
     most = max(config.constants["N"] for config in configs)
-    lines += ["Next ==", f"  \\/ \\E i \\in 0 .. {most} - 1 :", *(f"    \\/ {name}(i)" for name in of_workers)]
-    lines += [f"  \\/ {name}" for name in of_etcd]
-    (place / f"{specification}.tla").write_text(source, encoding="utf-8")
+    lines += ["Next ==", *(r"  \/ " + rf"\E i \in 0 .. {most - 1} : " * ("(i)" in one) + one for one in every)]
+    for name, text in texts.items():
+        (place / f"{name}.tla").write_text(text, encoding="utf-8")
     (place / f"{MODULE}.tla").write_text("\n".join([*lines, "====", ""]), encoding="utf-8")
     return Job(place, MODULE, "INIT Init\nNEXT Next\n", timeout_s=300.0)
 
