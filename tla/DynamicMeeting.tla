@@ -6,7 +6,7 @@
 (* rank 0 confirms by publishing its address.  The variables below only    *)
 (* remember; they do not change what can happen.                           *)
 (***************************************************************************)
-EXTENDS Dynamic
+EXTENDS DynamicVariants
 
 VARIABLES
     proposed,   \* the last round that was completed, as it was then
