@@ -100,7 +100,7 @@ def machine_of(name: str) -> Any:
 def rules_of(config: Config, worker: Worker) -> Any:
     """The parameters of this node's machine."""
     rules = config.rules
-    if slot_of(worker) in config.others:
+    if config.others and slot_of(worker) in config.others:
         rules = replace(rules, min_workers=config.other_bounds[0], max_workers=config.other_bounds[1])
     return pytorch.Rules(rules.min_workers, rules.max_workers, config.sharing) if docs.is_plain(worker.id) else rules
 
