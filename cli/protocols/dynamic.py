@@ -86,7 +86,8 @@ def _listed(items: Iterable[object]) -> str:
 
 def state_text(rules: Rules, state: State) -> str:
     """The document of a state."""
-    return document_text(state.store.document)
+    store = state.store
+    return document_text(store.document) + (f"; the store is {store.away}" if store.away else "")
 
 
 def keys(state: State) -> list[tuple[str, str, bool]]:
