@@ -102,7 +102,7 @@ Move(e) ==
                               ELSE IF w[i].pc = "close_read" THEN ReadToClose(w[i], Read(e.view))
                               ELSE Dispatch(w[i], Read(e.view)))
                  /\ Quietly /\ UNCHANGED left
-          [] e.kind = "lost" -> late' = late \cup {e.ask} /\ UNCHANGED <<store, w, left, hist>>
+          [] e.kind \in {"lost", "sent"} -> late' = late \cup {e.ask} /\ UNCHANGED <<store, w, left, hist>>
           [] e.kind = "ask" -> Becomes(Apply(store, e.ask)) /\ UNCHANGED <<late, w, left>>
           [] e.kind = "time" -> LastCallOver(i) \/ OthersStay(i) \/ SeeLeaseLost(i) \/ Deadline(i)
           [] e.kind = "attempt" -> Again(i, e.after)

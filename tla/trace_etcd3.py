@@ -43,6 +43,8 @@ class _Translation:
             for node in getattr(item.reply, "view", ()):
                 if node.key == self._version:
                     yield from (node.created, node.modified)
+            compared = getattr(item.request, "compare", ())
+            yield from (it.revision for it in compared if it.key == self._version and it.revision)
             done = isinstance(item.request, Txn) and isinstance(item.reply, Done) and item.reply.held
             if done and any(isinstance(it, Put) and it.key == self._version for it in item.request.then):
                 yield item.index

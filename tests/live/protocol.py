@@ -50,7 +50,7 @@ class Event:
 
 
 class Past(ABC):
-    """The model's etcd, and what must have happened to it unseen. ``lost``: the records without a reply.
+    """The model's etcd, and what must have happened to it unseen. ``lost``: those ``records`` that have no reply.
 
     ``expiries`` and ``inferred``: how many leases that ran out, and how many of the lost writes, replies have proved.
     """
@@ -59,10 +59,10 @@ class Past(ABC):
     store: Any
     index = "etcd index"
 
-    def __init__(self, rules: Any, slots: int, lost: Sequence[Record]) -> None:
+    def __init__(self, rules: Any, slots: int, records: Sequence[Record]) -> None:
         self.rules = rules
         self.workers = [self.worker(f"{slot}") for slot in range(slots)]
-        self.lost = list(lost)
+        self.lost = [record for record in records if record.reply is None and not record.index]
         self.expiries = 0
         self.inferred = 0
 

@@ -87,8 +87,8 @@ class _Past(Past):
     store: Store
     index = "index"
 
-    def __init__(self, rules: Rules, slots: int, lost: Sequence[Record]) -> None:
-        super().__init__(rules, slots, lost)
+    def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
+        super().__init__(rules, slots, records)
         self.config = Config(rules, slots, Budget(lost_runs=1))
         self.state = system.initial(self.config)
         self.store = self.state.store

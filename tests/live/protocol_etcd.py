@@ -31,8 +31,8 @@ class _Past(Past):
     worker = Worker
     store: Store
 
-    def __init__(self, rules: Rules, slots: int, lost: Sequence[Record]) -> None:
-        super().__init__(rules, slots, [record for record in lost if isinstance(record.request, etcd.WRITES)])
+    def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
+        super().__init__(rules, slots, [record for record in records if isinstance(record.request, etcd.WRITES)])
         # A lease can be lost early: a machine under load is late now and then.
         self.config = Config(rules, slots, Budget(lost_leases=1, closes=1))
         self.state = system.initial(self.config)._replace(left=Budget())

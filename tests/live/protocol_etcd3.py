@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import reduce
+from itertools import product
 
 from rallypoint.impl import trace
-from rallypoint.live.protocol import END, LOOK, WRITE, Past, Protocol
+from rallypoint.live.protocol import END, LOOK, WRITE, Event, Past, Protocol
 from rallypoint.live.record import MEET, Record
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import system
 from rallypoint.model.etcd3 import worker as machine
-from rallypoint.model.etcd3.store import Await, Done, Grant, Node, NoLease, Put, Reply, Request, Revoke, Store, Txn
+from rallypoint.model.etcd3.store import (
+    Await,
+    Delete,
+    Done,
+    Grant,
+    NoLease,
+    Put,
+    Reply,
+    Request,
+    Revoke,
+    Store,
+    Txn,
+)
 from rallypoint.model.etcd3.system import Budget, Config, History, State
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.spec.etcd3 import INVARIANTS
@@ -25,10 +40,32 @@ class _Past(Past):
     worker = Worker
     store: Store
 
-    def __init__(self, rules: Rules, slots: int, lost: Sequence[Record]) -> None:
-        super().__init__(rules, slots, lost)
+    def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
+        super().__init__(rules, slots, records)
         self.config = Config(rules, slots, Budget())
+        lost = dict.fromkeys(record.request for record in self.lost)
         self.store = Store()
+        self._granted = {request.lease for request in lost if isinstance(request, Grant)}  # nobody knows when
+        self._writes = [request for request in lost if isinstance(request, Txn)]
+        self._unclaimed = sorted(_unclaimed(records).items()) if self._writes else []
+
+    def take(self, event: Event) -> None:
+        """After the writes without a reply whose revisions somebody has seen."""
+        while self._unclaimed and self._unclaimed[0][0] <= event.record.index:
+            self._write_late(*self._unclaimed.pop(0))
+        super().take(event)
+
+    def _write_late(self, revision: int, shown: set[tuple[str, str | None]]) -> None:
+        for held, request in product((False, True), self._writes):
+            record = Record(0, MEET, replace(request, read=None), Done(held), revision)
+            for before in (self.store, *(store for store, _, _ in self._candidates(record))):
+                after = self.answer(replace(before, revision=revision - 1), record)[0]
+                if shown <= {
+                    (it.key, text) for it in after.nodes if it.modified == revision for text in (it.value, None)
+                }:
+                    self.store = after
+                    self.inferred += 1
+                    return
 
     def broken(self, before: Store) -> Iterator[str]:
         """Of those that say what members are told; TLC judges the others."""
@@ -37,7 +74,10 @@ class _Past(Past):
         yield from (name for name in told if not INVARIANTS[name](self.config, state))
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
-        """What has an index of its own was carried out right after the one before."""
+        """What has an index of its own was carried out right after the one before. A lease that is granted has
+        ended, if it was there before."""
+        store = etcd.expire(store, record.request.lease) if isinstance(record.request, Grant) else store
+        store = replace(store, leases=tuple({*store.leases, *self._granted}))
         before = store if _order(record) == LOOK else replace(store, revision=record.index - 1)
         return etcd.apply(before, record.request)
 
@@ -45,26 +85,41 @@ class _Past(Past):
         return _bare(reply) == _bare(record.reply)
 
     def proved(self, record: Record) -> Store:
-        """After late writes, and without the leases that must have ended."""
-        store = self.store
-        for node in sorted(getattr(record.reply, "view", ()), key=lambda node: node.modified):
-            if store.get(node.key) != node and (lost := self._writer(node)) is not None:
-                store = etcd.apply(replace(store, revision=node.modified - 1), lost.request)[0]
-                self.lost.remove(lost)
-                self.inferred += 1
-        for lease in sorted(set(_ended(store, record)) & set(store.leases)):
-            store = etcd.expire(store, lease)
-            self.expiries += 1
-        return store
+        for store, writes, expiries in self._candidates(record):
+            if self.same(record, self.answer(store, record)[1]):
+                self.inferred += writes
+                self.expiries += expiries
+                return store
+        return self.store
 
-    def _writer(self, node: Node) -> Record | None:
-        """A write without a reply that made this node."""
-        for record in self.lost:
-            request = record.request
-            puts = (*request.then, *request.otherwise) if isinstance(request, Txn) else ()
-            if any(isinstance(put, Put) and (put.key, put.value) == (node.key, node.value) for put in puts):
-                return record
-        return None
+    def _candidates(self, record: Record) -> Iterator[tuple[Store, int, int]]:
+        """The store after what may have happened unseen, and by how many late writes and ended leases.
+
+        A late removal is tried first: a lease that is taken for ended cannot come back.
+        """
+        late = [
+            (request, after) for request in self._writes if (after := etcd.apply(self.store, request)[0]) != self.store
+        ]
+        removed = [(after, 1) for request, after in late if isinstance(request.then[0], Delete)]
+        for store, writes in (*removed, (self.store, 0), *((after, 1) for _, after in late)):
+            ended = set(_ended(store, record)) & set(store.leases)
+            yield reduce(etcd.expire, ended, store), writes, len(ended)
+        for compare in getattr(record.request, "compare", ()):
+            if compare.revision and (node := self.store.get(compare.key)) is not None and node.lease is not None:
+                yield etcd.expire(self.store, node.lease), 0, 1
+
+
+def _unclaimed(records: Sequence[Record]) -> dict[int, set[tuple[str, str | None]]]:
+    """The revisions that no answered write has made: which keys got them, and which values (None: unknown)."""
+    shown: dict[int, set[tuple[str, str | None]]] = defaultdict(set)
+    for record in records:
+        for node in getattr(record.reply, "view", ()):
+            shown[node.created].add((node.key, None))
+            shown[node.modified].add((node.key, node.value))
+        for compare in getattr(record.request, "compare", ()):
+            shown[compare.revision].add((compare.key, None))
+    claimed = {0, *(record.index for record in records if _order(record) == WRITE)}
+    return {revision: keys for revision, keys in shown.items() if revision not in claimed}
 
 
 def _ended(store: Store, record: Record) -> Iterator[str]:
@@ -132,10 +187,11 @@ class Etcd3(Protocol):
         return _order(record)
 
     def shown(self, rules: Rules, record: Record) -> str:
-        """The machine's are "write", "grant" and "await"; what a member owes the others, and its farewell, is "ask"."""
+        """The machine's are "write", "grant" and "await"; what a member owes the others, and its farewell, is "ask".
+        Without a reply they are "lost" and "sent"."""
         meets, writes = record.kind == MEET, isinstance(record.request, Txn | Revoke)
         if record.reply is None:
-            return "lost" if writes else ""
+            return "" if not writes else "lost" if meets else "sent"
         if writes:
             return "write" if meets else "ask"
         return "" if not meets else "grant" if isinstance(record.request, Grant) else "await"

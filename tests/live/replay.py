@@ -209,9 +209,7 @@ def _replay_store(rules: Any, slots: int, events: Sequence[Event]) -> Replayed:
     """All workers' records on one model store. Raises RejectedError."""
     protocol = of(rules)
     placed = sorted((event for event in events if protocol.is_placed(event.record)), key=lambda event: event.place)
-    past = protocol.past(
-        rules, slots, [e.record for e in events if e.record.reply is None and not protocol.is_placed(e.record)]
-    )
+    past = protocol.past(rules, slots, [event.record for event in events])
     written = 0
     for event in placed:
         if event.place[1] == WRITE:

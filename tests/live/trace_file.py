@@ -58,11 +58,6 @@ class Source:
         """Etcd's, as far as it was told them."""
         return [item.index for item in self.history if isinstance(item, Record) and item.index]
 
-    def line_of(self, record: int) -> int:
-        """The line of the record of that number; the last line of the file, if there is none."""
-        found = [line for item, line in zip(self.history, self.lines, strict=True) if item.number == record]
-        return found[-1] if found else (self.lines or [1])[-1]
-
 
 @dataclass(slots=True)
 class Run:

@@ -51,9 +51,10 @@ class Rejection:
 
 
 def _code(timeline: Timeline, line: str) -> str:
-    machine = of(timeline.trace.rules).machine
-    name = machine.__name__.rpartition(".")[2]
-    return f"model/{name}.py:{machine.TABLE[line].react.__name__}" if line in machine.TABLE else ""
+    row = of(timeline.trace.rules).table.get(line)
+    if row is None:
+        return ""
+    return f"{row.react.__module__.removeprefix('rallypoint.').replace('.', '/')}.py:{row.react.__name__}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,28 +136,21 @@ def _item(run: Run, error: RejectedError) -> int:
 
 def judge_by_tlc(timelines: Sequence[Timeline]) -> list[Judgement]:
     """TLC alone; all runs of a protocol in one JVM."""
-    judged: dict[int, Judgement] = {}
+    judged = dict.fromkeys(range(len(timelines)), Judgement(NOT_CHECKED, reason="nothing to validate"))
     for protocol in PROTOCOLS:
-        mine = {place: line for place, line in enumerate(timelines) if of(line.trace.rules) is protocol}
+        mine = {at: line for at, line in enumerate(timelines) if of(line.trace.rules) is protocol and line.trace.items}
         judged |= zip(mine, _validated(protocol.specification, [*mine.values()]), strict=True)
-    return [judged[place] for place in range(len(timelines))]
+    return [*judged.values()]
 
 
 def _validated(specification: Specification, timelines: Sequence[Timeline]) -> list[Judgement]:
-    full = [line for line in timelines if line.trace.items]
-    if not full:
-        return [Judgement(NOT_CHECKED, reason="nothing to validate")] * len(timelines)
     try:
-        validated = validate([line.trace for line in full], specification)
+        validated = validate([line.trace for line in timelines], specification)
     except UnusableError as error:
         return [Judgement(NOT_CHECKED, reason=str(error))] * len(timelines)
     if validated.failure:
         return [Judgement(HARNESS_FAILED, reason=validated.failure)] * len(timelines)
-    refusals = iter(validated.refusals)
-    return [
-        _judgement(line, next(refusals)) if line.trace.items else Judgement(NOT_CHECKED, reason="empty")
-        for line in timelines
-    ]
+    return list(map(_judgement, timelines, validated.refusals))
 
 
 def _judgement(line: Timeline, refusal: Refusal | None) -> Judgement:

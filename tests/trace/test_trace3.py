@@ -15,6 +15,8 @@ from typing import Any
 import pytest
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import steps
+from rallypoint.impl.etcd3 import EtcdV3
+from rallypoint.impl.etcd_http import EtcdUnavailable
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.trace import VARIABLE
@@ -25,6 +27,7 @@ from rallypoint.live.trace_file import Run, read, read_runs
 from rallypoint.live.trace_judge import Judgement, judge_by_tlc
 from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.etcd3.store import Await
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 pytestmark = pytest.mark.v3
@@ -35,14 +38,17 @@ LANES = ("worker 0", "worker 1", "worker 2")
 
 @pytest.fixture(scope="session")
 def recorded(etcd3_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return play(etcd3_server, tmp_path_factory.mktemp("traces3"), "traced")
+
+
+def play(etcd3_server: EtcdServer, place: Path, run_id: str, last_call: float = 0.2) -> Path:
     """Two workers meet; a third is let in; one is lost, and the others meet again; the run is closed."""
-    place = tmp_path_factory.mktemp("traces3")
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(3) as pool:
         patch.setenv(VARIABLE, str(place))
         where = etcd3_server.get_endpoint()
-        options: dict[str, Any] = {"last_call_timeout": 0.2, "timeout": 30, "keep_alive_ttl": TTL}
+        options: dict[str, Any] = {"last_call_timeout": last_call, "timeout": 30, "keep_alive_ttl": TTL}
         handlers = [
-            create_etcd3_handler(RendezvousParameters("rallypoint-etcd3", where, "traced", 2, 3, **options))
+            create_etcd3_handler(RendezvousParameters("rallypoint-etcd3", where, run_id, 2, 3, **options))
             for _ in range(3)
         ]
         first = list(pool.map(lambda handler: handler.next_rendezvous(), handlers[:2]))
@@ -76,6 +82,23 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
     assert len(run_of(recorded).sources) == 3
     assert replayed(recorded).requests > 40
     assert replayed(recorded).expiries >= 1
+
+
+@pytest.mark.ci
+def test_it_holds_when_each_write_loses_its_first_reply(etcd3_server, tmp_path, monkeypatch) -> None:
+    perform, sent = EtcdV3.perform, set()
+
+    def lossy(self, request, deadline):
+        reply = perform(self, request, deadline)
+        if isinstance(request, Await) or request in sent:
+            return reply
+        sent.add(request)
+        raise EtcdUnavailable("the reply was lost", maybe_applied=True)
+
+    monkeypatch.setattr(EtcdV3, "perform", lossy)
+    run = run_of(play(etcd3_server, tmp_path, "lossy", 3))
+    assert replay(run.rules, run.histories).lost > 10
+    assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
 
 
 def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
