@@ -69,6 +69,7 @@ def load_clauses(file: Path = CLAUSES) -> list[Clause]:
     return clauses
 
 
+@cache
 def source(name: str) -> str:
     """What a clause's source says, as far as the file of the clauses tells it: a sentence, or a public report."""
     told = tomllib.loads(CLAUSES.read_text(encoding="utf-8"))["sources"].get(name)
@@ -102,6 +103,7 @@ def predicate(name: str) -> Place | None:
     return None
 
 
+@cache
 def in_tla(name: str) -> Place | None:
     """Where TLA+ defines it."""
     for module in sorted(SPEC_DIR.glob("*.tla")):

@@ -29,9 +29,10 @@ needs_crosshair = pytest.mark.skipif(
 )
 
 
+@pytest.mark.parametrize("least", [0, pytest.param(150, marks=pytest.mark.ci)], ids=["quick", "thorough"])
 @pytest.mark.parametrize("contract", CONTRACTS, ids=lambda contract: contract.name)
-def test_the_contract_holds(contract: Contract) -> None:
-    verdict = judge(contract, examples=max(150, settings().max_examples), shrink=True)
+def test_the_contract_holds(contract: Contract, least: int) -> None:
+    verdict = judge(contract, examples=max(least, settings().max_examples), shrink=True)
     if verdict.failure is not None:
         raise verdict.failure  # with the smallest arguments
     assert verdict.tried > 1
