@@ -28,8 +28,8 @@ from rallypoint.cli.shared.steps import recorded
 from rallypoint.live.recorded import RecordedRun, RecordedRun3
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import TRANSITIONS
-from rallypoint.model.etcd3 import worker as worker3
 from rallypoint.spec.clauses import ROOT, Place, load_clauses
+from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sequence import STYLE, figure
 from rallypoint.spec.statechart import statechart
 from rallypoint.tla import SPEC_DIR
@@ -138,8 +138,8 @@ def _space(config: Config, found: Found) -> dict[str, Any]:
 
 def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
     """By action: in how many transitions of the model it was taken, in how many spaces, and how often live."""
-    known = {row.action: row.about for row in worker3.TABLE.values()}
-    known |= {row.action: row.about for row in system.LINES.values()}
+    tables = [*(protocol.part("model.{}.worker").TABLE for protocol in reversed(PROTOCOLS)), system.LINES]
+    known = {row.action: row.about for table in tables for row in table.values()}
     taken: Counter[str] = Counter()
     where: Counter[str] = Counter()
     for _, found in seen.spaces:
