@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import socket
 
-from rallypoint.impl.etcd_http import Access
 from rallypoint.model.errors import UnusableError
 from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.utils.distributed import get_free_port
@@ -22,8 +21,8 @@ class AgentStore:
     ``local_addr`` None: the host's name, which is looked up now; that can take long.
     """
 
-    def __init__(self, access: Access, local_addr: str | None, *, serves: bool) -> None:
-        self._host = local_addr or _unnamed(*access.endpoints[0]) or socket.getfqdn()
+    def __init__(self, endpoint: tuple[str, int], local_addr: str | None, *, serves: bool) -> None:
+        self._host = local_addr or _unnamed(*endpoint) or socket.getfqdn()
         self._serves = serves
         self._server: TCPStore | None = None
 

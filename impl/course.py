@@ -1,7 +1,7 @@
-"""Runs a worker of the model on a real etcd: performs what it wants, tells it what came back and what time it is.
+"""Runs a worker of the model on a real store: performs what it wants, tells it what came back and what time it is.
 
-May live here: clocks, pauses, and what the workers for etcd's v2 API (``driver.py``) and for v3 (``etcd3_run.py``) both
-need. Must not live here: any decision about the rendezvous; those are in ``worker.py`` of ``model/``'s protocols.
+May live here: clocks, pauses, and what the ``Driver`` of every ``*_run.py`` needs. Must not live here: any decision
+about the rendezvous; those are in ``worker.py`` of ``model/``'s protocols.
 """
 
 from __future__ import annotations
@@ -39,6 +39,14 @@ class Worker(Protocol):
     def pc(self) -> str: ...
     @property
     def version(self) -> int | None: ...
+    @property
+    def rank(self) -> int | None: ...
+    @property
+    def world(self) -> int | None: ...
+    @property
+    def address(self) -> str: ...
+    @property
+    def outcome(self) -> str: ...
 
 
 R = TypeVar("R", bound=Rules)
@@ -52,6 +60,9 @@ class Machine(Protocol[_R_contra, W]):
 
     @property
     def ENDED(self) -> tuple[str, ...]: ...  # noqa: N802
+    @property
+    def MEMBER(self) -> str: ...  # noqa: N802
+    def reenter(self, rules: _R_contra, worker: W, new_id: str, /) -> W: ...
     def want(self, rules: _R_contra, worker: W, /) -> Any: ...
     def step(self, rules: _R_contra, worker: W, reply: Any, /) -> W: ...
     def deadline(self, rules: _R_contra, worker: W, /) -> W: ...
@@ -75,24 +86,25 @@ def answered(ask: Callable[[], _T], deadline: float) -> _T:
 
 
 class Client(Renewing, Protocol):
-    """``EtcdV2`` or ``EtcdV3``."""
+    """What performs a protocol's requests: see its ``*_client.py``."""
 
     def perform(self, request: Any, deadline: float, /) -> Any: ...
 
 
 class Course(Generic[R, W]):
-    """One participant on one etcd. Not safe for several threads; its leases are kept by the process's keeper.
+    """One participant of one run. Not safe for several threads; its leases are kept by the process's keeper.
 
-    In a fork it starts with no leases: those that it had are the parent's. ``agent_store``: where the store of the
-    workers is, if this participant becomes rank 0.
+    ``worker``: as it is now; ``nobody`` while it takes no part, as at first in a fork. ``agent_store``: where the store
+    of the workers is, if this participant becomes rank 0.
     """
 
     agent_store: AgentStore | None = None
 
-    def __init__(self, client: Client, rules: R, machine: Machine[R, W]) -> None:
-        self._etcd = client
+    def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
+        self.worker = self._nobody = nobody
+        self.client = client
         self.rules = rules
-        self._machine = machine
+        self.machine = machine
         self._tickets: dict[Any, int] = {}
         self._told = ""
         self.cut_off = ""
@@ -105,7 +117,7 @@ class Course(Generic[R, W]):
         ``deadline`` in monotonic seconds, ``last_call`` in seconds. ``on_step`` sees the worker after each change.
         Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
         """
-        machine = self._machine
+        machine = self.machine
         last_call_ends: tuple[int | None, str, float] | None = None
         others_known: tuple[int | None, float] | None = None
         while worker.pc not in machine.ENDED:
@@ -143,13 +155,13 @@ class Course(Generic[R, W]):
 
     def once(self, request: Any, deadline: float) -> Any:
         """One request outside the worker's course, repeated until it is answered. Raises Unavailable."""
-        reply = answered(lambda: self._etcd.perform(request, deadline), deadline)
+        reply = answered(lambda: self.client.perform(request, deadline), deadline)
         assert reply is not None
         return reply
 
     def renew(self, lease: Any, deadline: float) -> bool:
         """For the keeper: see ``leases.Renewing``."""
-        return self._etcd.renew(lease, deadline)
+        return self.client.renew(lease, deadline)
 
     def publish_by(self, store: AgentStore) -> None:
         """From now on; ends the one before."""
@@ -163,13 +175,20 @@ class Course(Generic[R, W]):
         if self.agent_store is not None:
             self.agent_store.close()
 
-    def forked(self) -> bool:
-        """Is this a fork that did not know it yet? Then the parent's leases are forgotten here, and stay kept there."""
-        if self._pid == os.getpid():
-            return False
-        self._pid = os.getpid()
-        self._tickets = {}
-        return True
+    def resign(self) -> W:
+        """Take part no more, without a word to anybody; the worker as it was."""
+        self.release()
+        worker, self.worker = self.worker, self._nobody
+        return worker
+
+    def forked(self) -> None:
+        """In a fork, forget the parent's membership and leases; they stay kept there."""
+        if self._pid != os.getpid():
+            self._pid, self._tickets, self.worker = os.getpid(), {}, self._nobody
+
+    def reason(self, worker: W) -> str:
+        """What it waits for, or why it has ended."""
+        return self.machine.reason(self.rules, worker)
 
     def _longest_lease(self) -> float:
         """Seconds for which etcd keeps the lease of a participant that has died."""
@@ -182,10 +201,10 @@ class Course(Generic[R, W]):
     def _perform(self, worker: W, until: float) -> Any:
         """The reply, or None: nothing came in time, so the worker wants the same again."""
         try:
-            reply = self._etcd.perform(self._machine.want(self.rules, worker), until)
+            reply = self.client.perform(self.machine.want(self.rules, worker), until)
         except Unavailable as error:
             if not self.cut_off:
-                logger.warning("%s, while %s; trying again", error, self._machine.reason(self.rules, worker))
+                logger.warning("%s, while %s; trying again", error, self.reason(worker))
             self.cut_off = str(error)
             time.sleep(max(0.0, min(PAUSE, until - time.monotonic())))
             return None
@@ -193,7 +212,8 @@ class Course(Generic[R, W]):
         return reply
 
     def _moved(self, worker: W, on_step: Callable[[W], None]) -> W:
-        self._keep(self._machine.leases(self.rules, worker))
+        self._keep(self.machine.leases(self.rules, worker))
+        self.worker = worker
         on_step(worker)
         return worker
 
@@ -207,7 +227,7 @@ class Course(Generic[R, W]):
 
     def _tell(self, worker: W) -> None:
         """Each change of what is waited for, once."""
-        reason = self._machine.reason(self.rules, worker)
+        reason = self.reason(worker)
         if reason != self._told:
             self._told = reason
             logger.info("worker %s: %s", worker.id, reason)

@@ -6,28 +6,27 @@ May live here: options and endpoints. Must not live here: the run itself (``dyna
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from base64 import b64decode, b64encode
 from datetime import timedelta
+from functools import partial
 
 from rallypoint.impl.course import answered
-from rallypoint.impl.dynamic_register import Register
+from rallypoint.impl.dynamic_client import Place, Register
 from rallypoint.impl.dynamic_run import DynamicRendezvous
-from rallypoint.impl.etcd_http import Access
 from rallypoint.impl.etcd_options import duration, duration_or_none
 from rallypoint.impl.etcd_rendezvous import Handler, failure_recorded
 from rallypoint.impl.etcd_rendezvous_backend import create_backend
-from rallypoint.impl.etcd_run import rendezvous_errors
 from rallypoint.impl.outage import POLL
+from rallypoint.impl.run import rendezvous_errors
 from rallypoint.impl.tcpstore import NotAStoreError, TcpStore, is_here, serve
 from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.errors import Unavailable
 from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
-from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT, C10dRendezvousBackend
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
+from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousStateError
+from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
+NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
 BEAT, BEATS = 3, 3  # a node is lost after so many intervals, in seconds, without a heartbeat
 PLAIN_TTL = 12  # seconds: PyTorch's handler sends one every 5 s
 
@@ -37,24 +36,44 @@ class DynamicRendezvousHandler(Handler[DynamicRendezvous]):
 
 
 class Host:
-    """The TCPStore at an endpoint. This process serves it if the endpoint is this machine and nobody else does."""
+    """The state of a run in the TCPStore at an endpoint. With ``is_host`` this process serves it if nobody else does.
 
-    def __init__(self, host: str, port: int, timeout: float, *, is_host: bool) -> None:
+    The state, and so the heartbeats, have a connection of their own: ``rounds`` is for who waits for keys.
+    """
+
+    def __init__(self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool) -> None:
         self._is_host = is_host
+        self._key = f"torch.rendezvous.{run_id}"
         self._server: TCPStore | None = None
         self._state = TcpStore(host, port, timedelta(seconds=timeout))
         self._serve()
         self.rounds = TcpStore(host, self._state.port, timedelta(seconds=timeout))
 
-    def connect(self, run_id: str) -> C10dRendezvousBackend:
-        """Raises RendezvousConnectionError."""
-        self._serve()
-        return C10dRendezvousBackend(self._state, run_id)
+    def serves(self) -> bool:
+        return self._server is not None
+
+    def get_state(self) -> tuple[bytes, bytes] | None:
+        return self._swap(b"", NO_STATE)
+
+    def set_state(self, state: bytes, token: bytes | None) -> tuple[bytes, bytes, bool] | None:
+        found = self._swap(token or NO_STATE, b64encode(state))
+        return found and (*found, found[0] == state)
+
+    def _swap(self, expected: bytes, desired: bytes) -> tuple[bytes, bytes] | None:
+        try:
+            text = self._state.compare_set(self._key, expected, desired)
+            return None if text == NO_STATE else (b64decode(text), text)
+        except DistNetworkError:
+            self._serve()
+            raise
+        except ValueError as error:
+            raise RendezvousStateError(f"the key {self._key} holds no state: name another --rdzv-id") from error
 
     def greet(self) -> None:
         """If something listens there, it is a store. Raises Unavailable."""
         try:
             self._state.num_keys()
+            self.rounds.num_keys()
         except NotAStoreError as error:
             raise Unavailable(f"{error}; name a free port in --rdzv-endpoint") from error
         except DistNetworkError:
@@ -74,20 +93,15 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
     with failure_recorded(params, "create_c10d_handler"):
         host, port = parse_rendezvous_endpoint(params.endpoint, DEFAULT_PORT)
         is_host, timeout = params.get_as_bool("is_host"), duration("read_timeout", params.get("read_timeout", 60))
+        if str(params.get("store_type", "tcp")).strip().lower() != "tcp":
+            raise ValueError("store_type must be tcp: name HOST:PORT in --rdzv-endpoint")
         with rendezvous_errors(f"run {params.run_id!r}"):
-            place = Host(host, port, timeout, is_host=is_here(host) if is_host is None else is_host)
-            deadline = time.monotonic() + timeout
-            answered(place.greet, deadline)
-        access = Access(((host, port),))
-        return _handler(
-            params,
-            lambda: place.connect(params.run_id),
-            (place.rounds, place.rounds),
-            access,
-            agent_store,
-            f"the store at {host}:{port}",
-            "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port",
-        )
+            store = Host(host, port, params.run_id, timeout, is_host=is_here(host) if is_host is None else is_host)
+            answered(store.greet, time.monotonic() + min(timeout, _join_timeout(params)))
+        name = f"the store at {host}:{port}"
+        todo = "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port"
+        place = Place(store, store.rounds, store.rounds, (host, port), name, todo, store.serves)
+        return _handler(params, place, agent_store)
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:
@@ -100,40 +114,27 @@ def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = 
         backend._timeout = min(POLL, backend._timeout)  # longer outages are waited out between two questions
         rounds = store.clone()
         rounds.set_timeout(timedelta(seconds=POLL))
-        todo = "is etcd running?"
-        return _handler(params, lambda: backend, (rounds, store), store.client.access, agent_store, "etcd", todo)
+        place = Place(backend, rounds, store, store.client.access.endpoints[0], "etcd", "is etcd running?")
+        return _handler(params, place, agent_store)
 
 
-def _handler(
-    params: RendezvousParameters,
-    connect: Callable[[], RendezvousBackend],
-    stores: tuple[Store, Store],
-    access: Access,
-    agent_store: bool,
-    where: str,
-    todo: str,
-) -> DynamicRendezvousHandler:
-    """``stores``: of all rounds, for the handler and for the agent."""
+def _join_timeout(params: RendezvousParameters) -> float:
+    return duration("join_timeout", params.get("join_timeout", 600))
+
+
+def _handler(params: RendezvousParameters, place: Place, agent_store: bool) -> DynamicRendezvousHandler:
     interval = duration("keep_alive_interval", params.get("keep_alive_interval", BEAT))
     ttl = interval * duration("keep_alive_max_attempt", params.get("keep_alive_max_attempt", BEATS))
     usual = not {"keep_alive_interval", "keep_alive_max_attempt"} & set(params.config)
     last_call = duration_or_none("last_call_timeout", params.get("last_call_timeout", 30))
-
-    def register(node: str) -> Register:
-        patience, bounds = PLAIN_TTL if usual else ttl, (params.min_nodes, params.max_nodes)
-        return Register(connect, stores[0], params.run_id, node, ttl, patience, last_call, bounds)
-
     rendezvous = DynamicRendezvous(
-        register,
-        stores[1],
-        access,
+        place,
+        partial(Register, place, params.run_id, ttl, PLAIN_TTL if usual else ttl, last_call),
         params.run_id,
         Rules(params.min_nodes, params.max_nodes, ttl),
-        duration("join_timeout", params.get("join_timeout", 600)),
+        _join_timeout(params),
         last_call,
         duration("close_timeout", params.get("close_timeout", 30)),
         params.local_addr,
-        where,
-        todo,
     )
     return DynamicRendezvousHandler(rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import pickle
 import pickletools
+import re
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
@@ -19,6 +20,22 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 _PLAIN = {("datetime", kind.__name__): kind for kind in (datetime, timedelta, timezone)}
 
 
+def _short_steps() -> re.Pattern[bytes]:
+    """Pickles whose steps all have arguments of at most 255 bytes, and number no value. Nearly every state is one."""
+
+    def steps(size: int) -> bytes:
+        found = (step for step in pickletools.opcodes if (step.arg.n if step.arg else 0) == size)
+        return b"[%s]" % b"".join(b"\\x%02x" % ord(step.code) for step in found if "PUT" not in step.name)
+
+    counted = b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256))
+    kinds = [steps(size) + b"." * size for size in (1, 2, 4, 8)]
+    kinds.append(b"%s(?:%s)" % (steps(pickletools.TAKEN_FROM_ARGUMENT1), counted))
+    return re.compile(b"(?:(?:%s)%s*)+" % (b"|".join(kinds), steps(0)), re.DOTALL)
+
+
+_SHORT_STEPS = _short_steps()  # ten times as fast as a walk by pickletools
+
+
 class _Reader(pickle.Unpickler):
     """Knows three immutable classes, and a stand-in for each of PyTorch's that lives as long as the reader."""
 
@@ -26,6 +43,7 @@ class _Reader(pickle.Unpickler):
         super().__init__(io.BytesIO(state))
         self.node = type("Node", (), {})
         self.state = type("State", (), {})
+        self._nodes: dict[object, _NodeDesc] = {}
         module = _RendezvousState.__module__
         names = {(module, _NodeDesc.__name__): self.node, (module, _RendezvousState.__name__): self.state}
         self._known: dict[tuple[str, str], type] = {**_PLAIN, **names}
@@ -39,7 +57,9 @@ class _Reader(pickle.Unpickler):
     def real(self, value: Any) -> Any:
         """The value with PyTorch's classes in the place of the stand-ins."""
         if type(value) is self.node:
-            return _node(vars(value))
+            if value not in self._nodes:
+                self._nodes[value] = _node(vars(value))
+            return self._nodes[value]
         if type(value) is dict:
             return {self.real(key): self.real(item) for key, item in value.items()}
         if type(value) is set:
@@ -59,7 +79,8 @@ def _node(fields: dict[str, Any]) -> _NodeDesc:
 def checked_state(state: bytes) -> _RendezvousState:
     """The state in this pickle. Raises RendezvousStateError for anything else."""
     try:
-        for step, _, _ in pickletools.genops(state):  # refuses lengths beyond the end, too
+        steps = () if _SHORT_STEPS.fullmatch(state) else pickletools.genops(state)  # refuses lengths beyond the end
+        for step, _, _ in steps:
             if "PUT" in step.name:
                 raise ValueError("it numbers its values by itself, for which pickle may reserve gigabytes")
         reader = _Reader(state)
@@ -72,7 +93,7 @@ def checked_state(state: bytes) -> _RendezvousState:
             if type(fields.get(name)) not in kinds:
                 raise ValueError(f"its {name} is missing or of the wrong kind")
         if unknown := fields.keys() - vars(fresh).keys():
-            raise ValueError(f"it has the unknown field {min(unknown)!r}; do all agents have the same torch?")
+            raise ValueError(f"it has the unknown field {min(unknown)!r}; give all nodes the same torch and rallypoint")
         for name in ("participants", "wait_list", "redundancy_list", "last_heartbeats"):
             if not all(type(node) is _NodeDesc for node in fields[name]):
                 raise ValueError(f"its {name} has something else than nodes")

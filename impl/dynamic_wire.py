@@ -9,10 +9,12 @@ from OURS on. *Marks* are what only ours know: nodes without a heartbeat, which 
 from __future__ import annotations
 
 import pickle
+import time
 from copy import copy
 from datetime import datetime, timedelta, timezone
 
 from rallypoint.impl.dynamic_state import checked_state
+from rallypoint.impl.trace import LIFE
 from rallypoint.model.dynamic.document import NOTHING, PLAIN, Document
 from rallypoint.model.job import FAILED, SUCCEEDED
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
@@ -20,6 +22,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 OURS = 1_000_000
 SIZE = "rallypoint/size"  # with the size of a round in the place of the process, and its number
 BOUNDS = "rallypoint/nnodes"  # with the lowest and the highest number of nodes
+INDEX = "rallypoint/index"  # counts the changes of the document: it orders the records of all nodes
 OUTCOMES = {_NodeDesc(outcome, 0, 0): outcome for outcome in (SUCCEEDED, FAILED)}
 
 
@@ -51,9 +54,10 @@ def document_of(state: _RendezvousState) -> Document:
         participants=tuple(sorted((name_of(node), rank) for node, rank in state.participants.items())),
         waiting=_names(state.wait_list),
         spares=_names(state.redundancy_list),
-        beating=_names(set(state.last_heartbeats)),
+        beating=tuple(sorted(map(name_of, state.last_heartbeats))),
         size=max(sizes, default=0) if state.complete else 0,
         outcome=min((OUTCOMES[node] for node in marks if node in OUTCOMES), default="") if state.closed else "",
+        bounds=bounds_of(state) or (),
     )
 
 
@@ -62,20 +66,29 @@ def bounds_of(state: _RendezvousState) -> tuple[int, int] | None:
     return next(((node.pid, node.local_id) for node in state.redundancy_list if node.addr == BOUNDS), None)
 
 
-def state_of(
-    document: Document, before: _RendezvousState, me: str, last_call: float, bounds: tuple[int, int]
-) -> _RendezvousState:
+def index_of(state: _RendezvousState) -> int:
+    return next((node.pid for node in state.redundancy_list if node.addr == INDEX), 0)
+
+
+def state_of(document: Document, before: _RendezvousState, me: str, last_call: float) -> _RendezvousState:
     """The state to write in the place of ``before``, with a new heartbeat of ``me``. ``last_call`` in seconds."""
     now, state = datetime.now(timezone.utc), _RendezvousState()
     state.round, state.complete, state.closed = document.round, document.complete, document.closed
     if document.last_call:
         state.deadline = before.deadline or now + timedelta(seconds=last_call)
-    state.participants = {node_of(name): rank for name, rank in document.participants}
-    state.wait_list = {node_of(name) for name in document.waiting}
-    state.redundancy_list = {node_of(name) for name in document.spares}
-    beats = {name_of(node): beat for node, beat in before.last_heartbeats.items()}
-    state.last_heartbeats = {node_of(name): now if name == me else beats.get(name, now) for name in document.beating}
-    state.redundancy_list.add(_NodeDesc(BOUNDS, *bounds))
+    known = {name_of(node): (node, beat) for node, beat in before.last_heartbeats.items()}
+    known[me] = node_of(me), now
+
+    def entry(name: str) -> tuple[_NodeDesc, datetime]:
+        return known.get(name) or (node_of(name), now)
+
+    state.participants = {entry(name)[0]: rank for name, rank in document.participants}
+    state.wait_list = {entry(name)[0] for name in document.waiting}
+    state.redundancy_list = {entry(name)[0] for name in document.spares}
+    state.last_heartbeats = dict(map(entry, document.beating))
+    state.redundancy_list.add(_NodeDesc(INDEX, (index_of(before) or time.time_ns() // 10**6 * LIFE) + 1, 0))
+    if document.bounds:
+        state.redundancy_list.add(_NodeDesc(BOUNDS, *document.bounds))
     if document.size:
         state.redundancy_list.add(_NodeDesc(SIZE, document.size, document.round))
     if document.outcome:  # in the wait list it calls all members back, PyTorch's too, and they find the run closed

@@ -146,16 +146,15 @@ class KeyValue:
 
     def keys(self, deadline: float) -> list[bytes]:
         """All keys, in no particular order; queues are not keys."""
-        return [key for key, _ in self.entries(deadline)]
+        return [key for key, _ in self._all(deadline)]
 
     def remove_older(self, wanted: Callable[[bytes], bool], index: int, deadline: float) -> None:
         """Delete the wanted keys that were last written at or before etcd's ``index``."""
-        for key, node in self.entries(deadline):
+        for key, node in self._all(deadline):
             if wanted(key) and node.modified <= index:
                 delete_once(self.http, node.key, node.modified, deadline)
 
-    def entries(self, deadline: float) -> Iterator[tuple[bytes, Node]]:
-        """All keys, each with what etcd says of it."""
+    def _all(self, deadline: float) -> Iterator[tuple[bytes, Node]]:
         reply = insist(self.http, "GET", self.root, {"recursive": "true"}, deadline).reply
         for node in _files(reply.node) if isinstance(reply, Answer) else ():
             key = _key_of(node.key[len(self.root) + 1 :])

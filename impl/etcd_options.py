@@ -16,7 +16,7 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
-from rallypoint.impl.etcd_http import checked_key, endpoints_of, joined_key
+from rallypoint.impl.etcd_http import checked_key, endpoints_of, joined_key, key_segment
 from rallypoint.model.etcd.worker import Rules
 
 if TYPE_CHECKING:
@@ -159,14 +159,24 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
     return {own: given.get(own, option.default) for own, option in OPTIONS.items()}
 
 
+def run_id_of(run_id: object) -> str:
+    """Raises ValueError for what cannot name a run."""
+    if not isinstance(run_id, str) or not run_id.strip():
+        raise ValueError(f"run_id is {run_id!r}: it must be a non-empty text that names the job")
+    return run_id
+
+
+def directory_of(prefix: str, run_id: str) -> str:
+    """Where a run has its keys in etcd."""
+    return joined_key(prefix_of("prefix", prefix), f"run_{key_segment(run_id)}")
+
+
 def own_run_id(run_id: str, max_workers: int) -> str:
     """The run id; for a job that was given none, one that no other job has (R05).
 
     Raises ValueError if it has to be the same on several nodes, and for what cannot name a run.
     """
-    if not isinstance(run_id, str) or not run_id.strip():
-        raise ValueError(f"run_id is {run_id!r}: it must be a non-empty text that names the job")
-    if run_id != NO_ID:
+    if run_id_of(run_id) != NO_ID:
         return run_id
     if max_workers == 1:
         return f"{NO_ID}-{uuid.uuid4().hex}"

@@ -19,14 +19,14 @@ from typing import Any, Generic, TypeVar
 
 from rallypoint.impl.access import access_of, is_open
 from rallypoint.impl.course import answered
-from rallypoint.impl.dynamic_run import DynamicRendezvous
 from rallypoint.impl.ends import JobSucceededError, outcome_by
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd3_run import Etcd3Rendezvous
 from rallypoint.impl.etcd_http import EtcdHttp
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, rendezvous_parameters, settings_of
-from rallypoint.impl.etcd_run import ANSWER, EtcdRendezvous, SupersededError, rendezvous_errors
+from rallypoint.impl.etcd_run import EtcdRendezvous, SupersededError
 from rallypoint.impl.outage import Outage
+from rallypoint.impl.run import ANSWER, Run, rendezvous_errors
 from rallypoint.model.job import Standing
 from torch.distributed.elastic.events import construct_and_record_rdzv_event
 from torch.distributed.elastic.events.api import NodeState
@@ -65,10 +65,10 @@ class EtcdRendezvousRetryImmediately(Exception):  # noqa: N818
 
 
 _Http = TypeVar("_Http")
-Run = TypeVar("Run", EtcdRendezvous, Etcd3Rendezvous, DynamicRendezvous)
+_Run = TypeVar("_Run", bound=Run[Any])
 
 
-class Handler(RendezvousHandler, Generic[Run]):
+class Handler(RendezvousHandler, Generic[_Run]):
     """torch's handler interface over the rendezvous of one run. Records torch's rendezvous events.
 
     ``local_addr``: what rank 0 publishes; None: its FQDN. ``backend``: the name under which torch asked for the
@@ -76,9 +76,9 @@ class Handler(RendezvousHandler, Generic[Run]):
     """
 
     def __init__(
-        self, rdzv_impl: Run, local_addr: str | None = None, *, backend: str = "etcd", agent_store: bool = False
+        self, rdzv_impl: _Run, local_addr: str | None = None, *, backend: str = "etcd", agent_store: bool = False
     ) -> None:
-        self._rdzv_impl: Run = rdzv_impl
+        self._rdzv_impl: _Run = rdzv_impl
         self._local_addr = local_addr
         self._backend = backend
         self._agent_store = agent_store
@@ -110,7 +110,7 @@ class Handler(RendezvousHandler, Generic[Run]):
         except JobSucceededError as error:
             if workers_failed:
                 raise RendezvousClosedError(f"{error}, but the workers of this node have failed") from None
-            logger.warning("%s; this node is not needed", error)
+            logger.warning("%s; this node is not needed. A new job needs an --rdzv-id of its own", error)
             raise
         self._met = True
         return info

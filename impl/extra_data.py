@@ -10,13 +10,13 @@ import json
 import time
 from typing import Any
 
-from rallypoint.impl.driver import PAUSE, Driver
-from rallypoint.impl.etcd_v2 import EtcdUnavailable
+from rallypoint.impl.course import PAUSE, Course
+from rallypoint.impl.etcd_client import EtcdUnavailable
 from rallypoint.model.etcd import store as etcd
 from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
 
 
-def publish(driver: Driver, node: str, key: str, value: str, deadline: float) -> None:
+def publish(driver: Course[Any, Any], node: str, key: str, value: str, deadline: float) -> None:
     """Put ``value`` under ``key``, by compare-and-swap; done once it is there, whoever wrote it.
 
     Raises RendezvousStateError if the node holds something else, EtcdUnavailable at the deadline.
@@ -35,7 +35,7 @@ def publish(driver: Driver, node: str, key: str, value: str, deadline: float) ->
             return
 
 
-def await_key(driver: Driver, node: str, key: str, deadline: float) -> str:
+def await_key(driver: Course[Any, Any], node: str, key: str, deadline: float) -> str:
     """The value under ``key`` once it is there (L-T). Raises as ``publish``, and RendezvousTimeoutError."""
     text = None
     while True:

@@ -43,7 +43,7 @@ BACKEND_OPTIONS = frozenset(
         "ttl",
     }
 )
-C10D_OPTIONS = frozenset({"read_timeout", "is_host"})
+C10D_OPTIONS = frozenset({"read_timeout", "is_host", "store_type"})
 # The names that torchrun itself and the documentation use, and those that the handler reads (defect B-J).
 OTHER_NAMES = {"timeout": "join_timeout", "heartbeat": "heartbeat_timeout"}
 
@@ -87,7 +87,8 @@ def rallypoint_c10d() -> Creator:
     def create(params: RendezvousParameters) -> RendezvousHandler:
         from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 
-        known = with_known_options(with_own_id(params), C10D_OPTIONS)
+        named = with_own_id(params) if params.max_nodes == 1 else params  # the endpoint is the job's own
+        known = with_known_options(named, C10D_OPTIONS)
         return create_c10d_handler(known, agent_store=agent_store())
 
     return create
@@ -127,7 +128,7 @@ def with_known_options(params: RendezvousParameters, of_backend: frozenset[str])
     if unknown:
         names = ", ".join(sorted(known | set(OTHER_NAMES)))
         raise ValueError(f"unknown rendezvous option {', '.join(unknown)}; the known ones are {names}")
-    config = {name: value for name, value in params.config.items() if name in known}
+    config = {name: value for name, value in params.config.items() if name in known and value is not None}
     for name, meaning in OTHER_NAMES.items():
         if name in params.config:
             config.setdefault(meaning, params.config[name])

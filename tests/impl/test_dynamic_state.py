@@ -90,6 +90,7 @@ OURS, PLAIN = f"host0_100_{wire.OURS}", "host_1_101_1/plain"
     "document",
     [
         Document(),
+        Document(bounds=(1, 2)),
         Document(last_call=True, participants=((OURS, 0), (PLAIN, 0)), beating=(OURS, PLAIN)),
         Document(3, True, participants=((OURS, 1), (PLAIN, 0)), spares=("c_1_9/plain",), beating=(OURS, PLAIN), size=2),
         Document(closed=True, waiting=(PLAIN,), outcome="failed"),
@@ -98,9 +99,8 @@ OURS, PLAIN = f"host0_100_{wire.OURS}", "host_1_101_1/plain"
 )
 def test_a_document_is_read_as_it_was_written(document: Document) -> None:
     """Through PyTorch's own classes, which see of our marks no more than nodes that do nothing."""
-    state = pickle.loads(wire.written(wire.state_of(document, _RendezvousState(), OURS, 30, (1, 2))))
+    state = pickle.loads(wire.written(wire.state_of(document, _RendezvousState(), OURS, 30)))
     assert wire.document_of(state) == document
-    assert wire.bounds_of(state) == (1, 2)
     assert set(state.last_heartbeats) == {wire.node_of(name) for name in document.beating}
 
 
@@ -115,6 +115,6 @@ def test_a_heartbeat_changes_nothing_else() -> None:
 
 def test_the_mark_of_another_round_says_nothing() -> None:
     """A plain node leaves the marks as they are, and begins new rounds."""
-    state = wire.state_of(Document(3, True, participants=((OURS, 0),), size=1), _RendezvousState(), OURS, 30, (1, 2))
+    state = wire.state_of(Document(3, True, participants=((OURS, 0),), size=1), _RendezvousState(), OURS, 30)
     state.round = 4
     assert wire.document_of(state).size == 0

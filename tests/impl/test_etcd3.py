@@ -13,8 +13,8 @@ from urllib.request import urlopen
 import pytest
 from forks import in_fork
 from rallypoint.defects.stage import Attempt, becomes
-from rallypoint.impl import etcd3, etcd_rendezvous
-from rallypoint.impl.etcd3 import EtcdV3, lease_id
+from rallypoint.impl import etcd3_client, etcd_rendezvous
+from rallypoint.impl.etcd3_client import EtcdV3, lease_id
 from rallypoint.impl.etcd3_http import Etcd3Http, Refusal, read
 from rallypoint.impl.etcd_http import Access, EtcdUnavailable
 from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
@@ -124,7 +124,7 @@ def test_watches_that_have_gone_silent_are_found_out(
     make: Make, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That of rank 0, which sees the newcomer, and that of the other, which rank 0 tells."""
-    monkeypatch.setattr(etcd3, "QUIET", 1.0)
+    monkeypatch.setattr(etcd3_client, "QUIET", 1.0)
     members = [make(2, 3, endpoint=proxy.endpoint, last_call_timeout=1) for _ in range(2)]
     meet(*members)
     proxy.silence()
@@ -138,7 +138,7 @@ def test_watches_that_have_gone_silent_are_found_out(
 def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
     v3: EtcdV3, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd3, "QUIET", 0.2)
+    monkeypatch.setattr(etcd3_client, "QUIET", 0.2)
     keys = tuple(model.Put(f"{prefix}/{number}", "", None) for number in range(100))
     v3.perform(model.Txn((), keys), soon())
     seen = v3.view(f"{prefix}/", soon())

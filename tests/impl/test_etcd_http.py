@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.serialization import (
 from forks import in_fork
 from rallypoint.impl import connections
 from rallypoint.impl.etcd3_http import Etcd3Http
+from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_cluster import EtcdCluster
 from rallypoint.impl.etcd_http import (
     Access,
@@ -42,7 +43,6 @@ from rallypoint.impl.etcd_http import (
 )
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.live.proxy import FaultProxy
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as model

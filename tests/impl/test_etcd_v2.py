@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_http import (
     Access,
     Answer,
@@ -15,7 +16,6 @@ from rallypoint.impl.etcd_http import (
     EtcdUnavailable,
 )
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
-from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.live.proxy import Fault, FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 from forks import BOUND, in_fork, result, start
+from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_cluster import EtcdCluster
 from rallypoint.impl.etcd_http import EtcdHttp, joined_key
 from rallypoint.impl.etcd_process import is_healthy
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.impl.leases import KEEPER
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl import etcd3_run, etcd_rendezvous, etcd_run
+from rallypoint.impl import etcd3_run, etcd_run
 from rallypoint.impl.agent_store import AgentStore
-from rallypoint.impl.etcd3 import EtcdV3
+from rallypoint.impl.etcd3_client import EtcdV3
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd_http import Access, Answer, EtcdHttp, joined_key
 from rallypoint.impl.etcd_rendezvous import (
@@ -333,8 +333,8 @@ def test_endpoints_that_hang_leave_time_for_the_last(
     server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch, create: Create
 ) -> None:
     """Two of five members may be gone; a machine that is off refuses nothing."""
-    for module in (etcd_run, etcd3_run, etcd_rendezvous):
-        monkeypatch.setattr(module, "ANSWER", 2.0)
+    for module in ("run", "etcd_rendezvous"):
+        monkeypatch.setattr(f"rallypoint.impl.{module}.ANSWER", 2.0)
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
         silent = [f"127.0.0.1:{sock.getsockname()[1]}" for sock in (one, other)]
         endpoints = ",".join([*silent, server.get_endpoint()])

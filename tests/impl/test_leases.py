@@ -6,8 +6,8 @@ import time
 
 import pytest
 from rallypoint.defects.stage import becomes
+from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_http import EtcdHttp, joined_key
-from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.impl.leases import LeaseKeeper
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease

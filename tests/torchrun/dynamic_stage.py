@@ -71,8 +71,6 @@ def stage(backend: str) -> Iterator[Stage]:
             state = EtcdRendezvousBackend(server.get_client(), "job", STATE_PREFIX)
             one = Stage(backend, server.get_endpoint(), lambda: state)
         yield one
-        for handler in one.made:
-            handler.shutdown()
 
 
 def wait_for_another(seconds: float, *handlers: DynamicRendezvousHandler) -> None:

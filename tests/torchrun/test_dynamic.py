@@ -149,7 +149,7 @@ def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytes
 CLOCK = """
 import sys, time
 from datetime import datetime, timedelta
-from rallypoint.impl import dynamic_register, dynamic_wire
+from rallypoint.impl import dynamic_client, dynamic_wire
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
@@ -158,7 +158,7 @@ class Clock(datetime):
     def now(cls, tz=None):
         return datetime.now(tz) + timedelta(seconds=int(sys.argv[3]))
 
-dynamic_register.datetime = dynamic_wire.datetime = Clock
+dynamic_client.datetime = dynamic_wire.datetime = Clock
 options = {"keep_alive_interval": 1, "keep_alive_max_attempt": 4, "last_call_timeout": 60}
 handler = get_rendezvous_handler(RendezvousParameters(sys.argv[1], sys.argv[2], "job", 1, 2, "127.0.0.2", **options))
 print(handler.next_rendezvous().world_size, flush=True)

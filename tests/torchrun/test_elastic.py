@@ -7,7 +7,7 @@ import time
 import pytest
 from crew import OURS, Crew
 from rallypoint.impl.dynamic_wire import checked_state, document_of
-from rallypoint.impl.etcd3 import EtcdV3
+from rallypoint.impl.etcd3_client import EtcdV3
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd_http import Access
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
