@@ -170,7 +170,9 @@ class DynamicRendezvous(Run[Worker]):
             standing = machine.standing(self.rules, driver.worker, view)
             if self.trace is not None:
                 told = trace.Told(standing.waiting, view)
-                self.trace.heard(trace.Poll(driver.worker.version), told, driver.client.last_index)
+                self.trace.heard(
+                    trace.Poll(driver.worker.version, bool(driver.worker.then)), told, driver.client.last_index
+                )
             return standing
 
     def is_closed(self) -> bool:
