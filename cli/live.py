@@ -12,47 +12,51 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import file_option
-from rallypoint.live import find, kills, walks
+from rallypoint.live import kills, network, walks
 from rallypoint.live.coverage import Coverage
+from rallypoint.live.machine import find
+from rallypoint.live.machine.backend import backends
+from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.script import KINDS, UPSTREAM
 from rallypoint.live.paths import UNPLAYABLE
-from rallypoint.live.run import HOLDS, NOT_CHECKED
 from rallypoint.live.scenes import IMPLEMENTATION_FAULTS
-from rallypoint.live.script import OURS, UPSTREAM
+from rallypoint.live.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rich.table import Table
 
 
 class Part(NamedTuple):
     """``sizes``: by profile, for ``play(size, seed, table, tell)``, which gives a verdict; a profile without is without
-    this part."""
+    this part. ``listens``: it needs a network of its own."""
 
     about: str
     sizes: Mapping[str, Any]
     play: Callable[[Any, int, Coverage, Callable[[str], object]], str]
+    listens: bool = False
+
+
+def _drawn(about: str, sizes: Mapping[str, Any], jobs: Jobs) -> Part:
+    play = find.play_upstream if jobs.kinds == (UPSTREAM,) else find.play_profile
+    return Part(f"{jobs.backend}: {about}", sizes, functools.partial(play, jobs), jobs.on.listens)
 
 
 PROFILES = ("ci", "nightly", "deep")
 OWN = dict(zip(PROFILES, PROFILES, strict=True))
+SMALLER = {"nightly": "ci", "deep": "nightly"}
+HUNT = {"nightly": 600.0, "deep": 1800.0}
+EVERY_FAULT = "drawn jobs of our workers, with every fault"
+MIXED = "with PyTorch's workers among ours"
+ALONE = "PyTorch's workers in the place of ours: their defects must show"
 PARTS: Mapping[str, Part] = {
-    "ours": Part("drawn jobs of our workers, with every fault", OWN, find.play_profile),
-    "mixed": Part(
-        "the same with PyTorch's workers among them",
-        OWN,
-        functools.partial(find.play_profile, kinds=(OURS, UPSTREAM)),
-    ),
-    "cluster": Part(
-        "the same as ours on an etcd of three members, whose leader is killed",
-        {"nightly": "ci", "deep": "nightly"},
-        functools.partial(find.play_profile, members=3),
-    ),
-    "upstream": Part(
-        "PyTorch's workers alone: their defects must show",
-        {"nightly": 600.0, "deep": 1800.0},
-        lambda seconds, seed, _, tell: find.play_upstream(seconds, seed, tell),
-    ),
+    "ours": _drawn(EVERY_FAULT, OWN, Jobs()),
+    **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, Jobs(name)) for name in list(backends())[1:]},
+    "mixed": _drawn(MIXED, OWN, Jobs(kinds=KINDS)),
+    "mixed-dynamic": _drawn(MIXED, SMALLER, Jobs("rallypoint-c10d", KINDS)),
+    "cluster": _drawn("on an etcd of three members, whose leader is killed", SMALLER, Jobs(members=3)),
+    "upstream": _drawn(ALONE, HUNT, Jobs(kinds=(UPSTREAM,))),
+    "upstream-dynamic": _drawn(ALONE, HUNT, Jobs("rallypoint-etcd-v2", (UPSTREAM,))),
     "walks": Part("the model's own runs, step by step", OWN, walks.play_profile),
     "mutants": Part(
         "planted faults: a judge refuses each",
@@ -68,28 +72,32 @@ PARTS: Mapping[str, Part] = {
 @click.option("--seed", default=1, show_default=True, help="The same seed gives the same jobs and walks.")
 @file_option("--coverage", "coverage", "Add what was seen of the model to the table in this file.", read=True)
 def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | None) -> int:
-    """Play jobs on a real etcd, with real processes and real faults, and judge them.
+    """Play jobs on a real etcd or TCPStore, with real processes and real faults, and judge them.
 
-    A PART is ours, mixed, cluster, upstream, walks or mutants; default: those of the profile. Each tells what it did,
-    and fails if that was too little. Exit code 0: all hold, 1: one does not. docs/live.md says what to do then.
+    A PART is ours, etcd3, c10d, etcd-v2, mixed, mixed-dynamic, cluster, upstream, upstream-dynamic, walks or mutants;
+    default: those of the profile. Each tells what it did, and fails if that was too little.
+    Exit code 0: all hold, 1: one does not. docs/live.md says what to do then.
     """
     started = time.monotonic()
     seen = Coverage() if coverage is None else Coverage.load(coverage)
-    table = Table("part", "what was played", "seconds", "verdict")
-    verdicts = []
+    rows, verdicts = [], []
     for name, part in PARTS.items():
         if name in parts or (not parts and profile in part.sizes):
             click.echo(f"{name}: {part.about}")
+            if not parts and part.listens and (why := network.lacking()):
+                click.echo(f"  {NOT_CHECKED}: {why}")
+                rows.append((name, part.about, 0, NOT_CHECKED))
+                continue
             begun = time.monotonic()
             verdicts.append(_played(part, profile, seed, seen))
-            table.add_row(name, part.about, f"{time.monotonic() - begun:.0f}", verdicts[-1])
+            rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
             if coverage is not None:
                 seen.save(coverage)
     click.echo("seen of the model:")
     for line in seen.report(UNPLAYABLE):
         click.echo(line)
-    wide_console().print(table)
-    click.echo(f"{verdicts.count(HOLDS)} of {len(verdicts)} parts hold, {time.monotonic() - started:.0f} s")
+    wide_console().print(table("", ("part", "what was played", "seconds", "verdict"), rows))
+    click.echo(f"{verdicts.count(HOLDS)} of {len(rows)} parts hold, {time.monotonic() - started:.0f} s")
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 

@@ -52,13 +52,20 @@ libraries = {name: environment[name] for name in ("LD_LIBRARY_PATH", "LD_PRELOAD
 print(json.dumps([npu is not None, libraries]))
 """
 LIVE = """
-import dataclasses, json, os, sys
-from rallypoint.live.run import run_live
+import json, os, sys
+from rallypoint.live import network
+from rallypoint.live.machine.backend import backends
+from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.run import MachineResult, run_machine, sample
 from rallypoint.npu.cann import find_cann
 examples, device = int(sys.argv[1]), sys.argv[2]
 environment = find_cann(2).environment if device == "npu" else os.environ
-found = run_live(examples, 0, device=device, members=2, environment=environment)
-print(json.dumps(dataclasses.asdict(found)))
+found = MachineResult("holds")
+names = [name for name, backend in backends().items() if not (backend.listens and network.lacking())]
+for name in names:
+    found.add(run_machine(sample(examples), Jobs(name, most=2), 0, device, environment))
+size = "{0[examples]} jobs on {1} backends, {0[kills]} kills, {0[groups]} groups".format(found.counts, len(names))
+print(json.dumps([found.verdict, size, found.failure or ""]))
 """
 
 
@@ -255,9 +262,7 @@ def _live(column: Column, examples: int, with_npu: bool) -> Result:
     if ran.returncode or not lines:
         last = (ran.stderr.strip().splitlines() or ["no output"])[-1]
         return Result(column.version, "live property run", with_npu, HARNESS_FAILED, detail=last[-300:])
-    told = json.loads(lines[-1])
-    size = f"{told['examples']} jobs, {told['kills']} kills, {told['groups_formed']} groups"
-    return Result(column.version, "live property run", with_npu, told["verdict"], size, told["failure"] or "")
+    return Result(column.version, "live property run", with_npu, *json.loads(lines[-1]))
 
 
 def _patches(column: Column) -> Result:

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import Any, cast
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
-from rallypoint.live import script as scripts
-from rallypoint.live.find import BREAKING
-from rallypoint.live.machine import COUNTED, PROFILES, JobMachine, MachineResult, explore, judged
-from rallypoint.live.machine_judge import RULES, Facts, Judge, classified
-from rallypoint.live.machine_seat import Seat, Wrote, concerns, lease_of, matters
-from rallypoint.live.machine_session import Session
+from rallypoint.live.machine import script as scripts
+from rallypoint.live.machine.backend import backends
+from rallypoint.live.machine.draw import WORKERS, Jobs, explore
+from rallypoint.live.machine.etcd import Etcd, EtcdJudge, concerns
+from rallypoint.live.machine.find import BREAKING
+from rallypoint.live.machine.judge import ABSENT, Judge, Sight
+from rallypoint.live.machine.run import COUNTED, PROFILES, MachineResult, judged
+from rallypoint.live.machine.script import KINDS, OURS, UPSTREAM, Script, Step
+from rallypoint.live.machine.seat import Seat, Wrote
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import MEET, Met, Record
-from rallypoint.live.run import HARNESS_FAILED, HOLDS, VIOLATED
-from rallypoint.live.script import KINDS, MOST, OURS, UPSTREAM, Script, Step
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 from rallypoint.model.etcd import store as etcd
 
 ACTIVE = "/p/run_x/rdzv/active_version"
@@ -24,33 +28,23 @@ ACTIVE = "/p/run_x/rdzv/active_version"
 # --- scripts ----------------------------------------------------------------------------------------------------------
 
 
-def drawn(seed: int, monkeypatch: pytest.MonkeyPatch) -> list[Script]:
-    """The scripts of a session that plays nothing."""
+def drawn(seed: int, jobs: Jobs) -> list[Script]:
     seen: list[Script] = []
-    monkeypatch.setattr(JobMachine, "teardown", lambda self: seen.append(self.script))
-    session = Session(cast(Any, FakeEtcd()), cast(Any, None), seed, KINDS, until=0.0)
-    explore(session, 40, 15)
+    explore(jobs, seen.append, seed, 8, 15)
     return seen
 
 
-class FakeEtcd:
-    members = 1
+def test_the_same_seed_draws_the_same_scripts() -> None:
+    assert drawn(7, Jobs()) == drawn(7, Jobs()) != drawn(4, Jobs())
 
 
-def test_the_same_seed_draws_the_same_scripts(monkeypatch: pytest.MonkeyPatch) -> None:
-    first = drawn(7, monkeypatch)
-    assert first == drawn(7, monkeypatch)
-    assert first != drawn(4, monkeypatch)
-    done = Counter(step.do for script in first for step in script.steps)
-    assert set(scripts.ON_WORKERS) - set(done) == set()
-    assert set(scripts.ON_ALL) - set(done) <= {"kill_leader"}  # of a cluster only
-    assert all(sum(step.do == "start" for step in script.steps) <= MOST for script in first)
-    assert {kind for script in first for kind in script.kinds} == set(KINDS)
-
-
-def test_scripts_survive_their_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    for script in drawn(5, monkeypatch):
-        assert scripts.loads(scripts.dumps(script)) == script
+@pytest.mark.ci
+def test_every_step_is_drawn_and_survives_its_file() -> None:
+    many = [one for seed in range(15) for jobs in (Jobs(), Jobs(kinds=KINDS, members=3)) for one in drawn(seed, jobs)]
+    assert {step.do for script in many for step in script.steps} == {*scripts.ON_WORKERS, *scripts.ON_ALL}
+    assert max(sum(step.do.startswith("start") for step in script.steps) for script in many) == WORKERS
+    assert {kind for script in many for kind in script.kinds} == set(KINDS)
+    assert [scripts.loads(scripts.dumps(script)) for script in many] == many
 
 
 GOOD = '{"min_workers": 1, "max_workers": 2, "members": 1, "fault": null, "steps": ["start ours", "advance 0 end"]}'
@@ -70,7 +64,7 @@ GOOD = '{"min_workers": 1, "max_workers": 2, "members": 1, "fault": null, "steps
         ('"members": 1', '"members": 2'),
         ('"members": 1', '"members": 3.0'),
         ('"min_workers": 1', '"min_workers": 3'),
-        ('"max_workers": 2', '"max_workers": 6'),
+        ('1, "max_workers": 2', '65, "max_workers": 65'),
         ('"min_workers": 1', '"min_workers": true'),
         ('"fault": null', '"fault": 1'),
         ('"members"', '"memberz"'),
@@ -104,7 +98,14 @@ FINAL = {**FROZEN, "status": "final", "keep_alives": ["/a", "/b"], "num_workers_
 
 
 def judge() -> Judge:
-    return Judge(1, 3, closed_ttl=3)
+    return EtcdJudge(1, 3, closed_ttl=3)
+
+
+def sight(document: dict[str, Any] | None, leases=("/a", "/b")) -> Sight:
+    """Of an etcd that holds these."""
+    children = [SimpleNamespace(key=key) for key in leases]
+    node = document and SimpleNamespace(value=json.dumps(document), children=children)
+    return Etcd(SimpleNamespace(node=lambda _: node), "x", Script(1, 3)).sight()
 
 
 def found(one: Judge) -> list[tuple[str, str, str]]:
@@ -113,7 +114,7 @@ def found(one: Judge) -> list[tuple[str, str, str]]:
 
 def write(one: Judge, by: Seat, before: dict[str, Any] | None, after: dict[str, Any], *, lost: bool = False) -> None:
     one.wrote(by, exchange(before, after), lost=lost)
-    one.document(json.dumps(after), 0.0)
+    one.saw(sight(after), 0.0)
 
 
 def test_a_run_as_it_should_be_is_no_finding() -> None:
@@ -126,10 +127,9 @@ def test_a_run_as_it_should_be_is_no_finding() -> None:
     for number, each in enumerate((first, second)):
         one.met(each, Met(0, 4, number, 2, "h:1"))
     rows = [[4, 0, 2], [4, 1, 2]]
-    first.member, second.member = Met(0, 4, 0, 2, "h:1"), Met(0, 4, 1, 2, "h:1")
-    one.proved([first, second], [{"rows": rows, "sum": 3}] * 2)
+    first.value = second.value = {"rows": rows, "sum": 3}
+    assert one.proved([first, second], 4)
     assert one.findings == []
-    assert one.groups == 1
 
 
 @pytest.mark.parametrize(
@@ -204,9 +204,10 @@ def test_a_waiter_counted_twice_is_l_m_if_an_announcement_was_lost_and_l_c_after
 def test_a_dead_waiter_that_still_counts_is_l_b() -> None:
     one, by = judge(), seat(2, UPSTREAM)
     write(one, by, FINAL, {**FINAL, "num_workers_waiting": 1})
-    one.waited([], [])
+    one.waited([by], bool)
     assert one.findings == []
-    one.waited([by], [])
+    by.alive = False
+    one.waited([by], bool)
     assert found(one) == [("CountMatchesWaiters", "L-B", UPSTREAM)]
 
 
@@ -216,14 +217,14 @@ def test_who_is_overtaken_and_dies_of_it_is_l_o() -> None:
         for each in (first, seat(by, UPSTREAM)):
             one.wrote(each, asked(ACTIVE, value=json.dumps(SETUP), prevExist="false"), lost=False)
         first.call = "meet"
-        one.raised(first, {"kind": "RendezvousError", "documented": True, "text": "worker needs to die"}, "final")
+        one.raised(first, {"kind": "RendezvousError", "documented": True, "text": "worker needs to die"}, sight(FINAL))
         assert found(one) == [("NoFatalRace", defect, UPSTREAM)]
 
 
 def test_a_number_published_twice() -> None:
     one = judge()
     write(one, seat(0, UPSTREAM), SETUP, OPEN)
-    one.directory_expired = True
+    one.forget()
     write(one, seat(1, UPSTREAM), SETUP, OPEN)
     assert found(one) == [("VersionNeverReused", "L-A", UPSTREAM)]
 
@@ -232,9 +233,11 @@ def test_closed_is_final_until_its_life_time_is_over() -> None:
     for later, with_directory, judges in ((1.0, False, ["ClosedIsFinal"]), (1.0, True, []), (3.0, False, [])):
         one = judge()
         write(one, seat(0), FINAL, {**FINAL, "status": "closed"})
-        one.directory_expired = with_directory  # which PyTorch's class gives a TTL (L-A)
-        one.document(None, later)
-        one.raised(seat(1), {"kind": "RendezvousClosedError", "documented": True, "text": "told before"}, "absent")
+        one.closing = 0.0
+        if with_directory:  # which PyTorch's class gives a TTL (L-A)
+            one.forget()
+        one.saw(sight(None), later)
+        one.raised(seat(1), {"kind": "RendezvousClosedError", "documented": True, "text": "told before"}, Sight(ABSENT))
         assert [finding.judge for finding in one.findings] == judges
 
 
@@ -242,7 +245,7 @@ def test_who_closed_a_run_for_ever_is_to_blame() -> None:
     one = judge()
     write(one, seat(0), FROZEN, FINAL)
     write(one, seat(1, UPSTREAM), FINAL, {**FINAL, "status": "closed"})
-    one.reused("closed")
+    one.reused()
     assert found(one) == [("ClosedExpires", "L-E", UPSTREAM)]
 
 
@@ -259,75 +262,68 @@ def test_who_closed_a_run_for_ever_is_to_blame() -> None:
 def test_errors(kind: str, documented: bool, name: str | None) -> None:
     one, by = judge(), seat(0)
     by.call = "meet"
-    one.raised(by, {"kind": kind, "documented": documented, "text": ""}, "final")
+    one.raised(by, {"kind": kind, "documented": documented, "text": ""}, sight(FINAL))
     assert [finding.judge for finding in one.findings] == ([] if name is None else [name])
 
 
-def test_a_member_that_is_not_told() -> None:
-    new = json.dumps({**FINAL, "version": "5"})
-    for text, leases, value, defects in (
-        (new, set(), 0, ["L-W"]),
-        (None, set(), 0, ["L-W"]),
-        (json.dumps(FINAL), {"/a"}, 0, ["R13"]),
-        (json.dumps(FINAL), {"/a", "/b"}, 0, []),
-        (new, set(), 1, []),
-        (json.dumps({**FINAL, "version": "5", "status": "closed"}), set(), 0, []),
-    ):
-        one, by = judge(), seat(0, UPSTREAM)
-        by.member, by.value = Met(0, 4, 0, 2, "h:1"), value
-        one.looked(by, text, text, (leases, leases))
-        assert [finding.defect for finding in one.findings] == defects, text
+def objection(one: Judge, value: int, seen: Sight, *, isolated: bool = False) -> str:
+    by = Seat(0, OURS, member=Met(0, 4, 0, 2, "h:1"), value=value, isolated=isolated)
+    return (one.objection(by, "look", seen) or [""])[0]
 
 
-def test_a_member_that_is_told_for_nothing() -> None:
-    all_live, waited_for = {"/a", "/b"}, {**FINAL, "num_workers_waiting": 1}
-    for document, after, told in (
-        (FINAL, all_live, ["ToldForNothing"]),
-        (FINAL, {"/a"}, []),  # a lease ran out while it looked
-        (waited_for, all_live, []),
-        ({**FINAL, "version": "5"}, all_live, []),
-        (SETUP, all_live, []),
-    ):
-        one, by, text = judge(), seat(0), json.dumps(document)
-        by.member, by.value = Met(0, 4, 0, 2, "h:1"), 1
-        one.looked(by, text, text, (all_live, after))
-        assert [finding.judge for finding in one.findings] == told, document
-    one.looked_without_etcd(by)
-    assert [finding.judge for finding in one.findings] == ["ToldForNothing"]
+@pytest.mark.parametrize(
+    ("seen", "untold", "told"),
+    [
+        (sight(FINAL), "", "ToldForNothing"),
+        (sight(FINAL, ["/a"]), "Told", ""),
+        (sight({**FINAL, "version": "5"}), "Told", ""),
+        (sight(None), "Told", ""),
+        (sight(SETUP), "Told", ""),
+        (sight({**FINAL, "num_workers_waiting": 1}), "", ""),
+        (sight({**FINAL, "version": "5", "status": "closed"}), "", ""),
+    ],
+)
+def test_a_member_is_told_when_it_must_be_and_only_then(seen: Sight, untold: str, told: str) -> None:
+    assert [objection(judge(), value, seen) for value in (0, 1)] == [untold, told]
+    assert [objection(judge(), value, seen, isolated=True) for value in (0, 1)] == ["", "ToldForNothing"]
 
 
 def test_members_of_a_closed_version_finish_their_work_whatever_comes_later() -> None:
-    one, by = judge(), seat(0)
-    write(one, by, FINAL, {**FINAL, "status": "closed"})
-    by.member, by.value = Met(0, 4, 0, 2, "h:1"), 0
-    one.looked(by, json.dumps(SETUP), json.dumps(SETUP), (set(), set()))
-    assert one.findings == []
+    one = judge()
+    write(one, seat(0), FINAL, {**FINAL, "status": "closed"})
+    assert objection(one, 0, sight(SETUP)) == ""
 
 
-def test_a_group_that_gathers_something_else() -> None:
-    one, by = judge(), seat(0)
-    by.member = Met(0, 4, 0, 1, "h:1")
-    one.proved([by], [{"rows": [[4, 0, 2]], "sum": 1}])
-    one.proved([by], ["Connection closed by peer"])
-    assert [finding.judge for finding in one.findings] == ["Group", "Group"]
-    assert one.groups == 0
+@pytest.mark.parametrize("value", [{"rows": [[4, 0, 2]], "sum": 1}, "Connection closed by peer"])
+def test_a_group_that_gathers_something_else(value: Any) -> None:
+    one = judge()
+    assert not one.proved([Seat(0, OURS, value=value)], 4)
+    assert found(one) == [("Group", "", OURS)]
 
 
 def test_every_rule_names_a_defect_of_the_register() -> None:
-    from rallypoint.defects.legacy import LEGACY
+    from rallypoint.defects.scenarios import DEFECTS
 
-    names = {defect for _, defect, _ in RULES}
-    assert names <= {row.id for row in LEGACY}
-    assert set(BREAKING) <= names
+    names = {defect for backend in backends().values() for _, defect, _ in backend.judge_type.rules}
+    assert set(BREAKING) <= names <= set(DEFECTS)
 
 
-def test_a_rule_looks_at_judge_and_facts() -> None:
-    lost = Facts(losses=("PUT version_counter",), directory=True)
-    assert classified("NoFatalRace", lost) == "L-L"
-    assert classified("NoFatalRace", Facts(directory=True)) == "L-A"
-    assert classified("NoFatalRace", Facts()) == ""
-    assert classified("RankUnique", lost) == "L-A"
-    assert classified("Group", lost) == ""
+@pytest.mark.parametrize(
+    ("name", "losses", "forgotten", "dead", "defect"),
+    [
+        ("NoFatalRace", ["PUT version_counter"], True, False, "L-L"),
+        ("NoFatalRace", [], True, False, "L-A"),
+        ("NoFatalRace", [], False, False, ""),
+        ("RankUnique", ["PUT version_counter"], True, False, "L-A"),
+        ("Group", ["PUT version_counter"], True, False, ""),
+        ("Told", [], False, True, "R13"),
+        ("Told", [], False, False, "L-W"),
+    ],
+)
+def test_a_rule_looks_at_judge_and_facts(name: str, losses: list, forgotten: bool, dead: bool, defect: str) -> None:
+    one = EtcdJudge(1, 3, 3, forgotten=forgotten)
+    one.find(name, "", Seat(0, UPSTREAM, losses=losses), dead=dead)
+    assert found(one) == [(name, defect, UPSTREAM)]
 
 
 # --- what matters at a door -------------------------------------------------------------------------------------------
@@ -338,6 +334,9 @@ def asked(key: str, method: str = "PUT", **form: str) -> Exchange:
 
 
 def test_what_is_held() -> None:
+    def matters(exchange: Exchange, kind: str) -> bool:
+        return Etcd(None, "x", Script(1, 1)).matters(seat(0, kind), exchange)
+
     assert matters(asked(ACTIVE, prevExist="false"), UPSTREAM)
     assert matters(asked("/p/run_x/rdzv/v_1", prevExist="false", dir="true"), UPSTREAM)
     assert not matters(asked("/p/run_x/rdzv/version_counter", prevExist="false"), UPSTREAM)
@@ -356,6 +355,10 @@ def test_what_ends_a_long_poll() -> None:
 
 
 def test_leases_are_known_by_their_names() -> None:
+    def lease_of(exchange: Exchange) -> str | None:
+        Etcd(None, "x", Script(1, 1)).wrote(by := seat(0), Wrote(exchange, b'"modifiedIndex":7'))
+        return by.lease or None
+
     assert lease_of(asked("/p/v_1/rank_0")) == "/p/v_1/rank_0"
     assert lease_of(asked("/p/v_1/waiter_a")) == "/p/v_1/waiter_a"
     assert lease_of(asked(ACTIVE)) is None
@@ -381,12 +384,9 @@ def test_a_violation_stays_one() -> None:
 
 
 def test_a_write_without_a_reply_is_placed_by_what_it_wrote() -> None:
-    """Under load the door has told of later writes before the worker's report of an earlier one is read."""
-    seat, counter = Seat(0, OURS), "/p/run_x/rdzv/version_counter"
-    seat.applied = [Wrote(Exchange(16, "PUT", "", counter, {"value": "350", "prevValue": "348"}), 350)]
-    requests: list[etcd.Request] = [etcd.Create(counter, "348"), etcd.Cas(counter, "348", "350")]
-    for number, request in enumerate(requests):
-        seat.history.append(Record(number, MEET, request, None, 0))
-        seat.place_write()
-    assert [item.index for item in seat.history if isinstance(item, Record)] == [0, 350]
-    assert not seat.applied
+    backend, counter, file = Etcd(None, "x", Script(1, 1)), "/p/run_x/rdzv/version_counter", Path("trace")
+    backend.wrote(seat(0), Wrote(asked(counter, value="350", prevValue="348"), b'"modifiedIndex":350', {file: 4}))
+    requests = [etcd.Cas(counter, "348", "350"), etcd.Create(counter, "348"), *[etcd.Cas(counter, "348", "350")] * 2]
+    history = [Record(number, MEET, request, None, 0) for number, request in enumerate(requests)]
+    source = SimpleNamespace(path=file, history=history, lines=[3, 5, 7, 9])
+    assert [item.index for item in backend.history(source)] == [0, 0, 350, 0]

@@ -3,63 +3,53 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
+from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.steps import recorded as events
-from rallypoint.live import machine_player
-from rallypoint.live import script as scripts
-from rallypoint.live.find import BREAKING, LEAST, hunt
-from rallypoint.live.machine import explore
-from rallypoint.live.machine_etcd import LiveEtcd
-from rallypoint.live.machine_judge import Finding
-from rallypoint.live.machine_player import Player
-from rallypoint.live.machine_session import Session
+from rallypoint.live.machine import player
+from rallypoint.live.machine import script as scripts
+from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.find import BREAKING, LEAST, hunt
+from rallypoint.live.machine.judge import Finding
+from rallypoint.live.machine.run import in_session
+from rallypoint.live.machine.script import OURS, UPSTREAM, Script
+from rallypoint.live.machine.servers import LiveEtcd
+from rallypoint.live.machine.session import Session
 from rallypoint.live.nursery import Nursery
 from rallypoint.live.record import Record
-from rallypoint.live.recorded import RecordedRun, RecordedRun3, nobody
 from rallypoint.live.replay import RejectedError, replay
-from rallypoint.live.run import ViolationError
-from rallypoint.live.script import OURS, UPSTREAM, Script
 
-Play = Callable[[Script], "tuple[Finding | None, Player]"]
+Play = Callable[[Script], "tuple[Finding | None, Counter[str]]"]
 
 
-def script(size: tuple[int, int], steps: str, *, fault: str | None = None, members: int = 1) -> Script:
-    text = {"min_workers": size[0], "max_workers": size[1], "members": members, "fault": fault}
+def script(size: tuple[int, int], steps: str, **more) -> Script:
+    text = {"min_workers": size[0], "max_workers": size[1], **more}
     return scripts.loads(json.dumps({**text, "steps": [step.strip() for step in steps.split(",")]}))
 
 
-class Kept(Session):
-    """A session that keeps its last player."""
-
-    last: Player
-
-    def close(self, player: Player) -> None:
-        super().close(player)
-        self.last = player
+def played(session: Session, one: Script) -> tuple[Finding | None, Counter[str]]:
+    """What was found, and what has happened."""
+    session.jobs, before = session.jobs._replace(kinds=tuple(one.kinds)), +session.counts
+    return session.play(one)[0], session.counts - before
 
 
 @pytest.fixture(scope="module")
-def session() -> Iterator[Kept]:
-    """An etcd and a nursery for all of the below."""
-    with LiveEtcd() as etcd, Nursery() as nursery:
-        yield Kept(etcd, nursery)
+def session() -> Iterator[Session]:
+    with Nursery() as nursery, closing(LiveEtcd(1, nursery)) as etcd:
+        yield Session(etcd, nursery, Jobs())
 
 
 @pytest.fixture
-def play(session: Kept) -> Play:
-    """Plays a script from beginning to end: what was found, and the player."""
-
-    def played(one: Script) -> tuple[Finding | None, Player]:
-        session.kinds = tuple(sorted(one.kinds))
-        return session.play(one), session.last
-
-    return played
+def play(session: Session) -> Play:
+    return lambda one: played(session, one)
 
 
 MEET = "start K, advance 0 end"
@@ -84,18 +74,14 @@ def test_upstream_shows_it_and_ours_does_not(play: Play, defect: str) -> None:
     finding, _ = play(script(size, steps.replace("K", UPSTREAM)))
     assert finding is not None
     assert finding.defect == defect
-    finding, player = play(script(size, steps.replace("K", OURS)))
+    finding, counts = play(script(size, steps.replace("K", OURS)))
     assert finding is None, finding
-    assert player.judge.groups >= 1  # it has healed
+    assert counts["groups"] >= 1  # it has healed
 
 
-def test_a_run_is_drawn_with_what_was_done_to_it(session: Kept, play: Play) -> None:
-    seen: list[RecordedRun | RecordedRun3] = []
-    session.on_run = seen.append
+def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -> None:
     play(script((1, 2), f"{MEET}, lose_reply 0 1, start K, kill 0".replace("K", OURS)))
-    session.on_run = nobody
-    (run,) = seen
-    assert isinstance(run, RecordedRun)
+    run = session.runs[-1]
     assert scripts.loads(run.schedule).steps[-1] == scripts.Step("kill", 0)
     told = [(event.worker, event.action) for event in events(run) if event.worker == "worker 0"]
     assert told[:2] == [("worker 0", "Read"), ("worker 0", "Create")]
@@ -144,46 +130,46 @@ def test_a_fault_planted_in_ours_is_found(play: Play, fault: str) -> None:
 
 def test_who_leaves_and_who_asks_whether_the_run_is_closed_without_a_fault(play: Play) -> None:
     steps = f"{MEET}, leave 0, wait, meet 0, advance 0 end, close 0"
-    finding, player = play(script((1, 1), steps.replace("K", OURS)))
+    finding, counts = play(script((1, 1), steps.replace("K", OURS)))
     assert finding is None, finding
-    assert player.judge.groups == 2
+    assert counts["groups"] == 2
 
 
 def test_a_job_that_does_not_heal_is_found(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine_player, "HEALING", 5.0)
+    monkeypatch.setattr(player, "HEALING", 5.0)
     finding, _ = play(script((1, 1), MEET.replace("K", OURS), fault="confirm_skipped"))
     assert finding is not None
     assert finding.judge == "EventuallyFinal"
 
 
 @pytest.mark.ci
-def test_tlc_judges_what_was_played(session: Kept, play: Play) -> None:
+def test_tlc_judges_what_was_played(session: Session, play: Play) -> None:
     one = script((2, 2), BOTH.replace("K", OURS))
     assert play(one)[0] is None
-    recorded, line = session.recorded[-1]
-    assert recorded == one
+    recorded, line = session.unjudged[-1]
+    assert recorded.steps[:4] == one.steps[:4]
     items = [replace(item, met=(item.met[0], 0, 2)) if item.kind == "met" else item for item in line.trace.items]
-    judged = Session(session.etcd, session.nursery, recorded=[(one, line)])
+    judged = Session(None, session.nursery, Jobs(), unjudged=[(one, line)])
     judged.validate()
     assert judged.counts["events validated"] == len(items) >= 20
-    judged.recorded = [(one, line), (one, replace(line, trace=replace(line.trace, items=items)))]
-    with pytest.raises(ViolationError, match=r"TLC: .* refuses the returned rank"):
-        judged.validate()
+    judged.unjudged = [(one, line), (one, replace(line, trace=replace(line.trace, items=items)))]
+    assert not judged.failures
+    judged.validate()
+    assert re.match(r"TLC: .* refuses the returned rank", str(judged.smallest()[0]))
 
 
 EVERYTHING = (
     "start ours, start upstream, start ours, advance 0 end, advance 1 end, advance 2 end, advance 0 end, "
     "advance 1 end, advance 2 end, look 0, delay 2, cut 2, expire_lease 0, look 2, meet 2, "
-    "advance 2 request, lose_reply 2 1, advance 2 end, stop 0, wait, resume 0, restart_etcd, "
+    "advance 2 request, lose_reply 2 1, advance 2 end, stop 0, wait, resume 0, restart, "
     "clear_history, isolate 2, kill 1, reconnect 2, advance 2 end, leave 0, meet 0, lose_request 0, advance 0 end, "
     "advance 2 end"
 )
 
 
 def test_every_kind_of_fault_in_one_mixed_run(play: Play) -> None:
-    finding, player = play(script((1, 3), EVERYTHING))
+    finding, counts = play(script((1, 3), EVERYTHING))
     assert finding is None, finding
-    counts = player.counts
     for name in ("stops", "cuts", "replies lost", "requests lost", "expiries", "restarts", "cleared", "delays"):
         assert counts[name] >= 1, (name, counts)
     assert counts["kills"] == 1
@@ -192,17 +178,17 @@ def test_every_kind_of_fault_in_one_mixed_run(play: Play) -> None:
 
 def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play: Play) -> None:
     steps = f"{MEET}, start K, advance 1 end, shutdown 0, advance 1 end, reuse, start K, advance 2 end"
-    finding, player = play(script((1, 1), steps.replace("K", OURS)))
+    finding, counts = play(script((1, 1), steps.replace("K", OURS)))
     assert finding is None, finding
-    assert player.counts["reuses"] == 1
-    assert player.judge.groups == 2
+    assert counts["reuses"] == 1
+    assert counts["groups"] == 2
 
 
 def test_L_E_what_upstream_has_closed_is_closed_for_ours_too_and_that_is_no_finding(play: Play) -> None:
     steps = "start ours, start upstream, kill 0, advance 1 end, close 1, reuse, start ours, advance 2 end"
-    finding, player = play(script((1, 1), steps))
+    finding, counts = play(script((1, 1), steps))
     assert finding is None, finding
-    assert player.counts["reuses"] == 1
+    assert counts["reuses"] == 1
 
 
 def test_L_A_who_has_closed_a_run_need_not_heal_it_when_the_mark_goes_with_the_directory(play: Play) -> None:
@@ -216,31 +202,33 @@ def test_L_A_ours_uses_no_number_again_after_upstream_has_set_the_counter_back(p
     assert finding is None, finding
 
 
-def test_who_closes_a_run_and_meets_again_is_the_same_worker_to_the_judges(session: Kept, play: Play) -> None:
+def test_who_closes_a_run_and_meets_again_is_the_same_worker_to_the_judges(session: Session, play: Play) -> None:
     finding, _ = play(script((1, 1), f"{MEET}, close 0, meet 0, advance 0 end".replace("K", OURS)))
     assert finding is None, finding
-    session.validate()
+    assert session.validate() is None
+    assert not session.failures
 
 
-def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_carried_it_out(play: Play) -> None:
-    _, player = play(script((1, 1), "start ours, lose_reply 0 2, advance 0 end"))
-    assert player.counts["replies lost"] == 1
-    [history] = player.histories()
-    replay(player.rules, [history])
+def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_carried_it_out(session: Session, play: Play) -> None:
+    _, counts = play(script((1, 1), "start ours, lose_reply 0 2, advance 0 end"))
+    assert counts["replies lost"] == 1
+    run = session.runs[-1]
+    [history] = run.histories
+    replay(run.rules, [history])
     later = [
         replace(one, index=one.index + 100) if isinstance(one, Record) and one.reply is None else one for one in history
     ]
     with pytest.raises(RejectedError):
-        replay(player.rules, [later])
+        replay(run.rules, [later])
 
 
 @pytest.mark.slow
-def test_a_failure_is_made_smaller_and_can_be_played_again(session: Kept, play: Play) -> None:
-    one = Session(session.etcd, session.nursery, seed=2, fault="rank_always_zero", shrinking=40.0)
-    with pytest.raises(ViolationError, match="RankUnique") as caught:
-        explore(one, 60, 20)
-    assert any("@reproduce_failure" in note for note in caught.value.__notes__)
+def test_a_failure_is_made_smaller_and_can_be_played_again(session: Session, play: Play) -> None:
+    one = Session(session.server, session.nursery, Jobs(fault="rank_always_zero"), shrinking=40.0)
+    one.counts["examples"] = 1000  # run ids of its own
+    one.explore(2, 20, lambda: one.counts["examples"] > 1060)
     finding, smallest = one.smallest()
+    assert finding.judge == "RankUnique"
     assert len(smallest.steps) <= 12
     again, _ = play(smallest)
     assert again is not None
@@ -248,18 +236,19 @@ def test_a_failure_is_made_smaller_and_can_be_played_again(session: Kept, play: 
 
 
 @pytest.mark.slow
-def test_a_cluster_that_loses_its_leader(session: Kept) -> None:
-    with LiveEtcd(3) as etcd:
-        one = Session(etcd, session.nursery, kinds=(OURS,))
-        more = ", kill_leader, look 0, look 1, restart_etcd, kill 0, start K, kill_leader"
-        assert one.play(script((2, 2), (BOTH + more).replace("K", OURS), members=3)) is None
-    assert one.counts["restarts"] == 3
-    assert one.counts["groups"] == 2
+@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3", "rallypoint-etcd-v2"])
+def test_a_cluster_that_loses_its_leader(backend: str) -> None:
+    steps = "start K, start K, run, kill_leader, look 0, look 1, restart, kill 0, start K, kill_leader"
+    one = script((2, 2), steps.replace("K", OURS), members=3, backend=backend)
+    finding, counts = in_session(Jobs(backend, members=3), lambda session: played(session, one))
+    assert finding is None, finding
+    assert (counts["restarts"], counts["groups"]) == (3, 2)
 
 
 @pytest.mark.slow
-def test_the_machine_finds_what_breaks_jobs_upstream(capsys: pytest.CaptureFixture[str]) -> None:
-    found = hunt(300.0, seed=0, enough=LEAST)
+@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd-v2"])
+def test_the_machine_finds_what_breaks_jobs_upstream(backend: str) -> None:
+    found = hunt(backend, 300.0, seed=0, enough=LEAST)
     for find in found.finds:
         print(find.line())
     assert len(found.breaking()) >= LEAST

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import functools
 import json
 from pathlib import Path
 
 import pytest
-from rallypoint.cli import replay
 from rallypoint.cli.main import main
-from rallypoint.live import schedule as plans
-from rallypoint.live.run import replay_schedule
-from rallypoint.live.schedule import Entry, Kill, Schedule
 
-JOB = Schedule(2, 3, (Entry(), Entry(3), Entry(8, Kill("grouped", 1))), 1)
+# As release fe4b8a2 has printed them.
+JOB = (
+    '{"min_workers": 2, "max_workers": 3, "entries": [{"gap": 0, "kill": null}, {"gap": 3, "kill": null}, '
+    '{"gap": 8, "kill": {"moment": "grouped", "count": 1}}], "last_call": 1, "fault": null, "api": "v2"}'
+)
+STEPS = (
+    '{"min_workers": 1, "max_workers": 2, "members": 1, "fault": null, "steps": ["start ours", "lose_reply 0 2", '
+    '"advance 0 end", "start ours", "restart_etcd", "kill 0", "start ours"]}'
+)
 
 
 def _file(folder: Path, text: str) -> str:
@@ -22,21 +25,23 @@ def _file(folder: Path, text: str) -> str:
     return str(file)
 
 
-def test_a_job_with_a_kill_holds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.ci
+@pytest.mark.parametrize("text", [JOB, JOB.replace("v2", "v3"), STEPS], ids=["v2", "v3", "steps"])
+def test_a_saved_schedule_holds(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"
-    assert main(["replay", _file(tmp_path, plans.dumps(JOB)), "--json", str(report)]) == 0
-    assert "holds: 3 processes, 1 kills" in capsys.readouterr().out
+    assert main(["replay", _file(tmp_path, text), "--json", str(report)]) == 0
+    assert "3 processes, 1 kills" in capsys.readouterr().out
     found = json.loads(report.read_text(encoding="utf-8"))
-    assert (found["verdict"], found["processes"], found["kills"]) == ("holds", 3, 1)
-    assert plans.loads(json.dumps(found["schedule"])) == JOB
+    assert (found["verdict"], found["examples"], found["processes"], found["kills"]) == ("holds", 1, 3, 1)
+    assert found["groups_formed"] == found["counts"]["groups"] >= 2
+    assert found["counts"].get("restarts", 0) == text.count("restart")
+    assert found.keys() >= {"requests_replayed", "expiries", "seconds", "failure", "finding"}
+    assert found["schedule"] == json.loads(text)
 
 
 @pytest.mark.slow
-def test_a_planted_wrong_rank_is_violated_every_time(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replay, "replay_schedule", functools.partial(replay_schedule, bound=8.0))
-    file = _file(tmp_path, plans.dumps(Schedule(2, 2, (Entry(), Entry()), fault="rank_always_zero")))
+def test_a_planted_wrong_rank_is_violated_every_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = _file(tmp_path, JOB.replace('"fault": null', '"fault": "rank_always_zero"'))
     for _ in range(2):
         assert main(["replay", file]) == 1
         assert "RankUnique: worker" in capsys.readouterr().out
@@ -48,10 +53,21 @@ def test_a_planted_wrong_rank_is_violated_every_time(
         "",
         "[" * 100_000,
         " " * (1 << 20) + "{}",
-        plans.dumps(JOB).replace('"min_workers": 2', '"min_workers": 1.5'),
-        plans.dumps(JOB).replace('"gap": 3', '"gap": true'),
-        plans.dumps(JOB).replace('"fault": null', '"fault": "unheard of"'),
+        JOB.replace('"min_workers": 2', '"min_workers": 1.5'),
+        JOB.replace('"gap": 3', '"gap": true'),
+        JOB.replace('"fault": null', '"fault": "unheard of"'),
+        "[]",
+        "7",
+        '{"min_workers": 1}',
+        JOB.replace("grouped", "sometime"),
+        JOB.replace('"count": 1', '"count": 0'),
+        JOB.replace('"min_workers": 2', '"min_workers": 4'),
+        JOB.replace('"gap"', '"gapp"'),
+        JOB.replace('"v2"', "[]"),
+        STEPS.replace("{", '{"backend": "zookeeper", '),
+        STEPS.replace("{", '{"backend": "rallypoint-etcd3", ').replace("ours", "upstream"),
     ],
+    ids=lambda text: str(len(text)),
 )
 def test_a_bad_file_is_one_line(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["replay", _file(tmp_path, text)]) == 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import os
 import time
@@ -13,29 +14,29 @@ from typing import TYPE_CHECKING
 import click
 from rallypoint.cli.check.report import Row, Seen, page
 from rallypoint.cli.shared import spaces
-from rallypoint.cli.shared.console import wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
-from rallypoint.live.machine import Profile, run_machine
-from rallypoint.live.run import run_live
-from rallypoint.live.schedule import MEMBERS
+from rallypoint.live import network
+from rallypoint.live.machine.backend import backends
+from rallypoint.live.machine.draw import WORKERS, Jobs
+from rallypoint.live.machine.run import LONGEST, run_machine, sample
+from rallypoint.live.shares import played
 from rallypoint.live.torchrun_job import run_job
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
 from rallypoint.tla.tlc import find_jar, find_java, state_graphs
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-from rich.table import Table
 from rich.text import Text
 
 if TYPE_CHECKING:
     from rallypoint.tla.proof import Finding
 
-HOLDS, VIOLATED, NOT_CHECKED, HARNESS_FAILED = "holds", "violated", "not checked", "harness failed"
 STYLES = {HOLDS: "green", VIOLATED: "bold red", NOT_CHECKED: "bold yellow", HARNESS_FAILED: "bold red"}
 TORCHRUN = {"cpu": 60.0, "npu": 180.0}  # seconds for one job; torch_npu is imported in each process
-FAULTS = Profile(16, 20, {"kills": 1, "replies lost": 1, "cuts": 1, "groups": 5, "requests replayed": 200})
 LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
 
 BOUNDARY = (
@@ -88,7 +89,7 @@ Progressing = Callable[[str], None]
     type=click.IntRange(min=5),
     default=20,
     show_default=True,
-    help="Number of random jobs for each API of etcd.",
+    help="Number of random jobs for each backend.",
 )
 @click.option("--seed", type=int, default=0, show_default=True, help="The same seed gives the same random jobs.")
 @click.option(
@@ -98,14 +99,14 @@ Progressing = Callable[[str], None]
     "--nproc",
     type=click.IntRange(min=2, max=64),
     default=None,
-    help=f"Number of NPUs. No random job has more members than that.  [default: {MEMBERS}]",
+    help=f"Number of NPUs. No random job has more members than that.  [default: {WORKERS}]",
 )
 @file_option("--html", "html_file", "Write all results to one HTML page. It needs no network.")
 @json_option
 def command(
     examples: int, seed: int, device: str, nproc: int | None, html_file: Path | None, json_file: Path | None
 ) -> int:
-    """Check the model, the TLA+ specification, and real jobs on a real etcd.
+    """Check the model, the TLA+ specification, and real jobs on a real etcd and a real TCPStore.
 
     This searches the model, runs TLC, and compares both state graphs. It starts torchrun jobs, and plays random jobs
     with real processes and faults. The exit code is 0 only if every line says "holds". With --device npu, the workers
@@ -114,28 +115,30 @@ def command(
     console = wide_console()
     etcd, java, jar = find_etcd(), find_java(), find_jar()
     devices = _devices(device, nproc)
-    console.print(devices.text, markup=False, highlight=False)
+    console.print(devices.text)
     manifest = load_manifest()
     quick = [config for config in manifest if config.time == "quick"]
     biting = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
-    seen = Seen()
+    seen, no_network = Seen(), network.lacking()
+    left_out = [name for name, backend in backends().items() if backend.listens and no_network]
     parts: list[Callable[[Progressing], Iterator[Row]]] = [
         _proof,
         lambda tell: _model([it for it in (*quick, *biting) if not spaces.left_to_tlc(it)], seen, tell),
         lambda tell: _tla(quick, tell),
-        lambda tell: _torchrun(devices, tell),
-        lambda tell: _live(examples, seed, devices, seen, tell, "v2"),
-        lambda tell: _live(examples, seed, devices, seen, tell, "v3"),
-        lambda tell: _faults(seed, devices, seen, tell),
+        lambda tell: _torchrun(devices, no_network, tell),
+        lambda tell: _live([name for name in backends() if name not in left_out], examples, seed, devices, seen, tell),
     ]
     started = time.monotonic()
     rows = list(_run(parts, console))
-    console.print(_table(rows))
-    console.print(devices.text, markup=False, highlight=False)
+    cells = [(row.part, row.what, row.size, Text(row.verdict, STYLES[row.verdict]), row.seconds) for row in rows]
+    console.print(table("rallypoint check", ("part", "what was checked", "size", "verdict", "seconds"), cells))
+    console.print(devices.text)
     for row in rows:
         if row.detail:
-            console.print(f"{row.part}, {row.what}: {row.detail}", markup=False, highlight=False)
+            console.print(f"{row.part}, {row.what}: {row.detail}")
     boundary = {**dict(BOUNDARY), "not checked": f"{devices.not_checked}; {NOT_CHECKED_EVER}"}
+    if left_out:
+        boundary["not checked"] += f"; random jobs on {' and '.join(left_out)}: {no_network}"
     if not _can_prove():
         boundary["proved"] = NO_PROOF
     for word, meaning in boundary.items():
@@ -162,7 +165,7 @@ def _run(parts: list[Callable[[Progressing], Iterator[Row]]], console: Console) 
         task = progress.add_task("starting")
         for part in parts:
             for row in part(lambda text: progress.update(task, description=text)):
-                console.print(f"{row.verdict}: {row.part}, {row.what} ({row.size})", markup=False, highlight=False)
+                console.print(f"{row.verdict}: {row.part}, {row.what} ({row.size})")
                 yield row
 
 
@@ -258,95 +261,51 @@ def _devices(kind: str, nproc: int | None) -> Devices:
     if kind == "cpu":
         if nproc is not None:
             raise click.UsageError("--nproc is the number of NPUs: add --device npu, or leave it out")
-        return Devices(kind, MEMBERS, "devices: CPU, gloo", "NPU devices (see --device)", os.environ)
+        return Devices(kind, WORKERS, "devices: CPU, gloo", "NPU devices (see --device)", os.environ)
     from rallypoint.npu.cann import find_cann
 
-    cann = find_cann(nproc or MEMBERS)
+    cann = find_cann(nproc or WORKERS)
     left = "real NPUs: memory, streams, speed and HCCL's own network" if cann.emulated else "more NPUs than these"
-    return Devices(kind, nproc or MEMBERS, cann.text, left, cann.environment)
+    return Devices(kind, nproc or WORKERS, cann.text, left, cann.environment)
 
 
-def _torchrun(devices: Devices, tell: Progressing) -> Iterator[Row]:
+def _torchrun(devices: Devices, no_network: str, tell: Progressing) -> Iterator[Row]:
     environment = {**devices.environment, **({"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} if devices.kind == "npu" else {})}
+    seconds = TORCHRUN[devices.kind]
+
+    def row(backend: str, endpoint: str) -> Row:
+        what = f"two agents meet by --rdzv-backend={backend}, all-reduce by {devices.collectives}"
+
+        def job() -> Row:
+            complaint = run_job(
+                backend, endpoint, f"check-{backend}", timeout=seconds, device=devices.kind, environment=environment
+            ).complaint(2)
+            return Row("torchrun", what, "2 agents, 2 workers", VIOLATED if complaint else HOLDS, detail=complaint)
+
+        return _timed("torchrun", what, job)
+
+    tell("torchrun: two agents on each backend")
+    if not no_network:
+        yield network.isolated(2 * seconds)(row)("rallypoint-c10d", "127.0.0.1:29400")
     with EtcdServer() as server:
         for backend in devices.backends:
-            tell(f"torchrun: two agents, {backend}")
-            what = f"two agents meet by --rdzv-backend={backend}, all-reduce by {devices.collectives}"
-
-            def job(backend: str = backend, what: str = what) -> Row:
-                result = run_job(
-                    backend,
-                    server.get_endpoint(),
-                    f"check-{backend}",
-                    timeout=TORCHRUN[devices.kind],
-                    device=devices.kind,
-                    environment=environment,
-                )
-                complaint = result.complaint(2)
-                return Row("torchrun", what, "2 agents, 2 workers", VIOLATED if complaint else HOLDS, detail=complaint)
-
-            yield _timed("torchrun", what, job)
+            yield row(backend, server.get_endpoint())
 
 
-def _live(examples: int, seed: int, devices: Devices, seen: Seen, tell: Progressing, api: str) -> Iterator[Row]:
-    what = f"ranks unique, worlds consistent, each request as the model says, over etcd's {api} API"
-
-    def played() -> Row:
-        result = run_live(
-            examples,
-            seed,
-            lambda done, of: tell(f"live: job {done} of {of} over the {api} API"),
-            device=devices.kind,
-            members=devices.members,
-            environment=devices.environment,
-            api=api,
-            on_run=seen.runs.append,
-        )
-        size = (
-            f"{result.examples} jobs, {result.processes} processes, {result.kills} killed, "
-            f"{result.groups_formed} {devices.collectives} groups, {result.requests_replayed:,} requests"
-        )
-        return Row("live", what, size, result.verdict, detail=result.failure or "")
-
-    tell("live: starting processes")
-    yield _timed("live", what, played)
-
-
-def _faults(seed: int, devices: Devices, seen: Seen, tell: Progressing) -> Iterator[Row]:
-    what = "the same, and healing, with lost replies, cuts, pauses, restarts of etcd"
-
-    def played() -> Row:
-        result = run_machine(
-            FAULTS,
-            seed,
-            device=devices.kind,
-            environment=devices.environment,
-            most=devices.members,
-            on_progress=lambda done: tell(f"live: faulty job {done}"),
-            on_run=seen.runs.append,
-        )
+def _live(names: list[str], examples: int, seed: int, devices: Devices, seen: Seen, tell: Progressing) -> Iterator[Row]:
+    """All these backends at once: their jobs mostly wait."""
+    tell(f"live: {examples} jobs on each of {len(names)} backends")
+    environment = dict(devices.environment)
+    play = functools.partial(run_machine, sample(examples), seed=seed, device=devices.kind, environment=environment)
+    jobs = [Jobs(name, most=devices.members) for name in names]
+    for name, result in zip(names, played(play, jobs, LONGEST + 60 * examples), strict=True):
+        seen.runs += result.runs
         seen.kinds.update(result.coverage.kinds)
-        named = ("replies lost", "cuts", "stops", "restarts")
         counts = result.counts
         size = (
             f"{counts['examples']} jobs, {counts['processes']} processes, {counts['kills']} killed, "
-            f"{', '.join(f'{counts[name]} {name}' for name in named)}, "
+            f"{', '.join(f'{counts[fault]} {fault}' for fault in ('replies lost', 'cuts', 'stops', 'restarts'))}, "
             f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests"
         )
-        return Row("live", what, size, result.verdict, detail=result.failure or "")
-
-    tell("live: starting processes")
-    yield _timed("live", what, played)
-
-
-def _table(rows: list[Row]) -> Table:
-    table = Table(title="rallypoint check", title_justify="left")
-    table.add_column("part", no_wrap=True)
-    table.add_column("what was checked", overflow="fold")
-    table.add_column("size", overflow="fold")
-    table.add_column("verdict", no_wrap=True)
-    table.add_column("seconds", justify="right")
-    for row in rows:
-        verdict = Text(row.verdict, STYLES[row.verdict])
-        table.add_row(row.part, row.what, row.size, verdict, f"{row.seconds:.1f}")
-    return table
+        what = f"{name}: ranks unique, worlds consistent, jobs heal, each request as the model and TLC say"
+        yield Row("live", what, size, result.verdict, result.seconds, result.failure or "")

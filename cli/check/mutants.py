@@ -17,7 +17,7 @@ MATRIX = ROOT / "benchmarks" / "results" / "mutation.json"  # in a checkout
 
 def fingerprint() -> str:
     """Of the sources that mistakes are planted into."""
-    files = sorted([*(ROOT / "model").glob("*.py"), *(ROOT / "tla").glob("*.tla")])
+    files = sorted([*(ROOT / "model").rglob("*.py"), *(ROOT / "tla").glob("*.tla")])
     return sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:16]
 
 

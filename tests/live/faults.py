@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from unittest import mock
 
 from rallypoint.impl import leases
+from rallypoint.impl.dynamic_run import DynamicRendezvous
 from rallypoint.impl.etcd3_run import Etcd3Rendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_v2 import EtcdV2
@@ -22,12 +23,13 @@ from rallypoint.model.etcd import store as etcd
 from rallypoint.model.job import Standing
 
 Met: TypeAlias = tuple[str, int, int]
+RUNS: tuple[Any, ...] = (EtcdRendezvous, Etcd3Rendezvous, DynamicRendezvous)
 
 
 def _returning(change: Callable[[Met], Met]) -> AbstractContextManager[Any]:
-    """Whoever meets is told something else, over either API."""
+    """Whoever meets is told something else, in every protocol."""
     patches = contextlib.ExitStack()
-    for kind in (EtcdRendezvous, Etcd3Rendezvous):
+    for kind in RUNS:
         meet: Any = kind._meet
         wrong = functools.partialmethod(lambda self, meet: change(meet(self)), meet)
         patches.enter_context(mock.patch.object(kind, "_meet", wrong))
@@ -75,9 +77,9 @@ def compare_dropped() -> AbstractContextManager[Any]:
 
 
 def _answering(method: str, answer: object) -> AbstractContextManager[Any]:
-    """A method does nothing but answer, over either API."""
+    """A method does nothing but answer, in every protocol."""
     patches = contextlib.ExitStack()
-    for kind in (EtcdRendezvous, Etcd3Rendezvous):
+    for kind in RUNS:
         patches.enter_context(mock.patch.object(kind, method, return_value=answer))
     return patches
 

@@ -112,6 +112,8 @@ class Gate(FaultProxy):
     ``await_request``.
     """
 
+    gated = "/v2/keys"
+
     def __init__(
         self,
         upstream: tuple[str, int],
@@ -158,7 +160,7 @@ class Gate(FaultProxy):
         super().close()
 
     def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
-        if not exchange.path.startswith("/v2/keys"):
+        if not exchange.path.startswith(self.gated):
             return None
         held = Held(exchange, self)
         with self._lock:

@@ -12,6 +12,7 @@ import fcntl
 import functools
 import os
 import pickle
+import platform
 import select
 import signal
 import socket
@@ -40,8 +41,8 @@ def isolated(seconds: float) -> Callable[[Callable[Given, Result]], Callable[Giv
     """A decorator: the function, a test for example, runs in a network of its own, for so many seconds at most.
 
     It runs in a fork, so it takes any arguments; what it returns is pickled. What it raises is an AssertionError here,
-    with the traceback as its text. Raises NoNetworkError where there can be no such network, TimeoutError if it
-    overstays.
+    with the traceback as its text, but for an UnusableError. Raises NoNetworkError where there can be no such network,
+    TimeoutError if it overstays.
     """
 
     def decorate(function: Callable[Given, Result]) -> Callable[Given, Result]:
@@ -54,7 +55,17 @@ def isolated(seconds: float) -> Callable[[Callable[Given, Result]], Callable[Giv
     return decorate
 
 
+def lacking() -> str:
+    """Why there can be no such network here; "" if there can."""
+    try:
+        return _apart(str, 60)
+    except NoNetworkError as error:
+        return str(error)
+
+
 def _apart(call: Callable[[], Result], seconds: float) -> Result:
+    if platform.system() != "Linux":
+        raise NoNetworkError("no network of its own", platform.system(), "run this on Linux")
     reading, writing = os.pipe()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -78,6 +89,8 @@ def _apart(call: Callable[[], Result], seconds: float) -> Result:
     kind, value = pickle.loads(data)
     if kind == "no network":
         raise NoNetworkError("no network of its own", value, "run this as root, or allow user namespaces")
+    if kind == "unusable":
+        raise UnusableError(*value)
     if kind == "raised":
         raise AssertionError(value)
     return value  # type: ignore[no-any-return]
@@ -128,6 +141,8 @@ def _run(call: Callable[[], object], report: int, place: str) -> NoReturn:
         try:
             _loopback_up()
             answer: tuple[str, object] = ("returned", call())
+        except UnusableError as error:
+            answer = ("unusable", (error.what, error.where, error.todo))
         except BaseException:
             answer = ("raised", traceback.format_exc())
         sys.stdout.flush()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pkgutil
 import select
 import signal
 import socket
@@ -17,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from rallypoint.model.errors import UnusableError
@@ -69,27 +70,23 @@ class Nursery:
             self.close()
             raise
 
-    def start(self, job: dict[str, Any], sock: socket.socket) -> int:
-        """Start a worker that does ``job`` and talks on ``sock``; its process id.
-
-        A job with a "kind" is one for ``machine_worker.main``, else for ``agent.main``.
-        """
+    def start(self, main: Callable[[Any, socket.socket], None], job: Any) -> tuple[int, socket.socket]:
+        """Start a process that calls ``main(job, sock)``; its id, and the other end of that socket. ``job``: JSON."""
         self._started = None
-        socket.send_fds(self._control, [json.dumps(job).encode() + b"\n"], [sock.fileno()])
-        self._await(lambda: self._started is not None, PROMPT, "a worker was not started")
+        ours, theirs = socket.socketpair()
+        with theirs:
+            order = {"main": f"{main.__module__}:{main.__name__}", "job": job}
+            socket.send_fds(self._control, [json.dumps(order).encode() + b"\n"], [theirs.fileno()])
+            self._await(lambda: self._started is not None, PROMPT, "a worker was not started")
         assert self._started is not None
-        return self._started
+        return self._started, ours
 
-    def kill(self, pid: int) -> None:
-        """SIGKILL to a worker, if it still lives; its end comes with ``look``."""
-        self._control.sendall(json.dumps({"end": pid}).encode() + b"\n")
+    def end(self, *pids: int) -> None:
+        """SIGKILL to those that still live. Then ``exits`` has their exit codes (-9: killed)."""
+        self._control.sendall(b"".join(b'{"end": %d}\n' % pid for pid in pids))
+        self._await(lambda: self.exits.keys() >= set(pids), PROMPT, "a worker did not end")
 
-    def fileno(self) -> int:
-        """Readable when there may be news for ``look``."""
-        return self._control.fileno()
-
-    def look(self) -> None:
-        """Take in what there is: ``exits`` maps process ids to exit codes (-9: killed)."""
+    def _look(self) -> None:
         data = self._control.recv(65536)
         if not data:
             raise UnusableError("the workers' process has ended", self.tail(), "see its output")
@@ -102,6 +99,7 @@ class Nursery:
                 self.threads = int(numbers[0])
             else:
                 self._started = int(numbers[0])
+                self.exits.pop(self._started, None)  # an earlier process of this id
 
     def tail(self) -> str:
         """The end of what all workers have printed."""
@@ -128,9 +126,9 @@ class Nursery:
     def _await(self, there: Any, seconds: float, what: str) -> None:
         deadline = time.monotonic() + seconds
         while not there():
-            if not select.select([self], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            if not select.select([self._control], [], [], max(0.0, deadline - time.monotonic()))[0]:
                 raise UnusableError(what, f"{seconds} s", "see its output: " + self.tail())
-            self.look()
+            self._look()
 
 
 # --- in the nursery process ---------------------------------------------------------------------------------------
@@ -145,13 +143,12 @@ def _threads() -> int:
 
 
 def _child(job: dict[str, Any], sock: socket.socket) -> NoReturn:
-    from rallypoint.live import agent, machine_worker
-
     code = 1
     try:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        code = machine_worker.main(job, sock) if "kind" in job else agent.main(job, sock)
+        pkgutil.resolve_name(job["main"])(job["job"], sock)
+        code = 0
     except BaseException:
         import traceback
 
@@ -186,9 +183,8 @@ def _fork(
 
 def serve(control: socket.socket, device: str) -> None:
     """Fork and reap until the creator closes its end; then kill and reap what is left."""
-    import etcd  # noqa: F401  (for PyTorch's workers; this and torch once for all)
-    import rallypoint.live.agent
-    import rallypoint.live.machine_worker  # noqa: F401
+    import rallypoint.impl.dynamic_rendezvous
+    import rallypoint.live.machine.worker  # noqa: F401  (with torch, once for all)
     from rallypoint.npu.worker import prepare
 
     prepare(device)

@@ -14,7 +14,6 @@ from dataclasses import asdict, dataclass
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.system import Config
 from rallypoint.model.etcd.worker import HARDENING
-from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.walks import follow
 from rallypoint.tla.manifest import changed, load_manifest, select
 from rallypoint.tla.twin_etcd import MODULE, model_config
@@ -68,9 +67,9 @@ def configuration(chosen: Chosen) -> Config:
     return model_config(changed(entry, chosen.set))
 
 
-def left_out(config: Config | system3.Config, path: Sequence[str]) -> str:
+def left_out(config: object, path: Sequence[str]) -> str:
     """Why this path cannot be played live, "" if it can."""
-    if isinstance(config, system3.Config):
+    if not isinstance(config, Config):
         return "paths are played over etcd's v2 API only"
     rules = config.rules
     if rules.reread or config.theirs or not all(getattr(rules, name) for name in HARDENING):

@@ -51,6 +51,7 @@ class Exchange:
     form: dict[str, str] = field(hash=False)
     status: int | None = None
     fault: Fault | None = None
+    body: bytes = b""
 
 
 Predicate: TypeAlias = Callable[[Exchange], bool]
@@ -227,8 +228,8 @@ class FaultProxy:
         reader = _Reader(client)
         try:
             while True:
-                request = reader.message()
-                exchange, rule = self._record(request)
+                request, exchange = self._request(reader, server)
+                exchange, rule = self._record(exchange)
                 decided = self._decide(exchange, client)
                 if isinstance(decided, bytes):
                     client.sendall(decided)
@@ -246,8 +247,8 @@ class FaultProxy:
                     self._pass_on(exchange, server, client)
                     return
                 late = rule is not None and rule.fault is not Fault.DELAY_REPLY
-                reply = _Reader(server, None if late else client).message()
-                self._update(exchange, int(reply.split(b" ", 2)[1]), reply)
+                status, reply = self._reply(exchange, _Reader(server, None if late else client))
+                self._update(exchange, status, reply)
                 if decided is Fault.DROP_REPLY or (rule is not None and rule.fault is Fault.DROP_REPLY):
                     return
                 if rule is not None and rule.fault is Fault.DELAY_REPLY:
@@ -257,6 +258,16 @@ class FaultProxy:
             pass
         finally:
             self._drop(client, server)
+
+    def _request(self, reader: _Reader, server: socket.socket | None) -> tuple[bytes, Exchange]:
+        """The client's next one: as it came, and as it is shown."""
+        request = reader.message()
+        return request, _read_request(request)
+
+    def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
+        """The server's, after its status."""
+        reply = reader.message()
+        return int(reply.split(b" ", 2)[1]), reply
 
     def _drop(self, *sockets: socket.socket | None) -> None:
         for sock in sockets:
@@ -280,9 +291,11 @@ class FaultProxy:
         """
         return None
 
-    def _record(self, request: bytes) -> tuple[Exchange, _Rule | None]:
+    def _record(self, request: Exchange | bytes) -> tuple[Exchange, _Rule | None]:
         with self._changed:
-            exchange = _read_request(len(self._seen), request)
+            exchange = replace(
+                _read_request(request) if isinstance(request, bytes) else request, number=len(self._seen)
+            )
             rule = None
             for one in self._rules:
                 if one.left and one.when(exchange):
@@ -307,57 +320,61 @@ class _Reader:
     """Reads whole HTTP messages from a socket; gives up when the ``partner`` socket closes."""
 
     def __init__(self, sock: socket.socket, partner: socket.socket | None = None) -> None:
-        self._sock = sock
+        self.sock = sock
         self._partner = partner
-        self._buffer = b""
+        self.buffer = b""
 
     def message(self) -> bytes:
         """Head and body as they came, or _ClosedError."""
-        head = self._until(b"\r\n\r\n")
+        head = self.until(b"\r\n\r\n")
         headers = {
             name.strip().lower(): value.strip().lower()
             for name, _, value in (line.partition(b":") for line in head.split(b"\r\n")[1:])
         }
         if headers.get(b"transfer-encoding") == b"chunked":
             return head + self._chunks()
-        return head + self._exactly(int(headers.get(b"content-length", b"0")))
+        return head + self.exactly(int(headers.get(b"content-length", b"0")))
 
     def _chunks(self) -> bytes:
         body = b""
         while True:
-            line = self._until(b"\r\n")
+            line = self.until(b"\r\n")
             size = int(line.split(b";")[0], 16)
             body += line
             if size == 0:
                 break
-            body += self._exactly(size + 2)
+            body += self.exactly(size + 2)
         while line != b"\r\n":  # trailers, and the empty line after them
-            line = self._until(b"\r\n")
+            line = self.until(b"\r\n")
             body += line
         return body
 
-    def _until(self, end: bytes) -> bytes:
-        while end not in self._buffer:
+    def until(self, end: bytes) -> bytes:
+        while end not in self.buffer:
             self._fill()
-        data, _, self._buffer = self._buffer.partition(end)
+        data, _, self.buffer = self.buffer.partition(end)
         return data + end
 
-    def _exactly(self, size: int) -> bytes:
-        while len(self._buffer) < size:
+    def exactly(self, size: int) -> bytes:
+        while len(self.buffer) < size:
             self._fill()
-        data, self._buffer = self._buffer[:size], self._buffer[size:]
+        data, self.buffer = self.buffer[:size], self.buffer[size:]
         return data
 
+    def some(self) -> bytes:
+        self._fill()
+        return self.exactly(len(self.buffer))
+
     def _fill(self) -> None:
-        sockets = [self._sock] + ([self._partner] if self._partner is not None else [])
+        sockets = [self.sock] + ([self._partner] if self._partner is not None else [])
         readable = select.select(sockets, [], [])[0]
         if self._partner in readable and not self._partner_is_there():
             raise _ClosedError
-        if self._sock in readable:
-            data = self._sock.recv(1 << 16)
+        if self.sock in readable:
+            data = self.sock.recv(1 << 16)
             if not data:
                 raise _ClosedError
-            self._buffer += data
+            self.buffer += data
 
     def _partner_is_there(self) -> bool:
         if self._partner is None:
@@ -369,7 +386,7 @@ class _Reader:
         return True
 
 
-def _read_request(number: int, request: bytes) -> Exchange:
+def _read_request(request: bytes) -> Exchange:
     head, _, body = request.partition(b"\r\n\r\n")
     method, target, _ = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ", 2)
     address = urlsplit(target)
@@ -377,7 +394,7 @@ def _read_request(number: int, request: bytes) -> Exchange:
     form.update(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
     path = unquote(address.path)
     key = path.removeprefix("/v2/keys") if path.startswith("/v2/keys") else ""
-    return Exchange(number, method, path, key, form)
+    return Exchange(0, method, path, key, form, body=body)
 
 
 def _shut(sock: socket.socket) -> None:

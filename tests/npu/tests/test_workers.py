@@ -11,7 +11,9 @@ import pytest
 from members import DIES
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.run import run_live
+from rallypoint.live.machine.backend import backends
+from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.run import run_machine, sample
 from rallypoint.live.torchrun_job import WORKER, JobResult, run_job
 from rallypoint.npu.cann import Cann
 
@@ -64,11 +66,12 @@ def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
 
 
 @pytest.mark.slow
-def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann) -> None:
+@pytest.mark.parametrize("backend", backends())
+def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann, backend: str) -> None:
     """What `rallypoint check --device npu` plays: kills and rejoins, every request replayed in the model."""
-    result = run_live(8, 1, device="npu", members=DEVICES, environment=cann.environment)
+    result = run_machine(sample(8), Jobs(backend, most=DEVICES), 1, "npu", cann.environment)
     assert result.verdict == "holds", result.failure
-    assert result.groups_formed
+    assert result.counts["groups"] >= 5
 
 
 def test_a_number_of_npus_without_npus_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:

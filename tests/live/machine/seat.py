@@ -1,0 +1,187 @@
+"""One worker as the controller sees it: its process, its door to the server, its traces, and where it stands.
+
+Where it stands is always one of: before a request that is held at its door; in a wait; in no call (idle); gone; or
+under way between two of these. May live here: that. Must not live here: what comes next, or what is right.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rallypoint.live.gate import Gate, Held, is_renewal, is_watch
+from rallypoint.live.proxy import Exchange, Fault, is_write
+from rallypoint.live.record import Met
+
+
+class Wrote(NamedTuple):
+    """A write that the server has carried out. ``lost``: if its reply was, ``Seat.lines`` at that time."""
+
+    exchange: Exchange
+    reply: bytes
+    lost: dict[Path, int] | None = None
+
+
+class News:
+    """What the doors have to say to the controller, which sleeps in select."""
+
+    def __init__(self) -> None:
+        self._items: deque[tuple[Seat, Held | Wrote | Exchange]] = deque()
+        self._reading, self._writing = os.pipe()
+        os.set_blocking(self._reading, False)
+        os.set_blocking(self._writing, False)
+
+    def fileno(self) -> int:
+        return self._reading
+
+    def tell(self, seat: Seat, about: Held | Wrote | Exchange) -> None:
+        """From any thread."""
+        self._items.append((seat, about))
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._writing, b"x")
+
+    def take(self) -> list[tuple[Seat, Held | Wrote | Exchange]]:
+        """Everything there is, without waiting."""
+        with contextlib.suppress(BlockingIOError):
+            os.read(self._reading, 1 << 16)
+        return [self._items.popleft() for _ in range(len(self._items))]
+
+    def close(self) -> None:
+        os.close(self._reading)
+        os.close(self._writing)
+
+
+class Door(Gate):
+    """The gate of one worker. It tells of each request that ``matters``, which it holds, of each long poll, and of each
+    write that took effect.
+
+    It answers for etcd where a client asks for other members: behind the door there is only the door.
+    """
+
+    gated = ""
+
+    def __init__(self, upstream: tuple[str, int], seat: Seat, news: News, matters: Callable[[Exchange], bool]) -> None:
+        self._seat = seat
+        self._news = news
+        self.matters = matters
+        super().__init__(upstream, hold_watches=True, on_arrival=self._arrived)
+
+    def lead_to(self, upstream: tuple[str, int]) -> None:
+        """To another member from now on."""
+        self._upstream = upstream
+        self.cut()
+
+    def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
+        if exchange.path == "/v2/machines":
+            body = f"http://{self.endpoint}"
+            return f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+        return super()._decide(exchange, client)
+
+    def _arrived(self, held: Held) -> None:
+        if is_watch(held.exchange):
+            self._news.tell(self._seat, held.exchange)
+        elif self._seat.call == "meet" and self.matters(held.exchange):
+            self._news.tell(self._seat, held)
+            if not self._seat.free:
+                return
+        held.release()
+
+    def _update(self, exchange: Exchange, status: int, reply: bytes) -> None:
+        super()._update(exchange, status, reply)
+        if is_write(exchange) and status < 300 and not is_renewal(exchange):
+            lost = exchange.fault is Fault.DROP_REPLY or exchange.number == self._seat.lost
+            self._news.tell(self._seat, Wrote(exchange, reply, self._seat.lines() if lost else None))
+
+
+@dataclass(eq=False, slots=True)
+class Seat:
+    number: int
+    kind: str
+    traces: Path = Path()
+    fate: str = ""  # when it is to be killed: a word of the step "start_doomed"
+    door: Door = field(init=False)
+    pid: int = 0
+    sock: socket.socket | None = None
+    unread: bytes = b""
+    alive: bool = True
+    killed: bool = False
+    stopped: bool = False
+    isolated: bool = False
+    free: bool = False  # nothing is held at its door
+    call: str = ""  # what it is doing, "" if idle
+    calls: int = 0
+    value: Any = None  # what the last one returned
+    held: Held | None = None
+    parked: Exchange | None = None  # its long poll
+    request: Any = None  # of the model: what its machine has asked, and has no reply to
+    stirred: float = 0.0  # when it was last given something to do
+    dropping: bool = False  # the reply to what is held will be lost
+    lost: int = -1  # the number of the last exchange of which it was
+    losses: list[str] = field(default_factory=list)  # the steps of this call whose replies were
+    cuts: int = 0
+    member: Met | None = None  # until it meets again or leaves
+    meetings: int = 0
+    groups: int = 0
+    renewed: bool = False  # its lease was, since it has met
+    lease: str = ""  # its last keep-alive or place in the queue
+    left: str = ""  # that, from when it leaves until it meets again
+    ends: list[dict[Path, int]] = field(default_factory=list)  # ``lines`` each time that it has left, or died
+
+    @property
+    def reachable(self) -> bool:
+        """It lives, runs, and gets to the server."""
+        return self.alive and not self.stopped and not self.isolated
+
+    def lines(self) -> dict[Path, int]:
+        """How long its traces are now."""
+        return {path: path.read_bytes().count(b"\n") for path in self.traces.glob("*.jsonl")}
+
+    def forget_request(self) -> None:
+        """What it was at is over, or under way."""
+        self.held = self.parked = None
+        self.dropping = False
+
+    def release(self) -> None:
+        """Let the request go that it stands before."""
+        held, dropping = self.held, self.dropping
+        if held is not None:
+            self.forget_request()
+            self.lost = held.exchange.number if dropping else self.lost
+            held.release(drop_reply=dropping)
+
+    def order(self, call: str) -> None:
+        """Have it call a method of its handler; it is idle."""
+        assert not self.call
+        self.call = call
+        self.calls += 1
+        self.value = None
+        self.losses = []
+        if call in ("meet", "leave", "shutdown"):
+            self.member = None
+            self.left = "" if call == "meet" else self.lease
+        if self.sock is not None:
+            with contextlib.suppress(OSError):
+                self.sock.sendall(call.encode() + b"\n")
+
+    def signal(self, number: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.pid, number)
+
+    def describe(self) -> str:
+        """One clause for messages."""
+        if not self.alive:
+            where = "killed" if self.killed else "ended"
+        elif self.member is not None:
+            where = f"member of version {self.member.version}, rank {self.member.rank} of {self.member.world}"
+        else:
+            at = self.request or self.held or (self.parked and f"a watch of {self.parked.key}")
+            where = f"in {self.call}, at {at or 'nothing'!s:.60}" if self.call else "idle"
+        marks = [word for word in ("stopped", "isolated") if getattr(self, word)]
+        return " ".join([f"worker {self.number} ({self.kind}) {where}", *marks])
