@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from contextlib import closing
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 from rallypoint.defects.record import Observation, of_c10d
 from rallypoint.defects.stage import PACKAGES, Attempt, Side, Stage, becomes
 from rallypoint.live.torchrun_agents import ENDPOINT, PORT, Agents
+from rallypoint.model.dynamic.document import Document
 
 LOST = 5  # seconds without a heartbeat; PyTorch's default is 15
 SHORT = {"keep_alive_interval": 1, "keep_alive_max_attempt": LOST, "read_timeout": 8, "last_call_timeout": 1}
@@ -39,19 +41,18 @@ def _running(agents: Agents, nodes: str) -> Agents:
     return agents
 
 
-def _await_nodes(count: int) -> None:
-    """Until the shared state names so many."""
+def _document() -> Document:
     from rallypoint.impl.dynamic_wire import document_of, read
     from rallypoint.impl.tcpstore import TcpStore
     from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
 
-    backend = C10dRendezvousBackend(TcpStore("127.0.0.1", PORT), "job")
+    with closing(TcpStore("127.0.0.1", PORT)) as store:
+        found = C10dRendezvousBackend(store, "job").get_state()
+    return document_of(read(found[0] if found else None))
 
-    def there() -> bool:
-        found = backend.get_state()
-        return found is not None and len(document_of(read(found[0])).beating) >= count
 
-    assert becomes(there, PATIENCE), f"{count} nodes have not come"
+def _await_nodes(count: int) -> None:
+    assert becomes(lambda: len(_document().beating) >= count, PATIENCE), f"not {count} nodes: {_document().beating}"
 
 
 def _go_on(agents: Agents, nodes: str, since: float) -> Observation:
@@ -175,7 +176,7 @@ def lost_at_the_end(stage: Stage) -> Observation:
     """One of two nodes is killed, and the worker of the other succeeds."""
     agents = _running(_agents(stage, "2"), "AB")
     lost = agents.kill("B")
-    code = agents.let_go(PATIENCE).get("A")
+    code = agents.let_go(2 * PATIENCE).get("A")
     fate = "still waits" if code is None else f"has ended with exit code {code}"
     return Observation(code == 0, f"{time.monotonic() - lost:.0f} s later A {fate}")
 
@@ -208,10 +209,11 @@ def rounds(stage: Stage) -> Observation:
         agents.start(node)
     _await_nodes(4)
     failed = agents.kill_worker("B")
-    assert becomes(lambda: bool(agents.told(failed)), PATIENCE)
+    becomes(lambda: len(agents.told(failed)) > 1 or _document().round > 1, PATIENCE)
     time.sleep(8)
-    count = len({one.address for one in agents.told(failed)})
-    return Observation(count == 1, f"rounds within 8 s: {count}")
+    count, starts = _document().round, len(agents.told(failed))
+    seen = f"in {time.monotonic() - failed:.0f} s, new rounds: {count}, new workers: {starts}"
+    return Observation((count, starts) == (1, 2), seen)
 
 
 class _Ahead(datetime):

@@ -118,7 +118,8 @@ def _child(defect: Defect, side: str, place: str, report: Connection) -> None:
     except NoNetworkError as error:
         report.send((None, str(error), False))
     except BaseException as error:
-        report.send((None, f"{type(error).__name__}: {' '.join(str(error).split())[-200:]}", True))
+        last = str(error).strip().rpartition("\n")[2]  # out of a network of its own comes a whole traceback
+        report.send((None, f"{type(error).__name__}: {last[:200]}", True))
 
 
 def _play(defect_id: str, side: str, bound: float, orders: IO[bytes]) -> Outcome:
