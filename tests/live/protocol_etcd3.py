@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
-from itertools import product
+from itertools import chain, product
 
 from rallypoint.impl import trace
 from rallypoint.live.protocol import END, LOOK, WRITE, Event, Past, Protocol
@@ -46,7 +46,7 @@ class _Past(Past):
         lost = dict.fromkeys(record.request for record in self.lost)
         self.store = Store()
         self._granted = {request.lease for request in lost if isinstance(request, Grant)}  # nobody knows when
-        self._writes = [request for request in lost if isinstance(request, Txn)]
+        self._writes = [request for request in lost if isinstance(request, Txn) and request.then]
         self._unclaimed = sorted(_unclaimed(records).items()) if self._writes else []
 
     def take(self, event: Event) -> None:
@@ -58,7 +58,7 @@ class _Past(Past):
     def _write_late(self, revision: int, shown: set[tuple[str, str | None]]) -> None:
         for held, request in product((False, True), self._writes):
             record = Record(0, MEET, replace(request, read=None), Done(held), revision)
-            for before in (self.store, *(store for store, _, _ in self._candidates(record))):
+            for before in (self.store, *(store for store, _, _ in self._vanished(record))):
                 after = self.answer(replace(before, revision=revision - 1), record)[0]
                 if shown <= {
                     (it.key, text) for it in after.nodes if it.modified == revision for text in (it.value, None)
@@ -85,28 +85,33 @@ class _Past(Past):
         return _bare(reply) == _bare(record.reply)
 
     def proved(self, record: Record) -> Store:
-        for store, writes, expiries in self._candidates(record):
+        for store, writes, expiries in chain(self._vanished(record), self._refusing(record)):
             if self.same(record, self.answer(store, record)[1]):
                 self.inferred += writes
                 self.expiries += expiries
                 return store
         return self.store
 
-    def _candidates(self, record: Record) -> Iterator[tuple[Store, int, int]]:
-        """The store after what may have happened unseen, and by how many late writes and ended leases.
+    def _vanished(self, record: Record) -> Iterator[tuple[Store, int, int]]:
+        """The store without the keys that the reply lacks, and by how many late writes and ended leases.
 
         A late removal is tried first: a lease that is taken for ended cannot come back.
         """
-        late = [
-            (request, after) for request in self._writes if (after := etcd.apply(self.store, request)[0]) != self.store
-        ]
-        removed = [(after, 1) for request, after in late if isinstance(request.then[0], Delete)]
-        for store, writes in (*removed, (self.store, 0), *((after, 1) for _, after in late)):
+        for store in (*self._after_late(Delete), self.store):
             ended = set(_ended(store, record)) & set(store.leases)
-            yield reduce(etcd.expire, ended, store), writes, len(ended)
-        for compare in getattr(record.request, "compare", ()):
-            if compare.revision and (node := self.store.get(compare.key)) is not None and node.lease is not None:
-                yield etcd.expire(self.store, node.lease), 0, 1
+            yield reduce(etcd.expire, ended, store), store is not self.store, len(ended)
+
+    def _refusing(self, record: Record) -> Iterator[tuple[Store, int, int]]:
+        """The same for a comparison that has failed, which does not say why."""
+        if isinstance(record.request, Txn) and record.reply == Done(held=False):
+            yield from ((store, 1, 0) for store in self._after_late(Put))
+            nodes = (self.store.get(compare.key) for compare in record.request.compare)
+            yield from ((etcd.expire(self.store, node.lease), 0, 1) for node in nodes if node and node.lease)
+
+    def _after_late(self, kind: type) -> Iterator[Store]:
+        before = replace(self.store, leases=tuple({*self.store.leases, *self._granted}))
+        stores = (etcd.apply(before, request)[0] for request in self._writes if isinstance(request.then[0], kind))
+        return (store for store in stores if store != before)
 
 
 def _unclaimed(records: Sequence[Record]) -> dict[int, set[tuple[str, str | None]]]:
