@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import click
-from rallypoint.cli.protocols import etcd
 from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
-from rallypoint.cli.shared.steps import recorded
-from rallypoint.live.recorded import RecordedRun3
+from rallypoint.live.recorded import RecordedRun
 from rallypoint.live.trace_file import Source, read_runs
 from rallypoint.live.trace_judge import Judged, Rejection, judge_runs
 from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd.rules import Rules, active
-from rallypoint.model.etcd3 import worker as worker3
 from rallypoint.model.text import printable
 from rallypoint.spec.clauses import load_clauses
-from rallypoint.spec.sequence import Event, svg
+from rallypoint.spec.sequence import svg
 
 DRAWN = 60  # events before the rejected one
 RULES = ("recorded", "hardened", "upstream")
@@ -35,15 +32,13 @@ RULES = ("recorded", "hardened", "upstream")
     show_default=True,
     help="Judge by the rules in the files, by ours, or by those of PyTorch's own class.",
 )
-@file_option(
-    "--svg", "svg_file", "Draw the first rejected run (over the v2 API up to the refused event) into this file."
-)
+@file_option("--svg", "svg_file", "Draw the first rejected run, up to the refused event, into this file.")
 @json_option
 def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None) -> int:
     """Judge the runs in FILE..., files or folders that workers with RALLYPOINT_TRACE=DIRECTORY have written.
 
     Each run is replayed in the model, and TLC searches a behaviour of the specification that explains it; all runs in
-    one JVM for each of etcd's APIs. Exit code 0: all hold, 1: a run is violated or could not be judged, 2: a FILE is no
+    one JVM for each protocol. Exit code 0: all hold, 1: a run is violated or could not be judged, 2: a FILE is no
     trace.
     """
     start = time.monotonic()
@@ -106,31 +101,12 @@ def _draw(judged: Sequence[Judged], file: Path) -> None:
         raise UnusableError("nothing to draw", "no run is rejected", "leave --svg out")
     source, line = _where(rejected, rejected.rejection)
     title = f"{source.path.name}, line {line}: refused by {rejected.rejection.guard}"
-    write_text(file, svg(title, EVENTS[type(rejected.run.rules)](rejected, rejected.rejection)), "the drawing")
-
-
-def _to_the_refused(judged: Judged, rejection: Rejection) -> list[Event]:
-    """The document is the one that was seen last."""
-    key = active(judged.run.rules)
-    text: str | None = None
-    events = []
-    for place, item in enumerate(judged.timeline.trace.items[: rejection.place + 1]):
-        text = etcd.document_after(key, item, text)
-        if place >= rejection.place - DRAWN:
-            events.append(etcd.event(f"worker {item.slot}", item, etcd.document_text(text)))
-    refused = events[-1]
+    run, rejection = rejected.run, rejected.rejection
+    lanes = tuple(f"worker {number}" for number in range(len(run.sources)))
+    told = RecordedRun("", run.rules, lanes, (*run.histories,), (), None).told(rejected.timeline)
+    *before, refused = islice(told, max(0, rejection.place - DRAWN), rejection.place + 1)
     instead = f"{refused.reply} (refused by {rejection.guard}; possible: {rejection.possible or '-'})"
-    events[-1] = refused._replace(reply=instead, fault=True)
-    return events
-
-
-def _all(judged: Judged, rejection: Rejection) -> list[Event]:
-    lanes = tuple(f"worker {number}" for number in range(len(judged.run.sources)))
-    return recorded(RecordedRun3("", lanes, judged.run.events, (), rejection.found))
-
-
-EVENTS = {Rules: _to_the_refused, worker3.Rules: _all}
-"""What is drawn of a rejected run, by the rules of its protocol."""
+    write_text(file, svg(title, [*before, refused._replace(reply=instead, fault=True)]), "the drawing")
 
 
 def _record(judged: Judged) -> dict[str, Any]:

@@ -67,6 +67,11 @@ class Told(NamedTuple):
     view: dynamic.View
 
 
+def view_of(reply: Any) -> dynamic.View | None:
+    """The view that a reply of a dynamic rendezvous shows."""
+    return reply if isinstance(reply, dynamic.View) else getattr(reply, "view", None)
+
+
 def started(rules: Any, form: Format, root: str = "") -> Trace | None:
     """A new file in the directory that RALLYPOINT_TRACE names; None if it names none. ValueError if that fails.
 

@@ -27,6 +27,7 @@ Shown(s) ==
     [doc |-> s.doc, closed |-> IF s.closed = None THEN None ELSE Tail(s.closed),
      workers |-> s.workers, asked |-> s.asked, confirmed |-> s.confirmed]
 RunOnly(v) == [v EXCEPT !.workers = <<>>, !.asked = {}, !.confirmed = {}]
+Tellable(s) == {<<TRUE, Shown(s)>>, <<FALSE, RunOnly(Shown(s))>>}
 Read(v) == [v EXCEPT !.closed = IF @ = None THEN None ELSE <<None>> \o @]
 
 Writers == {"join", "confirm", "freeze", "thaw", "finalise", "leave", "close"}
@@ -60,7 +61,7 @@ Wrong(e) ==
           [] e.kind = "grant" -> Unless(x.pc \in {"grant", "close_grant"}, "request")
           [] e.kind = "await" ->
                  Unless(x.pc \in IF e.all THEN Leaders ELSE Followers, "request")
-                 \cup Unless(e.view \in IF e.all THEN past ELSE {RunOnly(v) : v \in past}, "view")
+                 \cup Unless(<<e.all, e.view>> \in past, "view")
           [] e.kind = "ask" -> WrongAnswer(e) \cup WrongUpkeep(e)
           [] e.kind = "time" ->
                  Unless(e.after # "grant" \/ LeaseLost(x), "lease")
@@ -137,13 +138,17 @@ Hide ==
     /\ \/ /\ Wrong(Event) # {}
           /\ \E lease \in Suspects(Event) :
                 Ends(lease) /\ IF Held(lease) THEN Pay("lost_leases") ELSE UNCHANGED left
-       \/ Arrive
+       \/ Arrive /\ store' # store
     /\ UNCHANGED <<trace, pos>>
 
-Started(k) == trace = k /\ pos = 1 /\ Init /\ past = {Shown(store)}
+Started(k) == trace = k /\ pos = 1 /\ Init /\ past = Tellable(store)
+
+\* Late writes can arrive in many orders.  These meet again if what cannot matter any more is forgotten.
+Spent == {r \in late : IF r.what \in {"join", "revoke"} THEN r.by \notin store.leases ELSE r.rev \in 1 .. (store.doc.modified - 1)}
+Awaited == {<<e.all, e.view>> : e \in {Events[Here[k]] : k \in pos .. Len(Here)}}
 
 TraceNext ==
     /\ pos <= Len(Here)
-    /\ Explain \/ Hide
-    /\ past' = past \cup {Shown(store')}
+    /\ IF Spent = {} THEN Explain \/ Hide ELSE late' = late \ Spent /\ UNCHANGED <<store, w, left, hist, trace, pos>>
+    /\ past' = (IF late = {} THEN past ELSE past \cap Awaited) \cup Tellable(store')
 =============================================================================

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from typing import Any
 
-from rallypoint.impl.trace import LIFE, Poll
+from rallypoint.impl.trace import LIFE, Poll, view_of
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Publish, View
 from rallypoint.model.dynamic.system import Budget
@@ -19,11 +19,6 @@ from rallypoint.tla.twin_dynamic import UNSEEN, _address, _document, _id, _worke
 from rallypoint.tla.values import canonical, show
 
 UNKNOWN = "0.2"  # a node whose trace is not there
-
-
-def view_of(reply: Any) -> View | None:
-    """The view that a reply shows."""
-    return reply if isinstance(reply, View) else getattr(reply, "view", None)
 
 
 class _Translation:

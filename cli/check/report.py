@@ -24,8 +24,7 @@ from rallypoint.cli.review import Reviewed, Space, review
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.facts import facts, impersonal
 from rallypoint.cli.shared.spaces import Found
-from rallypoint.cli.shared.steps import recorded
-from rallypoint.live.recorded import RecordedRun, RecordedRun3
+from rallypoint.live.recorded import RecordedRun
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import TRANSITIONS
 from rallypoint.spec.clauses import ROOT, Place, load_clauses
@@ -67,7 +66,7 @@ class Seen:
     ``kinds``: how often each kind of step was seen live."""
 
     spaces: list[tuple[Config, Found]] = field(default_factory=list)
-    runs: list[RecordedRun | RecordedRun3] = field(default_factory=list)
+    runs: list[RecordedRun] = field(default_factory=list)
     kinds: Counter[str] = field(default_factory=Counter)
 
 
@@ -148,8 +147,7 @@ def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
     live: Counter[str] = Counter()
     for kind, count in seen.kinds.items():
         live[re.split(" > | of ", kind)[0]] += count
-    asked = (event for run in seen.runs if isinstance(run, RecordedRun3) for told in run.histories for event in told)
-    live.update(event["action"] for event in asked if event["event"] == "request" and event["action"])
+    live.update(getattr(item, "action", "") for run in seen.runs for history in run.histories for item in history)
     most = max(taken.values(), default=1)
     for action in dict.fromkeys([*known, *sorted(taken)]):
         share = taken[action].bit_length() / most.bit_length()
@@ -202,20 +200,20 @@ def _counterexamples(config: Config, found: Found) -> Iterator[dict[str, Any]]:
 # --- live runs --------------------------------------------------------------------------------------------------------
 
 
-def _chosen(runs: Sequence[RecordedRun | RecordedRun3]) -> list[RecordedRun | RecordedRun3]:
+def _chosen(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
     """All, or of many those that fail, the last (and smallest) first, and as many others as there is room for."""
     failing = [one for one in runs if one.failure][::-1]
     return [*failing, *(one for one in runs if not one.failure)][:DRAWN_RUNS]
 
 
-def _run(number: int, run: RecordedRun | RecordedRun3) -> dict[str, Any]:
-    events = recorded(run)
+def _run(number: int, run: RecordedRun) -> dict[str, Any]:
+    events = run.events()
     workers = len({event.worker for event in events if event.worker.startswith("worker")})
     faults = Counter(event.action if not event.lost else "reply lost" for event in events if event.fault)
     return {
         "number": number,
         "workers": f"{workers} workers" if workers > 1 else "1 worker",
-        "api": run.api,
+        "protocol": run.protocol.title,
         "bounds": f"min {run.rules.min_workers}, max {run.rules.max_workers}",
         "steps": len(events),
         "faults": ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items()),

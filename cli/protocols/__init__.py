@@ -1,15 +1,13 @@
-"""The protocols, as they are seen from outside: a module each. Whoever adds one adds its module and a line here."""
+"""The protocols, as they are seen from outside: a module each."""
 
 from __future__ import annotations
 
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from rallypoint.cli.protocols import etcd, etcd3
 from rallypoint.cli.shared.runs import Runs
 from rallypoint.impl.etcd_http import Access
-from rallypoint.spec.sequence import Event
 
 
 class Words(typing.Protocol):
@@ -34,9 +32,5 @@ class Protocol(Words, typing.Protocol):
     def live(self, access: Access, settings: Mapping[str, Any]) -> list[Runs]:
         """Its live runs, on each kind of server that these options can mean."""
 
-    def events(self, run: Any) -> tuple[Sequence[Event], Mapping[str, str]]:
-        """A recorded run to be drawn, and shorter names for what its texts mention."""
-
-
-PROTOCOLS: Mapping[str, Protocol] = {"v2": etcd, "v3": etcd3}
-"""By the API of etcd. A run that both have is told by the first."""
+    def recorded(self, rules: Any, items: Iterable[Any]) -> Iterator[tuple[str, str, str]]:
+        """Request, reply and document of each item of a recorded run, in words."""

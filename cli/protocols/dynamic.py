@@ -21,6 +21,7 @@ from rallypoint.impl.etcd_http import NO_V2, Access, Answer, EtcdHttp, Node, bra
 from rallypoint.impl.etcd_kv import KeyValue
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.impl.etcd_sure import HistoryLostError, OutOfTimeError, delete_once
+from rallypoint.impl.trace import Told, view_of
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
 from rallypoint.model.dynamic.system import State
@@ -30,6 +31,7 @@ from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, JOINABLE
 
 if TYPE_CHECKING:  # torch is imported only where there is such a run
     from rallypoint.impl.tcpstore import TcpStore
+    from rallypoint.tla.trace import Item
 
 # PyTorch's keys: on etcd, of the states and of the stores of all rounds; in a store, of a state and of a round.
 STATES, STORES = "/torch/elastic/rendezvous", "/torch/elastic/store"
@@ -305,3 +307,17 @@ def _then(now: Document, ends: str, *, alive: bool) -> str:
     if any(is_plain(node) for node, _ in now.participants):
         return "members with PyTorch's handler meet again if a worker waits to be let in, but not if a member is lost"
     return ""
+
+
+# --- recorded runs ----------------------------------------------------------------------------------------------------
+
+
+def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, str]]:
+    """Request, reply and document of each item in words; the document is the one that was seen last."""
+    view = stores.View(NOTHING)
+    for item in items:
+        view = view_of(item.reply) or view
+        if isinstance(item.reply, Told):
+            yield "how many nodes wait?", str(item.reply.waiting), document_text(view.document)
+        else:
+            yield request_text(item.request), reply_text(item.reply), document_text(view.document)

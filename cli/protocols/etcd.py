@@ -5,9 +5,8 @@ May live here: which keys are read, and what they say by the model. Must not liv
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -20,18 +19,14 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import outlook as future
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.rules import Rules, active
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.system import State
 from rallypoint.model.text import is_number
 from rallypoint.spec.etcd_shape import doubts
-from rallypoint.spec.sequence import Event
 
-if TYPE_CHECKING:  # what a live run needs is not installed everywhere
-    from rallypoint.live.record import History
-    from rallypoint.live.recorded import RecordedRun
+if TYPE_CHECKING:
     from rallypoint.tla.trace import Item
 
 TRIES = 5  # looks until one of them saw no change of the document
@@ -324,72 +319,13 @@ def _last_met(read: Read, root: str, numbers: list[int]) -> tuple[int, Met] | No
 # --- recorded runs ----------------------------------------------------------------------------------------------------
 
 
-def document_after(key: str, item: Item, text: str | None) -> str | None:
-    """The document after an item, as far as it shows it. ``text``: the one before; ``key``: where it stands."""
-    request, reply = item.request, item.reply
-    if request is None or request.key != key or reply is None:
-        return text
-    if isinstance(reply, etcd.Done | etcd.Snapshot):
-        return reply.value
-    return None if reply == etcd.Failed(etcd.NOT_FOUND) else text
-
-
-def event(lane: str, item: Item, document: str) -> Event:
-    """One item in words."""
-    row = system.LINES.get(item.after)
-    words = {"met": "returns", "attempt": "meets again", "close": "closes the run"}
-    action = words.get(item.kind, type(item.request).__name__ if item.request is not None else item.kind)
-    reply = reply_text(item.reply)
-    if item.kind == "met":
-        reply = "version {}, rank {} of {}".format(*item.met)
-    elif row is not None and item.request is not None:
-        reply += f"; then {row.about}"
-    lost = item.kind == "lost"
-    return Event(lane, action, request_text(item.request), reply, document, lost, "reply" if lost else "")
-
-
-def events(run: RecordedRun) -> tuple[list[Event], dict[str, str]]:
-    """The whole run, with what was done to it. Left out: renewals of leases, and looks that saw nothing new.
-
-    Keys are told below the run's root, and attempts to meet as the model names them: their ids bear a host's name.
-    """
-    from rallypoint.live.timeline import timeline
-
-    order = timeline(run.rules, run.histories)
-    actions = [_actions(run.rules, history) for history in run.histories]
-    done = [(_place(order.sources, deed.after), deed) for deed in run.deeds]
-    key, text, shown = active(run.rules), None, docs.ABSENT
-    found: list[Event] = []
-    begins: dict[int, Event] = {}  # an attempt stands right before its first request
-    for place, (item, (history, source)) in enumerate(zip(order.trace.items, order.sources, strict=True)):
-        found += [Event(deed.worker, deed.what, "", "", shown, True) for at, deed in done if at == place]
-        if item.kind in ("attempt", "close"):
-            begins[history] = event(run.lanes[history], item, shown)
-            continue
-        if history in begins:
-            found.append(begins.pop(history)._replace(document=shown))
-        before, text = text, document_after(key, item, text)
-        shown = document_text(text)
-        if item.kind not in ("key", "extend", "look") or text != before:
-            plain = event(run.lanes[history], item, shown)
-            found.append(plain._replace(action=actions[history].get(source, plain.action)))
-    found += [one._replace(document=shown) for one in begins.values()]
-    found += [Event(deed.worker, deed.what, "", "", shown, True) for at, deed in done if at == len(order.sources)]
-    short = {run.rules.root: "", **{name: f"{slot}.{attempt}" for name, (slot, attempt) in order.trace.names.items()}}
-    return found, short
-
-
-def _actions(rules: Rules, history: History) -> dict[int, str]:
-    """The model's names for what a worker did, by place; up to the one that is none, in a run that is violated."""
-    from rallypoint.live.coverage import told
-
-    found = {}
-    with contextlib.suppress(ValueError, AssertionError, KeyError):
-        for one in told(rules, history):
-            found[one.place] = system.LINES[one.asking.pc].action
-    return found
-
-
-def _place(sources: list[tuple[int, int]], after: tuple[int, ...]) -> int:
-    """Behind the last item that came before."""
-    return max((place + 1 for place, (history, item) in enumerate(sources) if item < after[history]), default=0)
+def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, str]]:
+    """Request, reply and document of each item in words; the document is the one that was seen last."""
+    text = None
+    for item in items:
+        if item.request is not None and item.request.key == active(rules):
+            if isinstance(item.reply, etcd.Done | etcd.Snapshot):
+                text = item.reply.value
+            elif item.reply == etcd.Failed(etcd.NOT_FOUND):
+                text = None
+        yield request_text(item.request), reply_text(item.reply), document_text(text)

@@ -7,9 +7,9 @@ Must not live here: what serves other protocols too.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
@@ -17,7 +17,6 @@ from rallypoint.impl.etcd3 import below, lease_id, node_of
 from rallypoint.impl.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
 from rallypoint.impl.etcd_http import Access, joined_key
 from rallypoint.impl.identity import Met, members_in
-from rallypoint.impl.trace import MEET
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd.document import ABSENT, CLOSED
 from rallypoint.model.etcd3 import document as docs
@@ -42,10 +41,9 @@ from rallypoint.model.etcd3.store import (
 from rallypoint.model.etcd3.system import State
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.text import is_number
-from rallypoint.spec.sequence import Event
 
-if TYPE_CHECKING:  # what a live run needs is not installed everywhere
-    from rallypoint.live.recorded import RecordedRun3
+if TYPE_CHECKING:
+    from rallypoint.tla.trace import Item
 
 ROOT = "/rdzv3"  # of a run's rendezvous, below its directory
 MET = "/met3"  # of the records of who met
@@ -255,77 +253,17 @@ def _ask(http: Etcd3Http, path: str, fields: Fields, deadline: float) -> Answer:
 
 # --- recorded runs ----------------------------------------------------------------------------------------------------
 
-Line: TypeAlias = Mapping[str, Any]
-Place: TypeAlias = "tuple[int, bool, int, int]"
-"""Etcd's revision, whether nothing was written, the file, the line."""
+
+def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, str]]:
+    """Request, reply and document of each item in words; the document is the one that was seen last."""
+    store = Store()
+    for item in items:
+        store = _after(store, item)
+        changed = isinstance(item.request, Await) and isinstance(item.reply, Done)
+        yield request_text(item.request), "changed" if changed else reply_text(item.reply), run_text(rules, store.nodes)
 
 
-class _Told(NamedTuple):
-    """An event without its document, and what it does to etcd. ``revision``: as the trace has it."""
-
-    event: Event
-    request: etcd.Request | None = None
-    reply: etcd.Reply | None = None
-    revision: int = 0
-
-
-def events(run: RecordedRun3) -> tuple[list[Event], dict[str, str]]:
-    """The whole run in the order of etcd's revisions; what has none follows what its own process did before.
-
-    Left out: waits that saw nothing new, and the leases of stores.
-    """
-    told: list[tuple[Place, _Told]] = []
-    short = {run.rules.root: ""}
-    for file, (lane, history) in enumerate(zip(run.lanes, run.histories, strict=True)):
-        ids = dict.fromkeys(event["worker"].id for event in history if event["event"] == "attempt")
-        short |= {name: f"{lane.removeprefix('worker ')}.{attempt}" for attempt, name in enumerate(ids)}
-        told += _of_process(lane, file, history, lane in run.killed)
-    store, shown = Store(), []
-    for _, one in sorted(told, key=lambda pair: pair[0]):
-        store = _after(store, one)
-        shown.append(one.event._replace(document=run_text(run.rules, store.nodes)))
-    return shown, short
-
-
-def _of_process(lane: str, file: int, history: Sequence[Line], killed: bool) -> Iterator[tuple[Place, _Told]]:
-    place: Place = (0, True, file, 0)
-    begins = _Told(Event(lane, "", "", "", ""))  # an attempt stands right before its first request
-    for line, event in enumerate(history):
-        if event["event"] == "attempt":
-            closes, again = event["worker"].pc in machine.CLOSING, "meets again" if place[0] else ""
-            begins = _Told(Event(lane, "closes the run" if closes else again, "", "", ""))
-        elif event["event"] == "met":
-            met = f"version {event['version']}, rank {event['rank']} of {event['world']}"
-            place = (*place[:3], line)
-            yield place, _Told(Event(lane, "returns", "", met, ""))
-        elif event["event"] == "reply" and (event["reply"] is not None or event["reason"]):
-            asked, reply, after = history[event["to"]], event["reply"], history[line + 1 : line + 2]
-            if isinstance(asked["request"], Grant) and asked["kind"] != MEET:
-                continue
-            wrote = isinstance(asked["request"], Txn | Revoke) and isinstance(reply, Done)
-            place = (max(place[0], event["index"]), not wrote, file, line)
-            if begins.event.action:
-                yield (*place[:3], line - 1), begins
-                begins = _Told(Event(lane, "", "", "", ""))
-            yield place, _Told(_exchange(lane, asked, reply, after), asked["request"], reply, event["index"])
-    if killed:
-        yield (place[0], True, file, len(history)), _Told(Event(lane, "killed", "", "", "", True))
-
-
-def _exchange(
-    lane: str, asked: Mapping[str, Any], reply: etcd.Reply | None, after: Sequence[Mapping[str, Any]]
-) -> Event:
-    """A request and its reply in words. ``after``: the next line, which says what its worker made of it."""
-    request = asked["request"]
-    action = asked["action"] or ("Leave" if isinstance(request, Revoke) else "Tend")
-    if reply is None:
-        return Event(lane, action, request_text(request), "", "", True, "reply")
-    row = machine.TABLE.get(after[0]["after"]) if after and after[0]["event"] == "step" else None
-    words = "changed" if isinstance(request, Await) and isinstance(reply, Done) else reply_text(reply)
-    return Event(lane, action, request_text(request), f"{words}; then {row.about}" if row else words, "")
-
-
-def _after(store: Store, one: _Told) -> Store:
+def _after(store: Store, one: Item) -> Store:
     """Etcd's keys after an event. What ran out unseen is noticed with the next look at its keys."""
     request, reply = one.request, one.reply
     if isinstance(request, Revoke):
@@ -335,9 +273,9 @@ def _after(store: Store, one: _Told) -> Store:
     if isinstance(request, Txn):
         writes = request.then if reply.held else request.otherwise
         leases = tuple(write.lease for write in writes if isinstance(write, Put) and write.lease is not None)
-        store = etcd.apply(replace(store, leases=leases, revision=one.revision - 1), Txn((), writes))[0]
+        store = etcd.apply(replace(store, leases=leases, revision=one.index - 1), Txn((), writes))[0]
     prefix = request.prefix if isinstance(request, Await) else request.read
-    if prefix is None or one.revision < store.revision:
+    if prefix is None or one.index < store.revision:
         return store
     others = (node for node in store.nodes if not node.key.startswith(prefix))
-    return replace(store, nodes=tuple(sorted((*others, *reply.view))), revision=one.revision)
+    return replace(store, nodes=tuple(sorted((*others, *reply.view))), revision=one.index)

@@ -1,18 +1,13 @@
-"""Runs in words, of whichever protocol: those of a model as rows, recorded ones as the events of a sequence diagram."""
+"""Runs of a model in words, of whichever protocol."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from rallypoint.cli.protocols import PROTOCOLS, Protocol, etcd
+from rallypoint.cli.protocols import Protocol, etcd
 from rallypoint.cli.shared.console import table
-from rallypoint.spec.sequence import Event
 from rich.table import Table
-
-if TYPE_CHECKING:  # what a live run needs is not installed everywhere
-    from rallypoint.live.recorded import RecordedRun, RecordedRun3
 
 
 def run_table(title: str, rows: Sequence[Mapping[str, Any]]) -> Table:
@@ -41,14 +36,5 @@ def run_rows(rules: Any, run: Sequence[Any], protocol: Protocol = etcd) -> list[
     return rows
 
 
-def recorded(run: RecordedRun | RecordedRun3) -> list[Event]:
-    """Keys are told below the run's root, and attempts to meet by a number: their ids bear a host's name."""
-    events, short = PROTOCOLS[run.api].events(run)
-    names = re.compile("|".join(re.escape(name) for name in short if name))
-
-    def brief(text: str) -> str:
-        return names.sub(lambda found: short[found[0]], text)
-
-    return [
-        one._replace(request=brief(one.request), reply=brief(one.reply), document=brief(one.document)) for one in events
-    ]
+def recorded(run: Any) -> Any:
+    return run.events()

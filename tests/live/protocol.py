@@ -108,7 +108,6 @@ class Protocol(ABC):
     at which a worker may stand; then types. ``closing``: where an
     attempt to close can start. ``elapsed``: the kind of an item that tells TLC that time has passed, "" if it finds out
     by itself. ``tells_late``: a read may show what was there before. ``others``: workers may have other bounds.
-    ``drawn_from_lines``: the drawing of a run needs the lines themselves.
     """
 
     format: int
@@ -124,7 +123,6 @@ class Protocol(ABC):
     elapsed = ""
     tells_late = False
     others = False
-    drawn_from_lines = False
 
     def judged_by(self, rules: Any, whose: str) -> Any:
         """The rules of a run, or "hardened", or "upstream": PyTorch's, for a protocol that has them."""

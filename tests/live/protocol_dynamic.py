@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any
 
 from rallypoint.impl import trace
-from rallypoint.impl.trace import ASK, LEASE, LIFE, MEET, Poll, Told
+from rallypoint.impl.trace import ASK, LEASE, LIFE, MEET, Poll, Told, view_of
 from rallypoint.live.protocol import LOOK, Event, Past, Protocol
 from rallypoint.live.record import Attempt, History, Met, Record
 from rallypoint.model.dynamic import store as stores
@@ -23,7 +23,7 @@ from rallypoint.model.dynamic.store import Await, Confirm, Find, Found, Gather, 
 from rallypoint.model.dynamic.system import Budget, Config
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.spec.dynamic import INVARIANTS
-from rallypoint.tla.trace_dynamic import DYNAMIC, view_of
+from rallypoint.tla.trace_dynamic import DYNAMIC
 
 WROTE, SAW, GATHERED, FOUND = range(4)
 """The turns of the records that have one index: each can follow from the one before."""

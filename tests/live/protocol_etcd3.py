@@ -172,7 +172,6 @@ class Etcd3(Protocol):
     elapsed = "time"
     tells_late = True
     others = True
-    drawn_from_lines = True
 
     def events(self, rules: Rules, worker: Worker, cut: bool) -> Iterator[tuple[str, Worker]]:
         yield from super().events(rules, worker, cut)

@@ -22,9 +22,9 @@ from typing import Any
 from unittest import mock
 
 from rallypoint.impl import etcd_rendezvous, leases
-from rallypoint.impl.driver import Driver
+from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, EtcdRendezvousHandler
-from rallypoint.impl.etcd_v2 import EtcdV2
+from rallypoint.impl.etcd_run import Driver
 from rallypoint.impl.trace import VARIABLE
 from rallypoint.live.faults import FAULTS
 from rallypoint.live.gate import Gate, Mode

@@ -37,7 +37,6 @@ LATER = frozenset({"closed_named", "members_decide", "outcome"})
 class Source:
     """One file: its ``history``, and ``lines``: the number of the line that each item of it comes from.
 
-    ``events``: its lines, with requests, replies and workers as values of the model, if runs are drawn from them.
     ``cut``: its last line was cut off, and left out. ``unanswered``: requests without a reply. ``span``: the wall
     clock's time of its first and of its last line.
     """
@@ -46,7 +45,6 @@ class Source:
     root: str
     rules: Any
     pid: int
-    events: list[dict[str, Any]] = field(default_factory=list)
     history: History = field(default_factory=list)
     lines: list[int] = field(default_factory=list)
     cut: bool = False
@@ -79,10 +77,6 @@ class Run:
         judged_by = of(self.rules).judged_by
         sources = [replace(source, rules=judged_by(source.rules, whose)) for source in self.sources]
         return Run(sources[0].rules, sources)
-
-    @property
-    def events(self) -> tuple[list[dict[str, Any]], ...]:
-        return tuple(source.events for source in self.sources)
 
     @property
     def others(self) -> list[Any]:
@@ -166,8 +160,6 @@ class _Reading:
                     self._take(number + 1, event)
             except (ValueError, TypeError) as error:
                 raise BadLineError(number + 1, str(error)) from error
-            if self._protocol.drawn_from_lines:
-                self.source.events.append(event)
         for number, asked in self._asked.values():
             self._record(number, asked, None, 0)
         self.source.unanswered = len(self._asked)
@@ -178,7 +170,7 @@ class _Reading:
             raise ValueError(f"by {event['by']!r:.60}, which is no attempt that has begun")
         match event["event"]:
             case "attempt":
-                worker = event["worker"] = self._worker(event["worker"])
+                worker = self._worker(event["worker"])
                 self._attempts[worker.id] = worker
                 self._add(line, Attempt(self._records, worker))
             case "request":

@@ -13,8 +13,8 @@ from typing import Any
 from rallypoint.defects.stage import UPSTREAM, Attempt, Side, becomes, writes
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.proxy import Fault
-from rallypoint.live.record import History
-from rallypoint.live.wiretap import Called, Returned, Tap, history
+from rallypoint.live.record import History, Met
+from rallypoint.live.wiretap import Called, Tap, history
 from rallypoint.model.etcd.rules import Rules, upstream
 
 PATIENCE = 40.0  # seconds; PyTorch's class sleeps for a second after most failures
@@ -33,7 +33,7 @@ class UpstreamWorker:
         self.handler: Any = Side(UPSTREAM).handler(self.tap.endpoint, *bounds, **options)
 
     def _call(self) -> None:
-        self.tap.note(Called(f"{self._name}.{self._attempts}"))
+        self.tap.heard.append(Called(f"{self._name}.{self._attempts}"))
         self._attempts += 1
 
     def meet(self, *, again: bool = False) -> Attempt:
@@ -43,8 +43,8 @@ class UpstreamWorker:
 
         def go() -> tuple[int, int, int]:
             version, rank, world = self.handler._rdzv_impl.rendezvous_barrier()
-            met = Returned(int(version), rank, world)
-            self.tap.note(met)
+            met = Met(0, int(version), rank, world, "")
+            self.tap.heard.append(met)
             return met.version, met.rank, met.world
 
         return Attempt(go)

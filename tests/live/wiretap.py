@@ -10,15 +10,18 @@ judges refuse it.
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from http.client import HTTPResponse
+from types import SimpleNamespace
 from typing import TypeAlias
 
 from rallypoint.live.gate import is_renewal, is_watch
-from rallypoint.live.proxy import Exchange, Fault, FaultProxy, _ClosedError, _Reader
+from rallypoint.live.proxy import Exchange, Fault, FaultProxy, _Reader
 from rallypoint.live.record import ASK, LEASE, MEET, Attempt, History, Met, Record
 from rallypoint.live.replay import asking, ways
 from rallypoint.model.etcd import store as etcd
@@ -32,10 +35,9 @@ _OURS = re.compile(r"/(active_version|version_counter|v_\d+(/(alive|waiter|rank)
 
 @dataclass(frozen=True, slots=True)
 class Wire:
-    """One request on the wire. ``status``, ``body`` and ``index`` (X-Etcd-Index) of the reply; None, None, 0: lost."""
+    """One request on the wire. ``body`` and ``index`` (X-Etcd-Index) of the reply; None, 0: lost."""
 
     exchange: Exchange
-    status: int | None = None
     body: bytes | None = None
     index: int = 0
 
@@ -47,16 +49,7 @@ class Called:
     id: str
 
 
-@dataclass(frozen=True, slots=True)
-class Returned:
-    """next_rendezvous has returned."""
-
-    version: int
-    rank: int
-    world: int
-
-
-Heard: TypeAlias = "Wire | Called | Returned"
+Heard: TypeAlias = "Wire | Called | Met"
 
 
 class Tap(FaultProxy):
@@ -67,57 +60,26 @@ class Tap(FaultProxy):
 
     def __init__(self, upstream: tuple[str, int]) -> None:
         self.heard: list[Heard] = []
+        self._watching: dict[int, socket.socket] = {}
         super().__init__(upstream)
 
-    def note(self, what: Called | Returned) -> None:
-        """Its worker does this now."""
-        self._hear(what)
+    def _decide(self, exchange: Exchange, client: socket.socket) -> bytes | None:
+        if is_watch(exchange):
+            self._watching[exchange.number] = client
+        return _answer(f"http://{self.endpoint}") if exchange.path == "/v2/machines" else None
 
-    def _serve(self, client: socket.socket) -> None:
-        server: socket.socket | None = None
-        reader = _Reader(client)
-        try:
-            while True:
-                request = reader.message()
-                exchange, rule = self._record(request)
-                if exchange.path == "/v2/machines":
-                    client.sendall(_answer(f"http://{self.endpoint}"))
-                    continue
-                if server is None:
-                    server = socket.create_connection(self._upstream, timeout=5)
-                    server.settimeout(None)
-                    self._keep(server)
-                server.sendall(request)
-                if is_watch(exchange):
-                    self._hear(Wire(exchange))
-                    _pass_on(server, client)
-                    continue
-                reply = _Reader(server).message()
-                lost = rule is not None and rule.fault is Fault.DROP_REPLY
-                self._hear(Wire(exchange) if lost else _replied(exchange, reply))
-                if lost:
-                    return
-                client.sendall(reply)
-        except (OSError, _ClosedError):
-            pass
-        finally:
-            self._drop(client, server)
-
-    def _hear(self, what: Heard) -> None:
-        with self._changed:
-            self.heard.append(what)
-
-
-def _pass_on(server: socket.socket, client: socket.socket) -> None:
-    """The reply to a long poll: its head at once, as etcd sends it. What a client makes of a time-out depends on it."""
-    reader = _Reader(server, client)
-    head = reader._until(b"\r\n\r\n")
-    client.sendall(head)
-    if b"transfer-encoding: chunked" in head.lower():
-        client.sendall(reader._chunks())
-        return
-    length = re.search(rb"(?i)content-length: *(\d+)", head)
-    client.sendall(reader._exactly(int(length[1]) if length else 0))
+    def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
+        """The head of a long poll goes at once, as etcd sends it: what a client makes of a time-out depends on it."""
+        if not is_watch(exchange):
+            status, reply = super()._reply(exchange, reader)
+            self.heard.append(Wire(exchange) if exchange.fault is Fault.DROP_REPLY else _replied(exchange, reply))
+            return status, reply
+        self.heard.append(Wire(exchange))
+        head = reader.until(b"\r\n\r\n")
+        self._watching.pop(exchange.number).sendall(head)
+        reader.buffer = head + reader.buffer
+        status, reply = super()._reply(exchange, reader)
+        return status, reply.removeprefix(head)
 
 
 def _answer(text: str) -> bytes:
@@ -125,20 +87,9 @@ def _answer(text: str) -> bytes:
 
 
 def _replied(exchange: Exchange, reply: bytes) -> Wire:
-    head, _, body = reply.partition(b"\r\n\r\n")
-    index = re.search(rb"(?i)^x-etcd-index: *(\d+)", head, re.M)
-    if b"transfer-encoding: chunked" in head.lower():
-        body = _unchunked(body)
-    return Wire(exchange, int(head.split(b" ", 2)[1]), body, int(index[1]) if index else 0)
-
-
-def _unchunked(body: bytes) -> bytes:
-    whole = b""
-    while body:
-        line, _, rest = body.partition(b"\r\n")
-        size = int(line.split(b";")[0], 16)
-        whole, body = whole + rest[:size], rest[size + 2 :] if size else b""
-    return whole
+    response = HTTPResponse(SimpleNamespace(makefile=lambda _: io.BytesIO(reply)))  # type: ignore[arg-type]
+    response.begin()
+    return Wire(exchange, response.read(), int(response.getheader("X-Etcd-Index", 0)))
 
 
 # --- on the wire, and in the model --------------------------------------------------------------------------------
@@ -165,8 +116,8 @@ class _Reading:
     def take(self, what: Heard) -> None:
         if isinstance(what, Called):
             self._call(what)
-        elif isinstance(what, Returned):
-            self.history.append(Met(self._records, what.version, what.rank, what.world, ""))
+        elif isinstance(what, Met):
+            self.history.append(replace(what, number=self._records))
         elif _OURS.fullmatch(what.exchange.key.removeprefix(self._rules.root)):
             if is_watch(what.exchange):
                 self._watched = True

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import socket
 import sys
-import time
 from collections.abc import Callable
 from datetime import datetime, timezone
 from pathlib import Path
@@ -18,15 +17,11 @@ from rallypoint.cli.check.command import BOUNDARY
 from rallypoint.cli.check.report import Row, Seen, page, plots
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
-from rallypoint.impl.etcd_http import EtcdHttp
-from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
+from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.trace import VARIABLE
-from rallypoint.live.record import History, RecordedDriver, RecordedEtcd, Recorder, note
-from rallypoint.live.recorded import Deed, RecordedRun, RecordedRun3
+from rallypoint.live.recorded import Deed, RecordedRun
 from rallypoint.live.trace_file import read_runs
-from rallypoint.model.etcd.rules import Rules
-from rallypoint.model.etcd.worker import Worker
 from rallypoint.tla.manifest import load_manifest, select
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
@@ -43,26 +38,15 @@ NAMES = ["crash", "closing-upstream"]
 HOST = socket.gethostname()
 
 
-def live_run(http: EtcdHttp, prefix: str) -> RecordedRun:
-    """One worker meets on a real etcd, under a name that bears the host's, as real ones do; then it is killed."""
-    history: History = []
-    recorder = Recorder(lambda report: note(history, report))
-    rules = Rules(1, 1, root=prefix)
-    driver = RecordedDriver(recorder, RecordedEtcd(recorder, http, ""), rules)
-    driver.run(Worker(f"{HOST}-1-ab"), time.monotonic() + 10, 0, lambda _: None)
-    driver.release()
-    return RecordedRun("{}", rules, ("worker 0",), (history,), (Deed("killed", "worker 0", (99,)),), None)
-
-
-def live_run3(endpoint: str, traces: Path) -> RecordedRun3:
-    """The same over etcd's v3 API."""
+def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
+    """One worker meets on a real etcd, under a name that bears the host's; then it is killed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(VARIABLE, str(traces))
-        handler = create_etcd3_handler(RendezvousParameters("x", endpoint, "pages", 1, 1, local_addr="::1"))
+        handler = create(RendezvousParameters("x", server.get_endpoint(), "pages", 1, 1, local_addr="::1"))
     handler.next_rendezvous()
-    handler._rdzv_impl.leave()
     [run] = read_runs([traces])
-    return RecordedRun3("{}", ("worker 0",), run.events, (), None)
+    handler._rdzv_impl.leave()
+    return RecordedRun("{}", run.rules, ("worker 0",), (*run.histories,), (Deed("killed", "worker 0", (99,)),), None)
 
 
 def planted(file: Path) -> Path:
@@ -83,11 +67,9 @@ def planted(file: Path) -> Path:
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory, etcd_server: EtcdServer, etcd3_server: EtcdServer) -> Path:
     """A page with something in every part; one claim does not hold."""
-    http = EtcdHttp.of_client(etcd_server.get_client())
     seen = Seen([(config, spaces.explore(config)) for config in select(load_manifest(), NAMES)])
-    seen.runs.append(live_run(http, "/pages"))
-    http.close()
-    seen.runs.append(live_run3(etcd3_server.get_endpoint(), tmp_path_factory.mktemp("traces")))
+    for create, server in (create_rdzv_handler, etcd_server), (create_etcd3_handler, etcd3_server):
+        seen.runs.append(live_run(create, server, tmp_path_factory.mktemp("traces")))
     rows = [
         Row("model", "crash: 14 invariants", "275 states", "holds", 0.1),
         Row("live", "jobs <script>", "", "harness failed", 1.0, f"{Path.cwd()}/x on {HOST}: gone"),

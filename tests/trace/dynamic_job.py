@@ -5,7 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-from rallypoint.impl.dynamic_register import Register
+from rallypoint.impl.dynamic_client import Register
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.impl.trace import VARIABLE
 from rallypoint.model.dynamic.store import WRITES

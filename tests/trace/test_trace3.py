@@ -14,13 +14,12 @@ from typing import Any
 
 import pytest
 from rallypoint.cli.main import main
-from rallypoint.cli.shared import steps
-from rallypoint.impl.etcd3 import EtcdV3
+from rallypoint.impl.etcd3_client import EtcdV3
 from rallypoint.impl.etcd_http import EtcdUnavailable
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.trace import VARIABLE
-from rallypoint.live.recorded import RecordedRun3
+from rallypoint.live.recorded import Deed, RecordedRun
 from rallypoint.live.replay import RejectedError, Replayed, replay
 from rallypoint.live.timeline import timeline
 from rallypoint.live.trace_file import Run, read, read_runs
@@ -103,7 +102,10 @@ def test_it_holds_when_each_write_loses_its_first_reply(etcd3_server, tmp_path, 
 
 def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
     """Each version in its time, what was done by itself told, nobody's host named."""
-    events = steps.recorded(RecordedRun3("{}", LANES, run_of(recorded).events, ("worker 2",), None))
+    run = run_of(recorded)
+    events = RecordedRun(
+        "{}", run.rules, LANES, run.histories, (Deed("killed", "worker 2", (0, 0, 999)),), None
+    ).events()
     versions = [int(found[1]) for event in events if (found := re.match(r"version (\d+)", event.document))]
     assert versions == sorted(versions)
     assert len(set(versions)) == 3

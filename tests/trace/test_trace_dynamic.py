@@ -11,7 +11,7 @@ from dynamic_job import BEAT, node, play
 from dynamic_walks import walk
 from rallypoint.cli.main import main
 from rallypoint.impl import dynamic_rendezvous
-from rallypoint.impl.dynamic_register import Register
+from rallypoint.impl.dynamic_client import Register
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.impl.tcpstore import serve
 from rallypoint.impl.trace import LIFE, Told

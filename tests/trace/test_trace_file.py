@@ -13,10 +13,9 @@ from typing import Any
 import pytest
 from rallypoint.cli.main import main
 from rallypoint.impl import trace
-from rallypoint.impl.driver import Driver
-from rallypoint.impl.etcd_run import EtcdRendezvous
+from rallypoint.impl.etcd_client import EtcdV2
+from rallypoint.impl.etcd_run import Driver, EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.live.record import ASK, Met, Record
 from rallypoint.live.replay import RejectedError, replay, replay_worker
 from rallypoint.live.trace_file import FIELDS, HEAD, Run, read, read_runs
