@@ -13,6 +13,7 @@ from typing import Any
 from rallypoint.model.etcd import rules as rules2
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.model.etcd3 import worker as worker3
 from simulation import Answer
@@ -44,17 +45,17 @@ class Version2:
         self._mustered = 0
 
     def start(self, number: int) -> worker.Worker:
-        new = worker.fresh(self.rules, f"host-{number}-0123abcd")
+        new = machine.fresh(self.rules, f"host-{number}-0123abcd")
         return replace(new, pc="create") if self.rules.reread else new  # the counter is there
 
     def want(self, one: worker.Worker) -> etcd.Request | None:
         if one.pc in worker.ENDED:
             return None
-        request = worker.want(self.rules, one)
+        request = machine.want(self.rules, one)
         return replace(request, alive=()) if isinstance(request, etcd.Await) else request  # nobody dies here
 
     def step(self, one: worker.Worker, reply: Any) -> worker.Worker:
-        return worker.step(self.rules, one, reply)
+        return machine.step(self.rules, one, reply)
 
     def pause(self, before: worker.Worker, after: worker.Worker) -> float:
         """PyTorch's class: up to 0.1 s before each look that precedes a write, 1 s before it starts over."""

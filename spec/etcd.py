@@ -13,9 +13,9 @@ from typing import TypeAlias
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.participant import READY, owned_keys, seen_text
 from rallypoint.model.etcd.system import Config, State
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of

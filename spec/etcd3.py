@@ -13,10 +13,10 @@ from typing import TypeAlias
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import system
-from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.document import Document
 from rallypoint.model.etcd3.store import Node, View
 from rallypoint.model.etcd3.system import Config, State
+from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
 from rallypoint.model.job import FAILED
 from rallypoint.spec.liveness import Liveness

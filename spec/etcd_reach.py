@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.system import Config, State
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.explorer import Check
 
 CLOSING = ("close_read", "close", "close_create")

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.document import ABSENT, TRANSITIONS
 from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.store import Await, Cad, Cas, Create, Delete, Get, List, Mkdir, Put, Request
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.etcd3 import worker as worker3
 from rallypoint.spec.statechart import ways
@@ -54,7 +54,7 @@ def worker_table() -> str:
     rows = ["| line | action | request | what for | whose |", "|---|---|---|---|---|"]
     for line, row in {**machine.TABLE, **pytorch.TABLE}.items():
         whose = "both" if line in machine.TABLE and line in pytorch.TABLE else "ours"
-        whose = "PyTorch's" if line not in machine.TABLE or line in ("mkdir", "keep_alive") else whose
+        whose = "PyTorch's" if line not in machine.TABLE else whose
         rows.append(f"| `{line}` | {row.action} | {_request(line, whose)} | {row.about} | {whose} |")
     return "\n".join(rows)
 

@@ -2,7 +2,7 @@
 \* PyTorch's rules, two workers, one lost reply: a confirmation is repeated, counts twice, and the
 \* document is final although the other worker never confirmed (L-K).
 \* Expected: FinalAllConfirmed is violated.
-EXTENDS Rendezvous
+EXTENDS RendezvousPyTorch
 
 \* Each run has an end: without UNCHANGED, TLC would report it as a deadlock.
 Checked == Init /\ [][Next \/ UNCHANGED vars]_vars

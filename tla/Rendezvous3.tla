@@ -2,7 +2,7 @@
 (***************************************************************************)
 (* The rendezvous on etcd's v3 API: a lease for each worker, one document  *)
 (* that only its leader writes, versions numbered by etcd's revision.      *)
-(* Twin of model/etcd3/worker.py, model/etcd3/system.py and spec/etcd3.py:     *)
+(* Twin of model/etcd3/ and spec/etcd3.py:                                 *)
 (* actions and operators bear their names, and the state graphs are        *)
 (* compared, edge by edge.                                                 *)
 (***************************************************************************)
@@ -10,7 +10,6 @@ EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
     N, Min, Max,        \* workers, bounds of the world size
-    Rules,              \* the switches of model/etcd3/worker.py that are on
     Others, OtherMin, OtherMax,
                         \* slots of workers that were started with other bounds
     Crashes, Restarts, LostReplies, Expiries, LostLeases, Rejoins, Closes, Deadlines, Compactions, LostRuns
@@ -27,26 +26,8 @@ VARIABLES
 
 vars == <<store, late, w, left, hist>>
 
-Known == {
-    "one_document",        \* who registers opens a version only if there is none
-    "unchanged_only",      \* a write holds only for the document that its author has seen
-    "closed_checked",      \* and only while the run is not closed
-    "all_confirm",         \* a version is final when all members have confirmed this very list
-    "revision_numbers",    \* versions are numbered by etcd's revision; a number of their own would start again
-    "bounds_agreed",       \* only workers with the same bounds meet
-    "told_when_stale",     \* a member of a version that is over is told so
-    "leased_document",     \* the document goes when its leader does
-    "tended",              \* rank 0 ends its version if a member is lost, and tells who waits
-    "lease_watched",       \* a worker whose lease has run out starts over
-    "leave_at_once",       \* nobody waits for the TTL of who has left
-    "asked_anew",          \* a version counts on those only that have asked since it was opened
-    "closed_named",        \* who closes the run says which version, and how its job has ended
-    "members_decide"}      \* who gives up closes nothing
-
-ASSUME Rules \subseteq Known
 ASSUME Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax
 
-On(switch) == switch \in Rules
 Slots == 0 .. (N - 1)
 None == <<>>
 Elements(s) == {s[k] : k \in DOMAIN s}
@@ -55,14 +36,14 @@ PlaceOf(s, id) == CHOOSE k \in DOMAIN s : s[k] = id
 
 MinOf(id) == IF id[1] \in Others THEN OtherMin ELSE Min
 MaxOf(id) == IF id[1] \in Others THEN OtherMax ELSE Max
-Agree(id, other) == ~On("bounds_agreed") \/ (MinOf(id) = MinOf(other) /\ MaxOf(id) = MaxOf(other))
+Agree(id, other) == MinOf(id) = MinOf(other) /\ MaxOf(id) = MaxOf(other)
 
 Ended == {"member", "closed", "overruled", "timed_out", "mismatch", "crashed"}
 Between == {"leave", "close_read", "close_grant", "close"}
 
 \* created, modified: etcd's revisions, counted by writes of the document.
 NoDoc == [status |-> "absent", created |-> 0, modified |-> 0, leader |-> None, members |-> <<>>, waiting |-> 0]
-Number(d) == IF On("revision_numbers") THEN d.created ELSE 1
+Number(d) == d.created
 
 -----------------------------------------------------------------------------
 (* etcd (model/etcd3/store.py). A request: what, by whom, the revision that it compares with, the document that it writes. *)
@@ -84,21 +65,26 @@ PutDoc(s, d) ==
 
 DropDoc(s) == [s EXCEPT !.doc = NoDoc, !.asked = {}]
 
+\* The document goes when its leader does.
+DocumentLease(leader) == leader
+
 EndLease(s, lease) ==
     LET after == [s EXCEPT !.leases = @ \ {lease},
                            !.workers = SelectSeq(@, LAMBDA id : id # lease),
                            !.asked = @ \ {lease},
                            !.confirmed = {c \in @ : c[1] # lease},
                            !.closed = IF MarkBy(s) = lease THEN None ELSE @]
-    IN  IF s.doc.leader = lease /\ On("leased_document") THEN DropDoc(after) ELSE after
+    IN  IF DocumentLease(s.doc.leader) = lease THEN DropDoc(after) ELSE after
 
-Open(s) == On("closed_checked") => s.closed = None
-Unchanged(s, r) == On("unchanged_only") => s.doc.modified = r.rev
-Rev(d) == IF On("unchanged_only") THEN d.modified ELSE 0
+\* A version is opened only if there is none, and written only as its author has seen it, while the run is not closed.
+Vacant(s) == s.doc = NoDoc
+Open(s) == s.closed = None
+Unchanged(s, r) == s.doc.modified = r.rev
+Rev(d) == d.modified
 
 \* The compares of a request.
 Holds(s, r) ==
-    CASE r.what = "join" -> (On("one_document") => s.doc = NoDoc) /\ Open(s)
+    CASE r.what = "join" -> Vacant(s) /\ Open(s)
       [] r.what = "write" -> Unchanged(s, r) /\ Open(s)
       [] r.what \in {"confirm", "drop"} -> Unchanged(s, r)
       [] r.what = "close" /\ r.outcome # Untold -> s.doc.modified = r.rev /\ (r.outcome = "failed" \/ s.closed = None)
@@ -108,7 +94,7 @@ Holds(s, r) ==
 NoLease(s, r) ==
     CASE r.what = "join" -> r.by \notin s.leases
       [] r.what = "confirm" -> Holds(s, r) /\ r.by \notin s.leases
-      [] r.what = "write" -> Holds(s, r) /\ On("leased_document") /\ r.by \notin s.leases
+      [] r.what = "write" -> Holds(s, r) /\ DocumentLease(r.by) \notin s.leases \cup {None}
       [] r.what = "close" -> Holds(s, r) /\ Closing(r.by) \notin s.leases
       [] OTHER -> FALSE
 
@@ -142,9 +128,8 @@ NextId(x) == <<x.id[1], x.id[2] + 1>>
 
 At(x, pc) == [Fresh(x.id) EXCEPT !.pc = pc, !.lease = x.lease]
 
-Leaving(x, then) ==
-    IF x.lease = None \/ ~On("leave_at_once") THEN [At(x, then) EXCEPT !.lease = None]
-    ELSE [At(x, "leave") EXCEPT !.then = then]
+\* It gives up its lease first: nobody is to wait for the TTL.
+Leaving(x, then) == IF x.lease = None THEN At(x, then) ELSE [At(x, "leave") EXCEPT !.then = then]
 
 \* What an attempt learns from the closed mark.
 Told(s) == IF s.closed[2] = Untold THEN "" ELSE s.closed[2]
@@ -163,15 +148,17 @@ Dispatch(x, s) ==
              THEN [here EXCEPT !.pc = "confirm", !.seen = RunView(s)]
         ELSE [here EXCEPT !.seen = RunView(s)]
 
+\* Who has not asked since the version was opened is still a member of the one before.
+AskedAnew(id, v) == id \in v.asked
+
 Candidates(x, v) ==
-    LET Asks(id) == id # x.id /\ Agree(x.id, id) /\ (On("asked_anew") => id \in v.asked)
+    LET Asks(id) == id # x.id /\ Agree(x.id, id) /\ AskedAnew(id, v)
     IN  <<x.id>> \o SelectSeq(v.workers, Asks)
 
 Lost(v) == Elements(v.doc.members) \ Elements(v.workers)
 
 Unconfirmed(v) ==
-    {k \in 2 .. Len(v.doc.members) :
-        On("all_confirm") /\ <<v.doc.members[k], v.doc.modified>> \notin v.confirmed}
+    {k \in 2 .. Len(v.doc.members) : <<v.doc.members[k], v.doc.modified>> \notin v.confirmed}
 
 Lead(x, s) ==
     LET d == s.doc
@@ -187,6 +174,12 @@ OwnsLastCall(x) ==
     /\ x.seen.doc.status = "joinable"
     /\ Len(Candidates(x, x.seen)) >= MinOf(x.id)
 
+\* The mark says which version is closed, and how its job has ended.  Older releases do not look before they close.
+MarkingUnseen(x) == Request("close", x.id, 0, NoDoc)
+Marking(x) ==
+    IF x.seen = NoView THEN MarkingUnseen(x)
+    ELSE [Request("close", x.id, x.seen.doc.modified, NoDoc) EXCEPT !.outcome = x.outcome]
+
 \* The write that the worker wants next.
 Want(x) ==
     LET d == x.seen.doc
@@ -198,9 +191,7 @@ Want(x) ==
           [] x.pc = "thaw" -> Write([d EXCEPT !.status = "joinable", !.members = <<>>])
           [] x.pc = "finalise" -> Write([d EXCEPT !.status = "final"])
           [] x.pc = "leave" -> Request("revoke", x.lease, 0, NoDoc)
-          [] x.pc = "close" ->
-                IF x.seen = NoView \/ ~On("closed_named") THEN Request("close", x.id, 0, NoDoc)
-                ELSE [Request("close", x.id, d.modified, NoDoc) EXCEPT !.outcome = x.outcome]
+          [] x.pc = "close" -> Marking(x)
 
 \* The job of this member is what the run was closed for.
 MayFinish(x) == store.closed # None /\ store.closed[2] # "failed" /\ store.closed[3] \in {-1, x.version}
@@ -214,7 +205,7 @@ Waiting(x) ==
 \* version in the making.
 Upkeep(x) ==
     LET d == store.doc
-    IN  IF x.pc # "member" \/ ~On("tended") THEN {}
+    IN  IF x.pc # "member" THEN {}
         ELSE IF d.status # "final" /\ x.id \in {d.leader} \cup Elements(d.members)
              THEN {Request("revoke", x.lease, 0, NoDoc)}
         ELSE IF d.leader # x.id THEN {}
@@ -222,12 +213,15 @@ Upkeep(x) ==
         ELSE IF Waiting(x) = d.waiting \/ store.closed # None THEN {}
         ELSE {Request("write", x.lease, Rev(d), [d EXCEPT !.waiting = Waiting(x), !.created = 0, !.modified = 0])}
 
+\* A member of a version that is over is told as if somebody waited.
+Stale == 1
+
 \* What num_nodes_waiting() answers to member x.
 Standing(x) ==
     LET d == store.doc
     IN  IF store.closed # None /\ store.closed[2] = "failed" THEN 1
         ELSE IF x.pc = "closed" \/ MayFinish(x) THEN 0
-        ELSE IF d = NoDoc \/ Number(d) # x.version THEN IF On("told_when_stale") THEN 1 ELSE 0
+        ELSE IF d = NoDoc \/ Number(d) # x.version THEN Stale
         ELSE IF x.rank + 1 \notin DOMAIN d.members \/ d.members[x.rank + 1] # x.id THEN 1
         ELSE d.waiting
 
@@ -309,7 +303,7 @@ SeeClosed(i) ==
     /\ Become(i, [At(w[i], "closed") EXCEPT !.version = w[i].version])
     /\ Quietly /\ UNCHANGED left
 
-LeaseLost(x) == On("lease_watched") /\ x.lease # None /\ x.lease \notin store.leases /\ x.pc \notin Ended \cup Between
+LeaseLost(x) == x.lease # None /\ x.lease \notin store.leases /\ x.pc \notin Ended \cup Between
 
 SeeLeaseLost(i) == LeaseLost(w[i]) /\ Become(i, Fresh(w[i].id)) /\ Quietly /\ UNCHANGED left
 
@@ -328,18 +322,15 @@ StartClosing(i) == w[i].pc = "grant" /\ Pay("closes") /\ Become(i, At(w[i], "clo
 
 \* A member decides about its job.
 Decide(i, outcome) ==
-    /\ w[i].pc = "member" /\ On("members_decide")
+    /\ w[i].pc = "member"
     /\ Become(i, [At(w[i], "close_read") EXCEPT !.version = w[i].version, !.outcome = outcome])
     /\ Quietly
 
 Succeed(i) == Pay("closes") /\ Decide(i, "succeeded")
 FailForGood(i) == Pay("closes") /\ Decide(i, "failed")
 
-\* Who has given up ends the job of all others, too.
-CloseForAll(i) ==
-    /\ w[i].pc \in {"timed_out", "mismatch"} /\ ~On("members_decide")
-    /\ Become(i, At(w[i], "close_read"))
-    /\ Quietly /\ UNCHANGED left
+\* Who gives up closes nothing.
+Decision(i) == Succeed(i) \/ FailForGood(i)
 
 Crash(i) ==
     w[i].pc \notin Ended \ {"member"} /\ Pay("crashes") /\ Become(i, [Fresh(w[i].id) EXCEPT !.pc = "crashed"]) /\ Quietly
@@ -416,9 +407,7 @@ Mishap(i) ==
     \/ Crash(i)
     \/ Restart(i)
     \/ StartClosing(i)
-    \/ Succeed(i)
-    \/ FailForGood(i)
-    \/ CloseForAll(i)
+    \/ Decision(i)
     \/ Deadline(i)
     \/ Compact(i)
     \/ Rejoin(i)

@@ -4,7 +4,7 @@
 (* or changes nothing that Meeting speaks of.  M says what stands for what.*)
 (* The variable below only remembers; it does not change what can happen.  *)
 (***************************************************************************)
-EXTENDS Rendezvous3
+EXTENDS Rendezvous3Variants
 
 VARIABLE said   \* who has confirmed the document's list: who dies takes its confirmation with it
 

@@ -7,7 +7,7 @@
 (* A watch may tell late what has happened, so a worker may wake to any    *)
 (* earlier state of the store.  Writes and their answers are exact.        *)
 (***************************************************************************)
-EXTENDS Rendezvous3, TLC
+EXTENDS Rendezvous3Variants, TLC
 
 CONSTANTS
     Events,     \* all different events; a trace refers to them by number

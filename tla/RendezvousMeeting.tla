@@ -4,7 +4,7 @@
 (* or changes nothing that Meeting speaks of.  M says what stands for what.*)
 (* The variables below only remember; they do not change what can happen.  *)
 (***************************************************************************)
-EXTENDS Rendezvous
+EXTENDS RendezvousPyTorch
 
 VARIABLES
     took,       \* who took each place of the document: PyTorch's workers do not write it down

@@ -11,7 +11,7 @@
 (* if some behaviour gets to its end, which is printed.  With Diagnose,    *)
 (* every event that a state cannot explain is printed with what is wrong.  *)
 (***************************************************************************)
-EXTENDS Rendezvous, TLC
+EXTENDS RendezvousVariants, TLC
 
 CONSTANTS
     Events,     \* all different events; a trace refers to them by number
@@ -32,47 +32,13 @@ Event == Events[Here[pos]]
 
 Whatever == -9       \* a number that nobody else has seen
 
-Ask(op, on, key, prev, new, m, n, ttl) ==
-    [op |-> op, on |-> on, key |-> key, prev |-> prev, new |-> new, m |-> m, n |-> n, ttl |-> ttl]
-
-OfDoc(op, prev, new, ttl) == Ask(op, "doc", None, prev, new, 0, 0, ttl)
-OfCount(op, m, n) == Ask(op, "count", None, NoDoc, NoDoc, m, n, FALSE)
-OfDir(op, v) == Ask(op, "dir", None, NoDoc, NoDoc, 0, v, FALSE)
-OfKey(op, key) == Ask(op, "key", key, NoDoc, NoDoc, 0, 0, op = "put")
-
-Reads == {"read", "join_read", "peers_read", "confirm_read", "final_read", "announce_read", "monitor_read",
-          "close_read"}
-Waits == {"wait", "peers", "wait_final", "monitor", "foreign"}
-
-Request(x) ==
-    CASE x.pc = "init" -> OfCount("create", 0, 0)
-      [] x.pc = "create" -> OfDoc("create", NoDoc, Setup(x), TRUE)
-      [] x.pc \in Reads -> OfDoc("get", NoDoc, NoDoc, FALSE)
-      [] x.pc \in Waits -> OfDoc("await", x.seen, NoDoc, FALSE)
-      [] x.pc = "counter" -> OfCount("get", 0, 0)
-      [] x.pc = "recount" -> OfCount("create", 0, x.version)
-      [] x.pc = "bump" -> OfCount("cas", x.seen.version, x.version)
-      [] x.pc = "mkdir" -> OfDir("mkdir", x.version)
-      [] x.pc = "publish" -> OfDoc("cas", Setup(x), Opened(x), Hurried(Opened(x), x))
-      [] x.pc \in {"register", "keep_alive"} -> OfKey("put", KeepAliveKey(x, x.version))
-      [] x.pc = "join" -> LET j == Joined(x.seen, x)
-                          IN  OfDoc("cas", x.seen, j, Hurried(j, x))
-      [] x.pc = "freeze" -> OfDoc("cas", x.seen, Frozen(x.seen), TRUE)
-      [] x.pc = "confirm" -> LET c == ConfirmedBy(x.seen, Vouched(x, x.seen), x)
-                             IN  OfDoc("cas", x.seen, c, c.status # "final")
-      [] x.pc = "ready" -> [OfKey("cas", AliveKey(x.version, x.id)) EXCEPT !.ttl = TRUE]
-      [] x.pc = "alive" -> OfDir("list", x.version)
-      [] x.pc = "queue" -> OfKey("put", WaiterKey(x.version, x.id))
-      [] x.pc = "announce" -> OfDoc("cas", x.seen, Announced(x.seen, x), FALSE)
-      [] x.pc = "destroy" -> OfDoc("cad", x.seen, NoDoc, FALSE)
-      [] x.pc \in {"leave", "withdraw"} -> OfKey("delete", x.lease)
-      [] x.pc = "close" -> OfDoc("cas", x.seen, ClosedOf(x.seen, x.outcome), ClosedExpires(x))
-      [] x.pc = "close_create" -> OfDoc("create", NoDoc, ClosedOf(NoDoc, x.outcome), ClosedExpires(x))
-      [] OTHER -> OfKey("none", None)
+\* An event's request has all fields, also those that mean nothing for it.
+Unsaid == [key |-> None, prev |-> NoDoc, new |-> NoDoc, m |-> 0, n |-> 0, ttl |-> FALSE]
 
 Asks(x, ask) ==
-    LET r == Request(x)
-    IN  r = IF ask.n = Whatever THEN [ask EXCEPT !.n = r.n] ELSE ask
+    \E r \in {Want(x)} : \A field \in DOMAIN ask :
+        IF field = "n" /\ ask.n = Whatever THEN TRUE
+        ELSE ask[field] = IF field \in DOMAIN r THEN r[field] ELSE Unsaid[field]
 
 -----------------------------------------------------------------------------
 (* What an event says of the store before it, and of the worker *)
@@ -112,7 +78,7 @@ WrongLook(e) ==
       [] OTHER -> Unless(e.ask.n \notin store.dirs, "keys of the version")
 
 WrongWrite(x, e) ==
-    LET done == IF e.ask.op = "delete" THEN e.ask.key \in store.keys ELSE Apply(x).ok
+    LET done == IF e.ask.op = "delete" THEN e.ask.key \in store.keys ELSE Apply(Want(x)).ok
     IN  Unless(done = e.ok, "outcome")
         \cup Unless(e.ok \/ e.ask.on # "doc" \/ e.ask.op = "create" \/ (store.doc = NoDoc) = e.none, "refusal")
 
@@ -122,13 +88,13 @@ WrongWait(x, e) ==
     \cup IF e.crowd # {}
          THEN Unless(Gathered(x) /\ Crowd(x) = e.crowd /\ Len(Lead(x).guests) = Len(e.guests)
                      /\ Elements(e.guests) \subseteq Guests(x), "crowd")
-         ELSE Unless(Reread(x) \/ Changed(x) \/ (Missing(x) = e.keys /\ e.keys # {}), "missing keys")
+         ELSE Unless(IsTheirs(x) \/ Changed(x) \/ (Missing(x) = e.keys /\ e.keys # {}), "missing keys")
 
 Wrong(e) ==
     LET x == w[e.slot]
     IN  CASE e.kind = "meet" ->
                  IF ~Asks(x, e.ask) THEN {"request"}
-                 ELSE IF x.pc \in Writes THEN WrongWrite(x, e)
+                 ELSE IF IsWrite(e.ask) THEN WrongWrite(x, e)
                  ELSE IF x.pc \in Waits THEN WrongWait(x, e)
                  ELSE WrongLook(e)
           [] e.kind = "lost" -> Unless(Asks(x, e.ask), "request")
@@ -147,7 +113,7 @@ Wrong(e) ==
 (* Steps *)
 
 \* WakeEarly, whatever has happened to the leases: the worker did not look at them.
-Woke(i) == Become(i, Unchanged(w[i])) /\ UNCHANGED left
+Woke(i) == Look(i, TheirStep(w[i], TRUE, store.doc, FALSE))
 
 \* Rejoin; also of a member that has left, and after an attempt that failed, which may have a lease to give up.
 Again(i) ==
@@ -161,7 +127,7 @@ Still == UNCHANGED vars
 Move(e) ==
     LET i == e.slot
     IN  CASE e.kind = "meet" ->
-                 IF w[i].pc \in Waits /\ Reread(w[i]) /\ ~Changed(w[i]) /\ e.keys = {}
+                 IF w[i].pc \in Waits /\ IsTheirs(w[i]) /\ ~Changed(w[i]) /\ e.keys = {}
                  THEN Woke(i)
                  ELSE IF e.guests # <<>> THEN Look(i, [Lead(w[i]) EXCEPT !.guests = e.guests])
                  ELSE Progress(i)
@@ -204,7 +170,7 @@ Elapse(e) ==
     /\ e.kind \in {"meet", "lost"}
     /\ ~Asks(w[e.slot], e.ask)
     /\ \/ (LastCallOver(e.slot) \/ Deadline(e.slot)) /\ UNCHANGED owed
-       \/ owed[e.slot] /\ Reread(w[e.slot]) /\ Outage(e.slot) /\ owed' = [owed EXCEPT ![e.slot] = FALSE]
+       \/ owed[e.slot] /\ IsTheirs(w[e.slot]) /\ Outage(e.slot) /\ owed' = [owed EXCEPT ![e.slot] = FALSE]
 
 Hide ==
     LET e == Event

@@ -7,14 +7,13 @@ values (``trace_PROTOCOL.py``).
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.modules import flattened
 from rallypoint.tla.tlc import Job, TlcResult, run
 from rallypoint.tla.values import Value, parse, show
 
@@ -62,7 +61,8 @@ class Specification(NamedTuple):
     """A module that TLC validates traces by: ``name`` and ``name``Trace, which has these ``variables``.
 
     ``constants``: but for the number of workers; ``own``: those that each run has its own values of. ``events``: the
-    items of a run as that module has them, beyond what ``Tables.event`` gives all.
+    items of a run as that module has them, beyond what ``Tables.event`` gives all. ``replaced``: the operators that
+    others stand in for under a run's rules.
     """
 
     name: str
@@ -70,6 +70,7 @@ class Specification(NamedTuple):
     constants: Mapping[str, object]
     own: Callable[[Any], Mapping[str, Any]]
     events: Callable[[Trace, Tables], Iterable[Mapping[str, str]]]
+    replaced: Callable[[Any], Mapping[str, str]] = lambda rules: {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,21 +133,21 @@ def _run(
     specification: Specification, traces: Sequence[Trace], diagnose: bool, workers: int, timeout_s: float
 ) -> TlcResult:
     with tempfile.TemporaryDirectory(prefix="rallypoint-trace-") as place:
-        for name in (specification.name, f"{specification.name}Trace"):
-            shutil.copy(SPEC_DIR / f"{name}.tla", place)
-        text = module(specification, traces, diagnose)
-        (Path(place) / f"{MODULE}.tla").write_text(text, encoding="utf-8")
+        for name, text in modules(specification, traces, diagnose).items():
+            (Path(place) / f"{name}.tla").write_text(text, encoding="utf-8")
         return run(Job(Path(place), MODULE, CFG, workers, timeout_s=timeout_s, coverage=False))
 
 
-def module(specification: Specification, traces: Sequence[Trace], diagnose: bool = False) -> str:
-    """The generated module. Equal documents and equal events are written once, whatever trace they belong to."""
+def modules(specification: Specification, traces: Sequence[Trace], diagnose: bool = False) -> dict[str, str]:
+    """The generated modules. Equal documents and equal events are written once, whatever trace they belong to."""
+    kinds: dict[tuple[tuple[str, str], ...], str] = {}
     tables = Tables()
     parameters: dict[str, int] = {}
     lines = []
     for trace in traces:
         own = ", ".join(f"{name} <- {show(value)}" for name, value in specification.own(trace).items())
-        number = parameters.setdefault(own, len(parameters) + 1)
+        kind = kinds.setdefault(tuple(specification.replaced(trace.rules).items()), f"Kind{len(kinds)}")
+        number = parameters.setdefault(f"{kind} WITH {own}", len(parameters) + 1)
         events = map(tables.event, trace.items, specification.events(trace, tables))
         lines.append(f"[parameters |-> {number}, events |-> <<{', '.join(map(str, events))}>>]")
     named = {slot for trace in traces for slot, _ in trace.names.values()}
@@ -156,12 +157,13 @@ def module(specification: Specification, traces: Sequence[Trace], diagnose: bool
     constants |= {"Traces": _sequence(lines)}
     parts = [f"---- MODULE {MODULE} ----", "EXTENDS Integers, Sequences", f"VARIABLES {specification.variables}"]
     parts += [f"{name} == {value}" for name, value in constants.items()]
-    parts += [f"R{number} == INSTANCE {specification.name}Trace WITH {own}" for own, number in parameters.items()]
+    parts += [f"R{number} == INSTANCE {own}" for own, number in parameters.items()]
     parts += ["TraceInit == \\E k \\in DOMAIN Traces :"]
     parts += [f"  \\/ Traces[k].parameters = {number} /\\ R{number}!Started(k)" for number in parameters.values()]
     parts += ["TraceNext =="]
     parts += [f"  \\/ Traces[trace].parameters = {number} /\\ R{number}!TraceNext" for number in parameters.values()]
-    return "\n".join([*parts, "====", ""])
+    texts = {kind: flattened(f"{specification.name}Trace", dict(replaced), kind) for replaced, kind in kinds.items()}
+    return texts | {MODULE: "\n".join([*parts, "====", ""])}
 
 
 def generous(budget: Any) -> dict[str, int]:

@@ -15,11 +15,11 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.rules import HARDENING, active, counter
+from rallypoint.model.etcd.rules import active, counter
 from rallypoint.model.etcd.system import Budget
 from rallypoint.model.text import is_number
 from rallypoint.tla.trace import GENEROUS, Item, Specification, Tables, Trace
-from rallypoint.tla.twin_etcd import _document, _key
+from rallypoint.tla.twin_etcd import _document, _key, replaced
 from rallypoint.tla.values import Value, canonical, show
 
 UNKNOWN = "99.0"  # a participant whose trace is not there
@@ -190,8 +190,7 @@ class _Translation:
 
 def _own(trace: Trace) -> Mapping[str, Any]:
     rules = trace.rules
-    switches = frozenset(name for name in (*HARDENING, "reread") if getattr(rules, name))
-    return {"Min": rules.min_workers, "Max": rules.max_workers, "Rules": switches, "Strict": not rules.reread}
+    return {"Min": rules.min_workers, "Max": rules.max_workers, "Strict": not rules.reread}
 
 
 ETCD = Specification(
@@ -203,4 +202,5 @@ ETCD = Specification(
     },
     _own,
     lambda trace, tables: _Translation(trace, tables).events(),
+    replaced,
 )

@@ -15,9 +15,8 @@ from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Modified, Node, NoLease, Put, Revoke, Txn, View
 from rallypoint.model.etcd3.system import Budget
-from rallypoint.model.etcd3.worker import SWITCHES
 from rallypoint.tla.trace import GENEROUS, Item, Specification, Trace
-from rallypoint.tla.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark
+from rallypoint.tla.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark, replaced
 from rallypoint.tla.values import canonical, show
 
 UNKNOWN = "99.0"  # a participant whose trace is not there
@@ -130,7 +129,6 @@ def _own(trace: Trace) -> Mapping[str, Any]:
         "Max": rules.max_workers,
         "OtherMin": other.min_workers,
         "OtherMax": other.max_workers,
-        "Rules": frozenset(name for name in SWITCHES if getattr(rules, name)),
         "Others": frozenset(trace.others),
     }
 
@@ -141,4 +139,5 @@ ETCD3 = Specification(
     {field.name.title().replace("_", ""): GENEROUS for field in fields(Budget)},
     _own,
     lambda trace, _: _Translation(trace).events(),
+    replaced,
 )

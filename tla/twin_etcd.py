@@ -6,6 +6,7 @@ Must not live here: rules of the protocol.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict
 
 from rallypoint.model.etcd import document as docs
@@ -16,13 +17,15 @@ from rallypoint.model.etcd.participant import READY
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.system import Budget
+from rallypoint.model.etcd.variants import VARIANTS
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.tla import manifest
 from rallypoint.tla.twin import budget
 from rallypoint.tla.values import State, Value, canonical
 
 MODULE = "Rendezvous"
-"""The module whose twin is ``rallypoint.model``."""
+MODULES = (MODULE, "RendezvousPyTorch", "RendezvousVariants")
+"""The modules whose twin is ``rallypoint.model.etcd.system``."""
 
 
 def model_config(config: manifest.Config) -> system.Config:
@@ -39,6 +42,12 @@ def model_config(config: manifest.Config) -> system.Config:
         tuple(constants["Others"]),
         (constants["OtherMin"], constants["OtherMax"]),
     )
+
+
+def replaced(rules: Rules, *, mixed: bool = False) -> Mapping[str, str]:
+    """The operators of RendezvousVariants for workers of these rules; ``mixed``: beside some of PyTorch's."""
+    names = ["reread"] if rules.reread else [name for name in VARIANTS if not getattr(rules, name)]
+    return manifest.replacements("manifest.toml", *["pytorch"] * (mixed or rules.reread), *names)
 
 
 def _id(text: str) -> tuple[int, int]:

@@ -6,6 +6,7 @@ state into TLA+ values. Must not live here: rules of the protocol.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -20,7 +21,8 @@ from rallypoint.tla.twin import budget
 from rallypoint.tla.values import Value, canonical
 
 MODULE = "Rendezvous3"
-"""The module whose twin is ``rallypoint.model.etcd3.system``."""
+MODULES = (MODULE, "Rendezvous3Variants")
+"""The modules whose twin is ``rallypoint.model.etcd3.system``."""
 
 NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "members": (), "waiting": 0}
 
@@ -36,6 +38,11 @@ def model_config(config: manifest.Config) -> Config:
         tuple(constants["Others"]),
         (constants["OtherMin"], constants["OtherMax"]),
     )
+
+
+def replaced(rules: Rules) -> Mapping[str, str]:
+    """The operators of Rendezvous3Variants for workers of these rules."""
+    return manifest.replacements("manifest_etcd3.toml", *(name for name in SWITCHES if not getattr(rules, name)))
 
 
 UNSEEN = {"doc": {**NO_DOCUMENT, "status": "unseen"}, "workers": (), "asked": set(), "confirmed": set()}

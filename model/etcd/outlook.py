@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, SETUP, Document
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 
 NEWCOMER = "a newcomer"
@@ -105,7 +105,7 @@ def awaited(rules: Rules, store: Store) -> str:
         confirmed = set(document.keep_alives or ())
         late = [one.name for one in actors(rules, store) if one.key is None or one.key not in confirmed]
         return f"{', '.join(late)}, to confirm"
-    parked = rules.spares_parked and docs.size(document) >= rules.max_workers
+    parked = not machine.has_room(rules, document)
     if document.status == FINAL and document.num_workers_waiting and not parked:
         return f"the members, to meet again and let {document.num_workers_waiting} in"
     return ""

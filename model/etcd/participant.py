@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import FINAL, FROZEN, JOINABLE, Document
-from rallypoint.model.etcd.rules import Rules, directory, replaceable
+from rallypoint.model.etcd.rules import Rules, directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +43,9 @@ READY = "ready"
 ENDED = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "fatal", "crashed")
 
 
-@replaceable
 def keep_alive(rules: Rules, worker: Worker) -> str:
-    """The worker's keep-alive key: by id where slots have owners, else by rank as PyTorch names it."""
-    if rules.early_lease:
-        return f"{directory(rules, worker.version)}/alive_{worker.id}"
-    return f"{directory(rules, worker.version)}/rank_{worker.rank}"
+    """Named by its id, so that it has one before it has a place: others notice if it dies."""
+    return f"{directory(rules, worker.version)}/alive_{worker.id}"
 
 
 def waiter_key(rules: Rules, worker: Worker) -> str:
@@ -66,12 +63,13 @@ def seen_text(worker: Worker) -> str:
     return worker.seen
 
 
-def owner_name(rules: Rules, worker: Worker) -> str | None:
-    return worker.id if rules.owned_slots else None
+def owner_name(worker: Worker) -> str | None:
+    """What it signs its place and a new version with, to find them again after a lost reply."""
+    return worker.id
 
 
-def setup_text(rules: Rules, worker: Worker) -> str:
-    return docs.render(docs.setup(owner_name(rules, worker)))
+def setup_text(worker: Worker) -> str:
+    return docs.render(docs.setup(owner_name(worker)))
 
 
 def document_ttl(rules: Rules, document: Document) -> float | None:
@@ -83,21 +81,22 @@ def document_ttl(rules: Rules, document: Document) -> float | None:
 
 def rank_in(rules: Rules, worker: Worker, document: Document) -> int | None:
     """The worker's rank in this version, None if it does not take part (any more)."""
-    if not rules.owned_slots:
-        return worker.rank if worker.version == document.version else None
-    if rules.early_lease and worker.lease != keep_alive(rules, replace(worker, version=document.version)):
+    if worker.lease != keep_alive(rules, replace(worker, version=document.version)):
         return None
     return docs.rank_of(document, worker.id)
 
 
-def leads(rules: Rules, worker: Worker, document: Document) -> bool:
-    """It lets others in, and confirms for all of them (``Rules.led``)."""
-    return rules.led and docs.leader(document) == worker.id
+def leads(worker: Worker, document: Document) -> bool:
+    """It lets others in, and confirms for all of them."""
+    return docs.leader(document) == worker.id
+
+
+def is_mixed(document: Document) -> bool:
+    """Some places have no owner: PyTorch's workers take part."""
+    return len(document.owners or ()) < docs.size(document)
 
 
 def has_confirmed(rules: Rules, worker: Worker, document: Document) -> bool:
-    if not rules.idempotent_confirm:
-        return worker.pc in ("wait_final", "final_read", "confirm")
     return keep_alive(rules, worker) in (document.keep_alives or ())
 
 
@@ -111,19 +110,26 @@ def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str,
     others after the leader's and their own."""
     if document.status == FINAL:
         return tuple(sorted(set(document.keep_alives or ())))
-    if not rules.early_lease:
-        return ()
-    if rules.led and document.owners and not leads(rules, worker, document):
+    if docs.leader(document) not in (None, worker.id):
         return tuple(sorted({owned_keys(rules, document)[0], *([] if worker.lease is None else [worker.lease])}))
     return tuple(sorted({*owned_keys(rules, document), *(document.keep_alives or ())}))
 
 
-@replaceable
+def bounds(rules: Rules) -> tuple[int, int] | None:
+    """What it writes into a version that it opens, for others to compare."""
+    return rules.min_workers, rules.max_workers
+
+
 def is_foreign(rules: Rules, document: Document) -> bool:
     """The version was opened for other numbers of workers: nobody would know when it is full (L-Q, L-R)."""
-    return rules.bounds_agreed and document.bounds not in (None, (rules.min_workers, rules.max_workers))
+    return document.bounds not in (None, bounds(rules))
 
 
 def owns_last_call(rules: Rules, worker: Worker) -> bool:
     """The worker whose join reached min waits out the last call and then freezes the document."""
     return worker.pc == "peers" and worker.rank == rules.min_workers - 1
+
+
+def introduce(worker: Worker) -> Worker:
+    """A member goes on to agree on the address of rank 0."""
+    return replace(worker, pc="publish_address" if worker.rank == 0 else "await_address")

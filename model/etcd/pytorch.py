@@ -1,19 +1,27 @@
 """PyTorch 2.13's etcd rendezvous as a machine of its own, defects included: it speaks the same document as ours.
 
 Its worker reads the document again before each compare-and-swap and after each write, goes on only if the document is
-the one that it expects, and starts over when a request fails. May live here: its table, and every function of ours in
-whose place it has another (``INSTEAD``). Must not live here: anything that ours does.
+the one that it expects, and starts over when a request fails. Its functions bear the names of those in
+``worker.py``, which says what each is for. Twin of ``tla/RendezvousPyTorch.tla``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, Document
-from rallypoint.model.etcd.participant import ENDED, MEMBER, Worker, address, document_ttl, owns_last_call, seen_text
+from rallypoint.model.etcd.participant import (
+    ENDED,
+    MEMBER,
+    Worker,
+    address,
+    document_ttl,
+    introduce,
+    owns_last_call,
+    seen_text,
+)
 from rallypoint.model.etcd.rules import Rules, active, counter, directory
 from rallypoint.model.etcd.standing import Lease
 from rallypoint.model.etcd.store import (
@@ -33,8 +41,7 @@ from rallypoint.model.etcd.store import (
     Request,
     Snapshot,
 )
-from rallypoint.model.etcd.table import Row, at, is_expected, number_in, read, value_in
-from rallypoint.model.etcd.worker import introduce
+from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
 from rallypoint.model.job import Standing
 
 
@@ -83,11 +90,13 @@ def _want_confirm(rules: Rules, worker: Worker) -> Request:
     return _swap(rules, worker, confirmed, None if confirmed.status == FINAL else rules.frozen_ttl)
 
 
-def _watched(rules: Rules, worker: Worker) -> Request:
+def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str, ...]:
     """Only who waits behind a final version looks at keep-alives: who dies before that keeps its place (L-N)."""
-    document = docs.parse(seen_text(worker))
-    watched = tuple(sorted(set(document.keep_alives or ()))) if document.status == FINAL else ()
-    return Await(active(rules), worker.seen, watched)
+    return tuple(sorted(set(document.keep_alives or ()))) if document.status == FINAL else ()
+
+
+def _watched(rules: Rules, worker: Worker) -> Request:
+    return Await(active(rules), worker.seen, watched_keys(rules, worker, docs.parse(seen_text(worker))))
 
 
 # --- one function per reply ----------------------------------------------------------------------------------------
@@ -310,11 +319,23 @@ TABLE: dict[str, Row] = {
 }
 
 
-# --- in the place of ours ------------------------------------------------------------------------------------------
+# --- the machine ---------------------------------------------------------------------------------------------------
 
 
 def table(rules: Rules) -> Mapping[str, Row]:
     return TABLE
+
+
+def want(rules: Rules, worker: Worker) -> Request:
+    return TABLE[worker.pc].want(rules, worker)
+
+
+def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return TABLE[worker.pc].react(rules, worker, reply)
+
+
+def reason(rules: Rules, worker: Worker) -> str:
+    return progress(rules, worker, TABLE)
 
 
 def fresh(rules: Rules, new_id: str) -> Worker:
@@ -343,9 +364,22 @@ def keep_alive(rules: Rules, worker: Worker) -> str:
     return f"{directory(rules, worker.version)}/rank_{worker.rank}"
 
 
-def is_foreign(rules: Rules, document: Document) -> bool:
-    """It does not look for other bounds: nobody may ever end the last call (L-Q, L-R)."""
-    return False
+def bounds(rules: Rules) -> None:
+    """It tells none, and looks for no others: nobody may ever end the last call (L-Q, L-R)."""
+
+
+def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
+    """Who has given up ends the job of all others, too, and does not say as what (R112)."""
+    return ("",) if worker.pc in ("timed_out", "mismatch", "fatal") else ()
+
+
+def has_room(rules: Rules, document: Document) -> bool:
+    return True
+
+
+def held(rules: Rules, worker: Worker) -> str | None:
+    """It renews its keep-alive once it has confirmed; one that was written just now lives for its TTL, too."""
+    return keep_alive(rules, worker) if worker.pc == "confirm" else worker.lease
 
 
 def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
@@ -364,13 +398,3 @@ def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ..
 
 def waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
     return document.num_workers_waiting or 0
-
-
-INSTEAD: Mapping[str, Callable[..., Any]] = {
-    function.__name__: function
-    for function in (
-        *(table, fresh, reenter, deadline, cut_off, notice),
-        *(keep_alive, is_foreign, leases, standing, waiting),
-    )
-}
-"""By name, what it does in the place of a function of ours."""

@@ -1,33 +1,23 @@
-"""The parameters of a run, the rules that differ between variants, and the names of the run's keys.
+"""The parameters of a run, which machine follows them, and the names of the run's keys.
 
-May live here: what a run is given and which switches are on. Must not live here: what a worker does with them
-(``worker.py``).
-
-``Rules(min, max)`` are the HARDENED rules, which run; ``upstream(rules)`` is what PyTorch's own class does, defects
-included; ``without(rules, switch)`` has single hardenings off, to show that each is needed.
+``Rules(min, max)`` name our worker, which runs jobs; ``upstream(rules)`` PyTorch's own class, defects included;
+``without(rules, hardening)`` a variant of ours. No worker asks which: ``variants.py`` chooses the machine.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields
-from functools import wraps
-from typing import Concatenate, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The parameters of a run and the rules that differ between variants.
+    """The parameters of a run, and which machine follows them. Traces store these fields by name.
 
     ``root``: the etcd directory of the run's rendezvous, without trailing slash. TTLs in seconds; ``closed_ttl`` is
     how long a closed run stays closed.
     ``bootstrap``: a rendezvous is over when the members have the address of their rank 0, too.
-    ``reread`` is PyTorch's habit to read the document again before each compare-and-swap and after each own write, to
-    make the version counter in the constructor, and to start over after a failed request.
-    The switches from ``owned_slots`` on are hardenings: each removes upstream defects (named behind it).
+    ``reread``: it is PyTorch's class, which reads the document again before each write.
+    From ``owned_slots`` on: the hardenings that it has. Each removes the defects that are named behind it.
     """
 
     min_workers: int
@@ -99,18 +89,3 @@ def counter(rules: Rules) -> str:
 
 def directory(rules: Rules, version: int | None) -> str:
     return f"{rules.root}/v_{version}"
-
-
-def replaceable(ours: Callable[Concatenate[Rules, P], T]) -> Callable[Concatenate[Rules, P], T]:
-    """A function of our worker for which PyTorch's has another of the same name (``pytorch.INSTEAD``)."""
-
-    @wraps(ours)
-    def chosen(rules: Rules, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if not rules.reread:
-            return ours(rules, *args, **kwargs)
-        from rallypoint.model.etcd import pytorch  # it needs this module
-
-        theirs: Callable[Concatenate[Rules, P], T] = pytorch.INSTEAD[ours.__name__]
-        return theirs(rules, *args, **kwargs)
-
-    return chosen

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, Document
-from rallypoint.model.etcd.participant import Worker, document_ttl, leads, owns_last_call, setup_text
-from rallypoint.model.etcd.rules import Rules, active, directory, replaceable
+from rallypoint.model.etcd.participant import Worker, document_ttl, is_mixed, leads, owns_last_call, setup_text
+from rallypoint.model.etcd.rules import Rules, active, directory
 from rallypoint.model.job import FAILED, NODE_FAILED, Standing
 
 
@@ -26,64 +26,74 @@ CREATING = ("counter", "recount", "bump", "register", "publish")
 """Lines of a worker that makes a version; at ``register`` only if it has not seen one."""
 
 
-@replaceable
 def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     """What the worker must keep alive in this state: its own key, and the document while others wait for it."""
     own = () if worker.lease is None else (Lease(worker.lease, rules.keep_alive_ttl),)
     if owns_last_call(rules, worker):
         return (*own, Lease(active(rules), rules.joinable_ttl, worker.seen))
-    if rules.led and worker.pc in CREATING and (worker.pc != "register" or worker.seen is None):
-        return (*own, Lease(active(rules), rules.setup_ttl, setup_text(rules, worker)))
+    if worker.pc in CREATING and (worker.pc != "register" or worker.seen is None):
+        return (*own, Lease(active(rules), rules.setup_ttl, setup_text(worker)))
     if worker.rank is None or worker.seen is None:
         return own
     document = docs.parse(worker.seen)
     ttl = document_ttl(rules, document)
     # PyTorch's workers have no keep-alives yet: only the document's TTL tells that one of them is lost.
-    if ttl is None or not leads(rules, worker, document) or len(document.owners or ()) < docs.size(document):
+    if ttl is None or not leads(worker, document) or is_mixed(document):
         return own
     return (*own, Lease(active(rules), ttl, worker.seen))
 
 
-@replaceable
+def held(rules: Rules, worker: Worker) -> str | None:
+    """The key that does not run out, unless its lease is lost early."""
+    return worker.lease
+
+
 def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> Standing:
     """A member's view of its version, from the document and the keys of its version's directory.
 
     ``waiting`` > 0 tells the agent to call next_rendezvous again. A member whose version is gone or superseded, or has
     lost a member, is told so by ``waiting`` = 1 and the reason; so is everybody when the job has failed. If its version
     was closed for another reason it is not, it finishes its work. Nobody is told of workers for whom there is no room
-    (R63). PyTorch's rule: it counts the waiting workers of whatever version is current, else reads 0.
+    (R63).
     """
     document = None if text is None else docs.parse(text)
-    status = docs.ABSENT if document is None else document.status
     if worker.pc == "closed":
         return Standing(0, False, "")
-    if document is not None and status == FINAL and (document.version == worker.version or not rules.told_when_stale):
-        lost = [key for key in document.keep_alives or () if key not in keys] if rules.told_when_stale else []
-        if lost:
-            return Standing(
-                1, True, f"the keep-alive of {lost[0]} is gone: version {document.version} has lost a member"
-            )
-        if rules.told_when_stale and rules.owned_slots and docs.rank_of(document, worker.id) != worker.rank:
-            return Standing(1, True, f"version {document.version} is another one of this number: etcd was set back")
-        full = rules.spares_parked and docs.size(document) >= rules.max_workers
-        count = 0 if full else waiting(rules, document, keys)
-        return Standing(count, False, f"{count} workers wait to be let in" if count else "")
-    if not rules.told_when_stale:
+    if reason := _stale(worker, document, keys):
+        return Standing(1, True, reason)
+    if document is None or document.status != FINAL or not has_room(rules, document):
         return Standing(0, False, "")
-    if document is not None and status == CLOSED:
-        if document.outcome == FAILED:
-            return Standing(1, True, NODE_FAILED)
-        if document.version == worker.version:
-            return Standing(0, False, "")
-    return Standing(1, True, f"version {worker.version} is over: the run is {status} now")
+    count = waiting(rules, document, keys)
+    return Standing(count, False, f"{count} workers wait to be let in" if count else "")
 
 
-@replaceable
+def _stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:
+    """Why the member's version is over, "" if it is not."""
+    if document is not None and document.status == CLOSED and document.outcome == FAILED:
+        return NODE_FAILED
+    if document is None or document.version != worker.version or document.status not in (FINAL, CLOSED):
+        return f"version {worker.version} is over: the run is {document.status if document else docs.ABSENT} now"
+    if document.status == CLOSED:
+        return ""
+    if lost := [key for key in document.keep_alives or () if key not in keys]:
+        return f"the keep-alive of {lost[0]} is gone: version {document.version} has lost a member"
+    if _is_set_back(worker, document):
+        return f"version {document.version} is another one of this number: etcd was set back"
+    return ""
+
+
+def _is_set_back(worker: Worker, document: Document) -> bool:
+    return docs.rank_of(document, worker.id) != worker.rank
+
+
+def has_room(rules: Rules, document: Document) -> bool:
+    """Who waits behind a version without room is a spare: the members are not told."""
+    return docs.size(document) < rules.max_workers
+
+
 def waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
     """How many workers wait behind a final document, as a member counts them."""
     listed = document.waiters or ()
-    if not rules.counted_once:
-        return document.num_workers_waiting or 0
     base = directory(rules, document.version)
     dead = sum(f"{base}/waiter_{waiter}" not in keys for waiter in listed)
     return max(0, (document.num_workers_waiting or 0) - dead)

@@ -17,9 +17,9 @@ from typing import NamedTuple
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
@@ -101,9 +101,6 @@ LINES = {**pytorch.TABLE, **machine.TABLE}
 BETWEEN = ("init", "leave", "withdraw", "close_read", "close", "close_create")
 """Lines that are not part of the wait for a rendezvous."""
 
-GIVEN_UP = ("timed_out", "mismatch", "fatal")
-"""Ends of an attempt of which nobody else need know."""
-
 
 def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
     """All steps of one worker on this store, whatever the budget."""
@@ -116,12 +113,9 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
         noticed = machine.notice(rules, worker, store.value(machine.active(rules)))
         if noticed != worker:
             found.append(Move("SeeClosed", store, noticed))
-        if rules.members_decide:
-            found.append(Move("Succeed", store, machine.start_closing(worker, SUCCEEDED), "closes"))
-            found.append(Move("FailForGood", store, machine.start_closing(worker, FAILED), "closes"))
+        found.extend(_decisions(rules, store, worker))
     elif worker.pc in machine.ENDED:
-        closes = worker.pc in GIVEN_UP and not rules.members_decide and store.get(machine.active(rules)) is not None
-        return (Move("CloseForAll", store, machine.start_closing(worker)),) if closes else ()
+        return () if store.get(machine.active(rules)) is None else tuple(_decisions(rules, store, worker))
     else:
         found.extend(_requests(rules, store, worker))
         if machine.owns_last_call(rules, worker):
@@ -138,6 +132,12 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
             found.append(Move("Outage", store, alone, "outages"))
     found.append(Move("Crash", store, machine.crash(worker), "crashes"))
     return tuple(found)
+
+
+def _decisions(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    for outcome in machine.outcomes(rules, worker):
+        action = {SUCCEEDED: "Succeed", FAILED: "FailForGood", "": "CloseForAll"}[outcome]
+        yield Move(action, store, machine.start_closing(worker, outcome), "closes" if outcome else None)
 
 
 def _requests(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
@@ -170,11 +170,9 @@ def told(config: Config, state: State, worker: Worker) -> bool:
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    """The keys that do not expire unless a lease is lost early: leased ones, and one that was written just now."""
-    rules = rules_of(config, worker)
-    if worker.pc == "confirm" and worker.lease is None:
-        return (machine.keep_alive(rules, worker),)
-    return tuple(lease.key for lease in machine.leases(rules, worker) if lease.guard is None)
+    """The keys that do not expire unless a lease is lost early."""
+    key = machine.held(rules_of(config, worker), worker)
+    return () if key is None else (key,)
 
 
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event, ...]:
@@ -212,7 +210,7 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
     if new.status == docs.CLOSED:
         return replace(history, closed=True)
     if new.version is not None and (old is None or old.version != new.version):
-        ours = rules.bounds_agreed == (new.bounds is not None)  # in a mixed group PyTorch's class goes its own way
+        ours = (machine.bounds(rules) is None) == (new.bounds is None)  # guests of another kind go their own way
         return replace(
             history,
             published=max(history.published, new.version),

@@ -5,13 +5,13 @@ Must not live here: decisions (``worker.py``, ``pytorch.py``).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.participant import Worker
+from rallypoint.model.etcd.participant import ENDED, Worker
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import NOT_FOUND, Done, Failed, Reply, Request, Snapshot
 from rallypoint.model.text import is_number
@@ -59,3 +59,17 @@ def read(text: str | None) -> Document | None:
 def is_expected(worker: Worker, document: Document | None, *statuses: str) -> bool:
     """The worker's own version, in one of these phases."""
     return document is not None and document.status in statuses and document.version == worker.version
+
+
+def progress(rules: Rules, worker: Worker, table: Mapping[str, Row]) -> str:
+    """What the worker does at its line, and how far the others are."""
+    if worker.pc in ENDED:
+        return worker.pc
+    about = table[worker.pc].about
+    if worker.pc not in ("peers", "wait_final") or worker.seen is None:
+        return about
+    document = docs.parse(worker.seen)
+    if worker.pc == "peers":
+        return f"{about}: {docs.size(document)} of {rules.min_workers} to {rules.max_workers} are in"
+    confirmed = len(set(document.keep_alives or ()))
+    return f"{about}: {confirmed} of {docs.size(document)} have confirmed version {document.version}"

@@ -13,6 +13,7 @@ from rallypoint.model.etcd.participant import (
     READY,
     Worker,
     address,
+    bounds,
     document_ttl,
     has_confirmed,
     keep_alive,
@@ -36,18 +37,20 @@ def bump(rules: Rules, worker: Worker) -> Request:
     return Cas(counter(rules), seen_text(worker), str(worker.version))
 
 
-def publish(rules: Rules, worker: Worker) -> Request:
+def _opened(rules: Rules, worker: Worker) -> Document:
+    """Its creator is in a version from the start, and so leads it."""
     assert worker.version is not None
-    bounds = (rules.min_workers, rules.max_workers) if rules.bounds_agreed else None
-    document = docs.publish(worker.version, bounds)
-    if rules.led:
-        document = docs.join(document, worker.id, rules.max_workers)
-    return Cas(active(rules), setup_text(rules, worker), docs.render(document), document_ttl(rules, document))
+    return docs.join(docs.publish(worker.version, bounds(rules)), worker.id, rules.max_workers)
+
+
+def publish(rules: Rules, worker: Worker) -> Request:
+    document = _opened(rules, worker)
+    return Cas(active(rules), setup_text(worker), docs.render(document), document_ttl(rules, document))
 
 
 def join(rules: Rules, worker: Worker) -> Request:
     document = docs.parse(seen_text(worker))
-    for guest in worker.guests or (owner_name(rules, worker),):
+    for guest in worker.guests or (owner_name(worker),):
         document = docs.join(document, guest, rules.max_workers)
     return Cas(active(rules), seen_text(worker), docs.render(document), document_ttl(rules, document))
 
@@ -62,10 +65,17 @@ def ready(rules: Rules, worker: Worker) -> Request:
     return Cas(keep_alive(rules, worker), worker.id, READY, rules.keep_alive_ttl)
 
 
+def _vouched(rules: Rules, worker: Worker) -> tuple[str, ...]:
+    """The leader confirms for all that have said "ready" to it."""
+    return owned_keys(rules, docs.parse(seen_text(worker)))
+
+
+def _confirmed(document: Document, keys: tuple[str, ...]) -> Document:
+    return docs.confirm(document, *keys, once=True)
+
+
 def confirm(rules: Rules, worker: Worker) -> Request:
-    document = docs.parse(seen_text(worker))
-    keys = owned_keys(rules, document) if rules.led else (keep_alive(rules, worker),)
-    confirmed = docs.confirm(document, *keys, once=rules.idempotent_confirm)
+    confirmed = _confirmed(docs.parse(seen_text(worker)), _vouched(rules, worker))
     if worker.address:
         confirmed = replace(confirmed, address=worker.address)
     ttl = None if confirmed.status == FINAL else rules.frozen_ttl
@@ -73,8 +83,7 @@ def confirm(rules: Rules, worker: Worker) -> Request:
 
 
 def announce(rules: Rules, worker: Worker) -> Request:
-    me = worker.id if rules.counted_once else None
-    return Cas(active(rules), seen_text(worker), docs.render(docs.announce(docs.parse(seen_text(worker)), me)))
+    return Cas(active(rules), seen_text(worker), docs.render(docs.announce(docs.parse(seen_text(worker)), worker.id)))
 
 
 def await_change(rules: Rules, worker: Worker) -> Request:
@@ -85,7 +94,7 @@ def await_change(rules: Rules, worker: Worker) -> Request:
 
 def _crowd(rules: Rules, worker: Worker, document: Document) -> Crowd | None:
     """Whom the leader waits for: somebody who asks to be let in, or all others to confirm."""
-    if not leads(rules, worker, document):
+    if not leads(worker, document):
         return None
     prefix, owned = f"{directory(rules, document.version)}/alive_", len(document.owners or ())
     if document.status == JOINABLE:
@@ -96,8 +105,6 @@ def _crowd(rules: Rules, worker: Worker, document: Document) -> Crowd | None:
 
 
 def await_address(rules: Rules, worker: Worker) -> Request:
-    if not rules.address_watched:
-        return Await(address(rules, worker), None)
     watched = () if worker.seen is None else watched_keys(rules, worker, docs.parse(worker.seen))
     return Await(active(rules), worker.seen, watched, address(rules, worker))
 
@@ -117,4 +124,5 @@ def close_empty(rules: Rules, worker: Worker) -> Request:
 
 
 def closed_ttl(rules: Rules) -> float | None:
-    return rules.closed_ttl if rules.closed_expires else None
+    """The mark runs out, so that the run's id can be used again."""
+    return rules.closed_ttl

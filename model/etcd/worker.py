@@ -11,7 +11,7 @@ what it waits for, in words.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from rallypoint.model.etcd import document as docs
@@ -22,8 +22,11 @@ from rallypoint.model.etcd.participant import (
     MEMBER,
     Worker,
     address,
+    bounds,
     has_confirmed,
+    introduce,
     is_foreign,
+    is_mixed,
     keep_alive,
     leads,
     owned_keys,
@@ -34,10 +37,9 @@ from rallypoint.model.etcd.participant import (
     waiter_key,
     watched_keys,
 )
-from rallypoint.model.etcd.rules import HARDENING, Rules, active, counter, directory, replaceable, upstream, without
-from rallypoint.model.etcd.standing import Lease, leases, standing, waiting
+from rallypoint.model.etcd.rules import HARDENING, Rules, active, counter, directory, upstream
+from rallypoint.model.etcd.standing import Lease, has_room, held, leases, standing, waiting
 from rallypoint.model.etcd.store import (
-    ALREADY_EXISTS,
     COMPARE_FAILED,
     Await,
     Cad,
@@ -47,69 +49,31 @@ from rallypoint.model.etcd.store import (
     Get,
     List,
     Listing,
-    Mkdir,
     Put,
     Reply,
     Request,
     Snapshot,
 )
-from rallypoint.model.etcd.table import Row, at, is_expected, number_in, read, value_in
-from rallypoint.model.job import FAILED, Standing
+from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
+from rallypoint.model.job import FAILED, SUCCEEDED, Standing
 
-__all__ = [  # with the names of rules, participant and standing: who runs a worker needs them all
-    "ENDED",
-    "HARDENING",
-    "MEMBER",
-    "TABLE",
-    "Lease",
-    "Row",
-    "Rules",
-    "Standing",
-    "Worker",
-    "active",
-    "address",
-    "addressed",
-    "awaits_others",
-    "counter",
-    "crash",
-    "cut_off",
-    "deadline",
-    "directory",
-    "fresh",
-    "introduce",
-    "keep_alive",
-    "lacks_address",
-    "last_call_over",
-    "leases",
-    "notice",
-    "others_stay",
-    "owns_last_call",
-    "publishes_in_store",
-    "reason",
-    "reenter",
-    "standing",
-    "start_closing",
-    "step",
-    "table",
-    "upstream",
-    "waiter_key",
-    "waiting",
-    "waits_in_vain",
-    "want",
-    "without",
-]
+# Who runs a worker needs these, too.
+__all__ = ["ENDED", "HARDENING", "MEMBER", "Lease", "Rules", "Worker", "active", "counter", "directory", "upstream"]
+__all__ += ["address", "bounds", "introduce", "keep_alive", "owns_last_call", "waiter_key"]
+__all__ += ["Standing", "has_room", "held", "leases", "standing", "waiting"]
 
 
 # --- level-triggered: what to do about a document, whatever led here -------------------------------------------
 
 
-def _enter(rules: Rules, worker: Worker) -> Worker:
-    """Back to the start: give up a lease first, if leaving is to be seen at once."""
-    if worker.lease is None:
-        return at(worker, "create")
-    if rules.leave_at_once:
-        return at(worker, "leave")
-    return at(replace(worker, lease=None), "create")
+def _leaving(worker: Worker, pc: str, otherwise: str) -> Worker:
+    """Who has a lease gives it up first, at ``pc``: nobody is to wait for its TTL."""
+    return at(worker, otherwise if worker.lease is None else pc)
+
+
+def _enter(worker: Worker) -> Worker:
+    """Back to the start."""
+    return _leaving(worker, "leave", "create")
 
 
 def _closed(worker: Worker, outcome: str | None) -> Worker:
@@ -120,12 +84,12 @@ def _closed(worker: Worker, outcome: str | None) -> Worker:
 def _dispatch(rules: Rules, worker: Worker, text: str | None, missing: tuple[str, ...] = ()) -> Worker:
     """Decide by what the document says now."""
     if text is None:
-        return _enter(rules, worker)
+        return _enter(worker)
     document = docs.parse(text)
     if document.status == CLOSED:
         return _closed(worker, document.outcome)
     if document.status == SETUP:
-        if rules.owned_slots and document.creator == worker.id:
+        if document.creator == worker.id:
             return at(worker, "counter")
         return at(worker, "wait", seen=text)
     rank = rank_in(rules, worker, document)
@@ -137,8 +101,9 @@ def _dispatch(rules: Rules, worker: Worker, text: str | None, missing: tuple[str
     if missing:
         return at(worker, "destroy", seen=text, version=document.version)
     if document.status == FROZEN and not has_confirmed(rules, inside, document):
-        return _to_confirm(rules, inside, document)
-    pc = "peers" if document.status == JOINABLE else "wait_final"
+        pc = _to_confirm(worker, document)
+    else:
+        pc = "peers" if document.status == JOINABLE else "wait_final"
     return at(worker, pc, seen=text, version=document.version, rank=rank)
 
 
@@ -146,35 +111,38 @@ def _outside(rules: Rules, worker: Worker, text: str, document: Document, missin
     """The document is joinable, frozen or final, and this worker is not in it."""
     here = replace(worker, version=document.version)
     if worker.lease in missing:
-        return _enter(rules, worker)  # nobody can see it any more that asks to be let in
+        return _enter(worker)  # nobody can see it any more that asks to be let in
     if worker.lease not in (None, (waiter_key if document.status == FINAL else keep_alive)(rules, here)):
-        return _enter(rules, worker)
+        return _enter(worker)
     if document.status == FINAL and not docs.covered(document):
         return at(worker, "destroy", seen=text, version=document.version)
     foreign = is_foreign(rules, document)
     if document.status == FINAL or (foreign and docs.size(document)):
         return at(worker, "alive", seen=text, version=document.version)
     if document.status == JOINABLE and docs.size(document) < rules.max_workers and not foreign:
-        pc = "register" if rules.early_lease and worker.lease is None else _to_join(rules, document, missing)
-        return at(worker, pc, seen=text, version=document.version)
+        return at(worker, _to_join(worker, document, missing), seen=text, version=document.version)
     return at(worker, "wait", seen=text)
 
 
-def _to_join(rules: Rules, document: Document, missing: tuple[str, ...] = ()) -> str:
+def _to_join(worker: Worker, document: Document, missing: tuple[str, ...] = ()) -> str:
     """A worker's keep-alive asks the leader to let it in; where there is none, it joins by itself."""
-    if not rules.led or docs.leader(document) is None:
+    if worker.lease is None:
+        return "register"
+    if docs.leader(document) is None:
         return "join"
     return "destroy" if missing else "peers"
 
 
-def _to_confirm(rules: Rules, worker: Worker, document: Document) -> Worker:
+def _to_confirm(worker: Worker, document: Document) -> str:
     """All say that they have seen the version frozen, and the leader writes it down when all have."""
-    pc = "confirm" if rules.early_lease else "keep_alive"
-    if rules.led and not leads(rules, worker, document):
-        pc = "wait_final" if worker.pc == "wait_final" else "ready"
-    elif rules.led and len(document.owners or ()) > 1:
-        pc = "wait_final"
-    return at(worker, pc, seen=worker.seen, version=worker.version, rank=worker.rank)
+    if leads(worker, document):
+        return "wait_final" if len(document.owners or ()) > 1 else "confirm"
+    return "wait_final" if worker.pc == "wait_final" else "ready"
+
+
+def _to_announce(worker: Worker) -> str:
+    """Who waits has a lease, so that it counts no longer when it is gone."""
+    return "queue" if worker.lease is None else "announce"
 
 
 def _lead(rules: Rules, worker: Worker, crowd: tuple[str, ...]) -> Worker:
@@ -187,51 +155,56 @@ def _lead(rules: Rules, worker: Worker, crowd: tuple[str, ...]) -> Worker:
     return at(worker, "join", seen=worker.seen, version=worker.version, rank=worker.rank, guests=guests)
 
 
+def _all_confirmed(rules: Rules, worker: Worker, document: Document) -> bool:
+    return docs.covered(document) and has_confirmed(rules, worker, document)
+
+
 def _met(rules: Rules, worker: Worker, document: Document) -> Worker:
     """The document is final and this worker has a slot in it."""
-    if rules.idempotent_confirm and not (docs.covered(document) and has_confirmed(rules, worker, document)):
+    if not _all_confirmed(rules, worker, document):
         return at(worker, "destroy", seen=worker.seen, version=worker.version)
-    mixed = rules.owned_slots and len(document.owners or ()) < docs.size(document)
+    mixed = is_mixed(document)
     member = at(worker, MEMBER, version=worker.version, rank=worker.rank, world=docs.size(document), mixed=mixed)
     if document.address:
         return replace(member, address=document.address)
     return introduce(member) if rules.bootstrap else member
 
 
-def _on_monitor(rules: Rules, worker: Worker, text: str | None, missing: tuple[str, ...] = ()) -> Worker:
-    """A waiting worker looks at the version that it waits behind."""
-    if is_expected(worker, read(text), FINAL):
-        return at(worker, "destroy" if missing else "alive", seen=text, version=worker.version)
-    return _dispatch(rules, worker, text)
-
-
 # --- one function per reply -------------------------------------------------------------------------------------
-
-
-def _now(reply: Reply) -> str | None:
-    """What the document is after a compare-and-swap, or after a refusal of one."""
-    return reply.value if isinstance(reply, Failed) and reply.code == COMPARE_FAILED else value_in(reply)
 
 
 def _missing(reply: Reply) -> tuple[str, ...]:
     return reply.missing if isinstance(reply, Snapshot) else ()
 
 
+def _read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return _dispatch(rules, worker, value_in(reply))
+
+
+def _swapped(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Whether a compare-and-swap was carried out or refused: its reply tells what is there now."""
+    if isinstance(reply, Failed) and reply.code == COMPARE_FAILED:
+        return _dispatch(rules, worker, reply.value)
+    return _read(rules, worker, reply)
+
+
+def _woken(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    if isinstance(reply, Snapshot) and reply.crowd:
+        return _lead(rules, worker, reply.crowd)
+    return _dispatch(rules, worker, value_in(reply), _missing(reply))
+
+
 def _create(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return at(worker, "counter" if isinstance(reply, Done) else "read")
 
 
-def _last_number(rules: Rules, count: int, index: int) -> int:
-    """Somebody may have made the counter anew, from 0: numbers that were used before that are below its index."""
-    return max(count, index) if rules.counter_restored else count
-
-
 def _counter(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Somebody may have made the counter anew, from 0: numbers that were used before that are below its index."""
     if isinstance(reply, Failed):
-        return at(worker, "recount", version=reply.index) if rules.counter_restored else at(worker, "fatal")
+        return at(worker, "recount", version=reply.index)
     number = number_in(reply)
     assert isinstance(reply, Done)
-    return at(worker, "bump", seen=str(number), version=_last_number(rules, number, reply.index) + 1)
+    return at(worker, "bump", seen=str(number), version=max(number, reply.index) + 1)
 
 
 def _recount(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -239,47 +212,28 @@ def _recount(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _bump(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    if isinstance(reply, Done):
-        return at(worker, "register" if rules.led else "mkdir", version=worker.version)
-    return at(worker, "read" if rules.races_not_fatal else "fatal")
+    return _numbered(worker) if isinstance(reply, Done) else _overtaken(worker)
 
 
-def _mkdir(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    if isinstance(reply, Failed) and not (rules.races_not_fatal and reply.code == ALREADY_EXISTS):
-        return _enter(rules, worker)
-    return at(worker, "publish", version=worker.version)
+def _numbered(worker: Worker) -> Worker:
+    """The creator is the first participant: it has its keep-alive before the version is open."""
+    return at(worker, "register", version=worker.version)
 
 
-def _publish(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return _dispatch(rules, worker, _now(reply))
+def _overtaken(worker: Worker) -> Worker:
+    """A lost race is nobody's fault: look again."""
+    return at(worker, "read")
 
 
 def _register(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    pc = "publish" if worker.seen is None else _to_join(rules, docs.parse(worker.seen))
-    return at(replace(worker, lease=keep_alive(rules, worker)), pc, seen=worker.seen, version=worker.version)
+    leased = replace(worker, lease=keep_alive(rules, worker))
+    pc = "publish" if worker.seen is None else _to_join(leased, docs.parse(worker.seen))
+    return at(leased, pc, seen=worker.seen, version=worker.version)
 
 
 def _join(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    if isinstance(reply, Done):
-        return _dispatch(rules, replace(worker, rank=docs.size(docs.parse(seen_text(worker)))), reply.value)
-    return _refused(rules, worker, reply)
-
-
-def _refused(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """A compare-and-swap did not go through: the refusal tells what is there instead.
-
-    Only where slots have no owners must the worker remember which one it took.
-    """
-    kept = {} if rules.owned_slots else {"version": worker.version, "rank": worker.rank}
-    return _dispatch(rules, at(worker, "read", **kept), _now(reply))
-
-
-def _freeze(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return _dispatch(rules, worker, reply.value) if isinstance(reply, Done) else _refused(rules, worker, reply)
-
-
-def _keep_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return at(worker, "confirm", seen=worker.seen, version=worker.version, rank=worker.rank)
+    """It need not remember its place: the document names the owner of each, also after a lost reply."""
+    return _swapped(rules, worker, reply)
 
 
 def _ready(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -288,9 +242,8 @@ def _ready(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _confirm(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    if isinstance(reply, Done):
-        return _dispatch(rules, replace(worker, lease=keep_alive(rules, worker)), reply.value)
-    return _refused(rules, worker, reply)
+    """Nor that it has confirmed: the document lists its keep-alive."""
+    return _swapped(rules, worker, reply)
 
 
 def _alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -302,15 +255,22 @@ def _alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
         return at(worker, "foreign", seen=worker.seen, version=worker.version)
     if worker.id in (document.waiters or ()):
         return at(worker, "monitor", seen=worker.seen, version=worker.version)
-    pc = "queue" if rules.counted_once and worker.lease is None else "announce"
-    return at(worker, pc, seen=worker.seen, version=worker.version)
+    return at(worker, _to_announce(worker), seen=worker.seen, version=worker.version)
 
 
-def _on_foreign(rules: Rules, worker: Worker, text: str | None, missing: tuple[str, ...]) -> Worker:
-    """Workers with other bounds are in the way: until one of them is gone, or all have outlived a TTL."""
-    if missing:
-        return at(worker, "destroy", seen=text, version=worker.version)
+def _on_monitor(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """A waiting worker looks at the version that it waits behind."""
+    text = value_in(reply)
+    if is_expected(worker, read(text), FINAL):
+        return at(worker, "destroy" if _missing(reply) else "alive", seen=text, version=worker.version)
     return _dispatch(rules, worker, text)
+
+
+def _on_foreign(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Workers with other bounds are in the way: until one of them is gone, or all have outlived a TTL."""
+    if _missing(reply):
+        return at(worker, "destroy", seen=value_in(reply), version=worker.version)
+    return _read(rules, worker, reply)
 
 
 def _queue(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -320,13 +280,11 @@ def _queue(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 def _announce(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if isinstance(reply, Done):
         return at(worker, "monitor", seen=reply.value, version=worker.version)
-    return _refused(rules, worker, reply)
+    return _swapped(rules, worker, reply)
 
 
 def _destroy(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    if isinstance(reply, Done):
-        return _enter(rules, worker)
-    return _dispatch(rules, at(worker, "read"), _now(reply))
+    return _enter(worker) if isinstance(reply, Done) else _swapped(rules, worker, reply)
 
 
 def _leave(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -345,8 +303,6 @@ def _await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     assert isinstance(reply, Snapshot)
     if reply.found:
         return replace(worker, pc=MEMBER, seen=None)
-    if not rules.address_watched:
-        return worker if reply.value is None else replace(worker, pc=MEMBER, seen=None)
     document = read(reply.value)
     if document is not None and document.status == CLOSED:
         return _closed(worker, document.outcome)
@@ -355,14 +311,15 @@ def _await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return reenter(rules, worker, worker.id)
 
 
-def _wait(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return _dispatch(rules, worker, value_in(reply))
+def _nothing_to_close(worker: Worker) -> Worker:
+    """A run can be closed before it has a document."""
+    return replace(worker, pc="close_create")
 
 
 def _close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     text = value_in(reply)
     if text is None:
-        return replace(worker, pc="close_create" if rules.closing_always_closes else "fatal")
+        return _nothing_to_close(worker)
     document = docs.parse(text)
     if document.status == CLOSED:
         return _closed(worker, document.outcome)
@@ -375,38 +332,21 @@ def _close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _closed(worker, worker.outcome) if isinstance(reply, Done) else replace(worker, pc="close_read", seen=None)
 
 
-def _reads(
-    decide: Callable[[Rules, Worker, str | None], Worker],
-) -> Callable[[Rules, Worker, Reply], Worker]:
-    return lambda rules, worker, reply: decide(rules, worker, value_in(reply))
-
-
-def _waits(
-    decide: Callable[[Rules, Worker, str | None, tuple[str, ...]], Worker],
-) -> Callable[[Rules, Worker, Reply], Worker]:
-    def react(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-        if isinstance(reply, Snapshot) and reply.crowd:
-            return _lead(rules, worker, reply.crowd)
-        return decide(rules, worker, value_in(reply), _missing(reply))
-
-    return react
-
-
 # --- the table -----------------------------------------------------------------------------------------------------
 
 
 TABLE: dict[str, Row] = {
     "create": Row(
         "Create",
-        lambda r, w: Create(active(r), setup_text(r, w), r.setup_ttl),
+        lambda r, w: Create(active(r), setup_text(w), r.setup_ttl),
         _create,
         "trying to start a new version",
     ),
-    "read": Row("Read", wants.get, _reads(_dispatch), "looking at the current version"),
+    "read": Row("Read", wants.get, _read, "looking at the current version"),
     "wait": Row(
         "Wait",
         lambda r, w: Await(active(r), seen_text(w)),
-        _wait,
+        _read,
         "waiting until the version in the making can be joined",
     ),
     "counter": Row("ReadCounter", lambda r, w: Get(counter(r)), _counter, "reading the version counter"),
@@ -417,10 +357,7 @@ TABLE: dict[str, Row] = {
         "making the version counter, above every number that was ever used",
     ),
     "bump": Row("Bump", wants.bump, _bump, "taking the next version number"),
-    "mkdir": Row(
-        "MakeDirectory", lambda r, w: Mkdir(directory(r, w.version)), _mkdir, "making the version's directory"
-    ),
-    "publish": Row("Publish", wants.publish, _publish, "opening the version for joining"),
+    "publish": Row("Publish", wants.publish, _swapped, "opening the version for joining"),
     "register": Row(
         "Register",
         lambda r, w: Put(keep_alive(r, w), w.id, r.keep_alive_ttl),
@@ -428,17 +365,11 @@ TABLE: dict[str, Row] = {
         "leasing a keep-alive before joining",
     ),
     "join": Row("Join", wants.join, _join, "joining"),
-    "peers": Row("AwaitPeers", wants.await_change, _waits(_dispatch), "waiting for peers"),
-    "freeze": Row("Freeze", wants.freeze, _freeze, "ending the last call"),
-    "keep_alive": Row(
-        "KeepAlive",
-        lambda r, w: Put(keep_alive(r, w), "", r.keep_alive_ttl),
-        _keep_alive,
-        "leasing a keep-alive before confirming",
-    ),
+    "peers": Row("AwaitPeers", wants.await_change, _woken, "waiting for peers"),
+    "freeze": Row("Freeze", wants.freeze, _swapped, "ending the last call"),
     "ready": Row("Ready", wants.ready, _ready, "saying that it has seen the version frozen"),
     "confirm": Row("Confirm", wants.confirm, _confirm, "confirming"),
-    "wait_final": Row("AwaitFinal", wants.await_change, _waits(_dispatch), "waiting for confirmations"),
+    "wait_final": Row("AwaitFinal", wants.await_change, _woken, "waiting for confirmations"),
     "queue": Row(
         "Queue", lambda r, w: Put(waiter_key(r, w), w.id, r.keep_alive_ttl), _queue, "leasing a place in the queue"
     ),
@@ -446,9 +377,9 @@ TABLE: dict[str, Row] = {
     "alive": Row(
         "CheckAlive", lambda r, w: List(directory(r, w.version)), _alive, "checking that all members are alive"
     ),
-    "monitor": Row("Monitor", wants.await_change, _waits(_on_monitor), "waiting for the running version to end"),
+    "monitor": Row("Monitor", wants.await_change, _on_monitor, "waiting for the running version to end"),
     "foreign": Row(
-        "AwaitOthers", wants.await_change, _waits(_on_foreign), "waiting whether workers with other bounds are alive"
+        "AwaitOthers", wants.await_change, _on_foreign, "waiting whether workers with other bounds are alive"
     ),
     "destroy": Row("Destroy", lambda r, w: Cad(active(r), seen_text(w)), _destroy, "removing a version that is void"),
     "publish_address": Row(
@@ -467,7 +398,6 @@ TABLE: dict[str, Row] = {
 """The worker's table: state of the machine -> request, reaction, description."""
 
 
-@replaceable
 def table(rules: Rules) -> Mapping[str, Row]:
     return TABLE
 
@@ -500,23 +430,16 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
     return at(worker, "mismatch", seen=worker.seen, version=worker.version)
 
 
-@replaceable
 def deadline(rules: Rules, worker: Worker) -> Worker:
     """The time for the whole rendezvous is up: leave no trace, then give up (at once if that takes too long, too)."""
-    if worker.pc == "await_address" and not rules.address_watched:
-        return replace(worker, pc="fatal")
-    if worker.lease is not None and rules.leave_at_once and worker.pc != "withdraw":
-        return at(worker, "withdraw")
-    return at(replace(worker, lease=None), "timed_out")
+    return Worker(worker.id, "timed_out") if worker.pc == "withdraw" else _leaving(worker, "withdraw", "timed_out")
 
 
-@replaceable
 def fresh(rules: Rules, new_id: str) -> Worker:
     """A worker that has done nothing yet."""
     return Worker(new_id, "read")
 
 
-@replaceable
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     """A member starts over (its agent called next_rendezvous again), under a new id.
 
@@ -524,7 +447,7 @@ def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     among the waiting; once it is gone, nothing ever tells them (L-W).
     """
     again = replace(worker, id=new_id, lease=None if worker.mixed else worker.lease)
-    return at(again, "read") if again.lease is None else _enter(rules, again)
+    return at(again, "read") if again.lease is None else _enter(again)
 
 
 def lacks_address(worker: Worker) -> bool:
@@ -542,9 +465,9 @@ def publishes_in_store(worker: Worker) -> bool:
     return worker.mixed and worker.rank == 0
 
 
-def introduce(worker: Worker) -> Worker:
-    """A member goes on to agree on the address of rank 0."""
-    return replace(worker, pc="publish_address" if worker.rank == 0 else "await_address")
+def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
+    """As what it may end the job when its attempt is over. Only a member decides: who gives up closes nothing."""
+    return (SUCCEEDED, FAILED) if worker.pc == MEMBER else ()
 
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
@@ -552,12 +475,11 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
     return at(worker, "close_read", version=worker.version if outcome else None, outcome=outcome)
 
 
-@replaceable
 def notice(rules: Rules, worker: Worker, text: str | None) -> Worker:
     """A member has looked at the document. Once it has seen its version closed, nothing calls it back to meet again,
     also when the closed mark has run out; but for a job that has failed there is nothing to finish."""
     document = read(text)
-    if worker.pc != MEMBER or not rules.closed_expires or document is None or document.outcome == FAILED:
+    if worker.pc != MEMBER or document is None or document.outcome == FAILED:
         return worker
     return at(worker, "closed", version=worker.version) if is_expected(worker, document, CLOSED) else worker
 
@@ -571,10 +493,9 @@ def waits_in_vain(worker: Worker, text: str | None) -> bool:
     return document.outcome == FAILED or document.version != worker.version
 
 
-@replaceable
 def cut_off(rules: Rules, worker: Worker) -> Worker:
-    """Etcd could not be reached for a while, and some request has failed: it is repeated."""
-    return worker if rules.tireless_leases else replace(worker, lease=None)
+    """Etcd could not be reached for a while, and some request has failed: it is repeated, and so is a renewal."""
+    return worker
 
 
 def crash(worker: Worker) -> Worker:
@@ -593,15 +514,6 @@ def reason(rules: Rules, worker: Worker) -> str:
     """What the worker waits for, for logs, errors and status pages."""
     if worker.pc in ("foreign", "mismatch"):
         return _wrong_bounds(rules, docs.parse(seen_text(worker)))
-    if worker.pc in ENDED:
-        return worker.pc
-    about = table(rules)[worker.pc].about
-    if worker.pc in ("wait", "peers", "wait_final") and worker.seen is not None:
-        document = docs.parse(worker.seen)
-        if worker.pc == "wait":
-            return _wrong_bounds(rules, document) if is_foreign(rules, document) else about
-        if worker.pc == "peers":
-            return f"{about}: {docs.size(document)} of {rules.min_workers} to {rules.max_workers} are in"
-        confirmed = len(set(document.keep_alives or ()))
-        return f"{about}: {confirmed} of {docs.size(document)} have confirmed version {document.version}"
-    return about
+    if worker.pc == "wait" and (document := read(worker.seen)) and is_foreign(rules, document):
+        return _wrong_bounds(rules, document)
+    return progress(rules, worker, table(rules))

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
-from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Compacted, Request, Revoke, Store, Txn
+from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
@@ -91,10 +91,6 @@ def initial(config: Config) -> State:
     return State(Etcd(), workers, config.budget, History())
 
 
-GIVEN_UP = ("timed_out", "mismatch")
-"""Ends of an attempt of which nobody else need know."""
-
-
 def moves(config: Config, store: Etcd, worker: Worker) -> tuple[Move, ...]:
     """All steps of one worker on this store, whatever the budget."""
     rules = rules_of(config, worker)
@@ -102,10 +98,8 @@ def moves(config: Config, store: Etcd, worker: Worker) -> tuple[Move, ...]:
         return (Move("Restart", store, machine.fresh(next_id(worker)), "restarts"),)
     if worker.pc == machine.MEMBER:
         found = list(_of_member(rules, store, worker))
-    elif worker.pc in GIVEN_UP and not rules.members_decide:
-        return (Move("CloseForAll", store, machine.start_closing(worker)),)
     elif worker.pc in machine.ENDED:
-        return ()
+        return tuple(_decisions(rules, store, worker))
     else:
         found = list(_of_seeker(rules, store, worker))
     if worker.pc == "grant":
@@ -114,11 +108,15 @@ def moves(config: Config, store: Etcd, worker: Worker) -> tuple[Move, ...]:
     return tuple(found)
 
 
+def _decisions(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+    for outcome in machine.outcomes(rules, worker):
+        action = {SUCCEEDED: "Succeed", FAILED: "FailForGood", "": "CloseForAll"}[outcome]
+        yield Move(action, store, machine.start_closing(worker, outcome), "closes" if outcome else None)
+
+
 def _of_member(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
     yield Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), "rejoins")
-    if rules.members_decide:
-        yield Move("Succeed", store, machine.start_closing(worker, SUCCEEDED), "closes")
-        yield Move("FailForGood", store, machine.start_closing(worker, FAILED), "closes")
+    yield from _decisions(rules, store, worker)
     noticed = machine.notice(rules, worker, store.keys.below(machine.run(rules)))
     if noticed != worker:
         yield Move("SeeClosed", store, noticed)

@@ -19,8 +19,8 @@ from rallypoint.live.record import MEET, Attempt, History, Record
 from rallypoint.live.replay import asking
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.system import Step
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.explorer import Code
 from rallypoint.model.walks import Graph

@@ -16,7 +16,7 @@ from rallypoint.model.etcd.system import Config
 from rallypoint.model.etcd.worker import HARDENING
 from rallypoint.model.walks import follow
 from rallypoint.tla.manifest import changed, load_manifest, select
-from rallypoint.tla.twin_etcd import MODULE, model_config
+from rallypoint.tla.twin_etcd import MODULE, MODULES, model_config
 
 MOST = 500  # steps
 
@@ -62,7 +62,7 @@ def loads(text: str) -> Chosen:
 def configuration(chosen: Chosen) -> Config:
     """The system that the path leads through. Raises UnusableError if there is none."""
     (entry,) = select(load_manifest(), [chosen.model])
-    if entry.module != MODULE:
+    if entry.module not in MODULES:
         raise UnusableError(f"no paths through {entry.name}", entry.module, f"choose one of module {MODULE}")
     return model_config(changed(entry, chosen.set))
 

@@ -15,10 +15,10 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import HARDENING, Rules, upstream
 from rallypoint.model.etcd.store import Reply, Request, Store
 from rallypoint.model.etcd.system import Budget, Config
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.spec.etcd import INVARIANTS
 from rallypoint.tla.trace_etcd import ETCD

@@ -16,7 +16,6 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import system
-from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import (
     Await,
     Delete,
@@ -31,6 +30,7 @@ from rallypoint.model.etcd3.store import (
     Txn,
 )
 from rallypoint.model.etcd3.system import Budget, Config, History, State
+from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.spec.etcd3 import INVARIANTS
 from rallypoint.tla.trace_etcd3 import ETCD3

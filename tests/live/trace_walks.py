@@ -8,9 +8,9 @@ from __future__ import annotations
 import random
 
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config, Step
+from rallypoint.model.etcd.variants import machine
 from rallypoint.tla.trace import Item, Trace
 
 BUDGET = Budget(lost_replies=1, expiries=1, lost_leases=1, rejoins=2, closes=1, deadlines=1, early_wakes=1)

@@ -30,7 +30,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.system import Config
 from rallypoint.model.walks import Graph, Transition, covering, follow
 from rallypoint.tla.manifest import load_manifest
-from rallypoint.tla.twin_etcd import MODULE, model_config
+from rallypoint.tla.twin_etcd import MODULES, model_config
 
 WORKERS = 2
 REPLAYING = 300.0  # seconds for one walk
@@ -122,7 +122,7 @@ def configurations(large: bool = True) -> dict[str, Config]:
     """
     found: dict[str, Config] = {}
     for entry in load_manifest():
-        if entry.module != MODULE or entry.constants["N"] != WORKERS or entry.expected.verdict != "holds":
+        if entry.module not in MODULES or entry.constants["N"] != WORKERS or entry.expected.verdict != "holds":
             continue
         config = model_config(entry)
         if config.theirs or config.rules.bootstrap or config.rules.reread:

@@ -25,9 +25,9 @@ from rallypoint.live.proxy import Exchange, Fault, FaultProxy, _Reader
 from rallypoint.live.record import ASK, LEASE, MEET, Attempt, History, Met, Record
 from rallypoint.live.replay import asking, ways
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules, active, counter
 from rallypoint.model.etcd.store import Reply, Request
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 
 _OURS = re.compile(r"/(active_version|version_counter|v_\d+(/(alive|waiter|rank)_[^/]+)?)")

@@ -20,7 +20,7 @@ from rallypoint.model.etcd import rules, system
 MODULES: Mapping[str, ModuleType] = {
     "rules": rules,
     "system": system,
-    "invariants": rallypoint.spec.etcd,
+    "etcd": rallypoint.spec.etcd,
 }
 FAULTS = tuple(field.name for field in fields(system.Budget))
 STEPS = 60
@@ -34,7 +34,7 @@ def job_machine(
     Each job draws some of the ``faults``.
     """
     rules, system = modules["rules"], modules["system"]
-    invariants = modules["invariants"].INVARIANTS
+    invariants = modules["etcd"].INVARIANTS
 
     @st.composite
     def configs(draw: st.DrawFn) -> Any:

@@ -11,10 +11,10 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import HARDENING, Rules, upstream
 from rallypoint.model.etcd.store import Done
 from rallypoint.model.etcd.system import Budget, Config
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.explorer import Code, Exploration, Explorer
 from rallypoint.model.job import FAILED, SUCCEEDED
@@ -87,7 +87,7 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 ALL = tuple(
     config
     for config in manifest.load_manifest()
-    if config.module == twin.MODULE and not config.name.startswith("reach-")  # which speak of formulas of TLA+ only
+    if config.module in twin.MODULES and not config.name.startswith("reach-")  # which speak of formulas of TLA+ only
 )
 
 

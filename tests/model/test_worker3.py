@@ -153,7 +153,7 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 
 # --- the manifest -------------------------------------------------------------------------------------------------
 
-ALL = tuple(config for config in manifest.load_manifest() if config.module == twin3.MODULE)
+ALL = tuple(config for config in manifest.load_manifest() if config.module in twin3.MODULES)
 
 
 def long(states: int) -> list[pytest.MarkDecorator]:

@@ -6,19 +6,22 @@ fair steps), ``contracts`` (each function by itself), ``hypothesis`` (jobs that 
 
 from __future__ import annotations
 
+import json
 import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from mutate import Mutant, TlaMutant, planted
+from rallypoint.cli.check.mutants import MATRIX
 from rallypoint.spec.etcd import LIVENESS
-from rallypoint.tla import SPEC_DIR, manifest, tlc
+from rallypoint.tla import manifest, tlc, twin_etcd
 from rallypoint.tla.graph import Graph
-from rallypoint.tla.twin import TTLS_RUN_OUT, model_graph
+from rallypoint.tla.twin import TTLS_RUN_OUT
 
 LAYERS = ("graph", "counts", "invariants", "contracts", "hypothesis")
 CONTRACT_EXAMPLES = 30
@@ -77,7 +80,10 @@ def configs() -> list[manifest.Config]:
     quiet = {**base.constants, "LostReplies": 0}
 
     def small(rules: str, constants: Constants) -> manifest.Config:
-        return replace(base, name=f"{rules} {constants}", constants={**quiet, **constants})
+        config = replace(base, name=f"{rules} {constants}", constants={**quiet, **constants})
+        space = twin_etcd.model_config(config)
+        replaced = twin_etcd.replaced(space.rules, mixed=bool(space.theirs))
+        return replace(config, module="RendezvousVariants", replaced=replaced)
 
     upstream = [small("upstream", {"Rules": UPSTREAM_RULES, **constants}) for constants in UPSTREAM]
     return [
@@ -108,9 +114,10 @@ def judge_model(mutant: Mutant | None, rights: list[Right]) -> Outcome:
         with planted(mutant) as modules:
             for right in rights:
                 (_explore if right.config.specification == "Spec" else _fair)(modules, right, outcome)
-            for verdict in _contracts(modules):
-                outcome.setdefault("contracts", verdict)
-                break
+                if len(outcome) == 3:  # all that a space can tell
+                    break
+            if mutant is None or mutant.module in ("document", "store"):  # no contract calls another module
+                outcome.update(("contracts", verdict) for verdict in islice(_contracts(modules), 1))
             _jobs(modules, outcome)
     except Exception as error:  # a mutant may fail anywhere, at import too
         for layer in LAYERS:
@@ -155,7 +162,7 @@ def _fair(modules: dict[str, ModuleType], right: Right, outcome: Outcome) -> Non
             ttls=TTLS_RUN_OUT[formula],
             max_states=2 * len(right.graph.states),
         )
-        graph = model_graph(config, modules["twin_etcd"].tla_state, formula)
+        graph = modules["twin"].model_graph(config, modules["twin_etcd"].tla_state, formula)
     except Exception as error:
         for layer in ("graph", "counts", "invariants"):
             outcome.setdefault(layer, f"{type(error).__name__} in '{right.config.name}'")
@@ -204,15 +211,21 @@ def _jobs(modules: dict[str, ModuleType], outcome: Outcome) -> None:
         outcome.setdefault("hypothesis", str(error).partition(" violated")[0] or type(error).__name__)
 
 
-def judge_tla(mutant: TlaMutant | None, rights: list[Right]) -> Outcome:
+def _told_before(mutant: TlaMutant) -> str:
+    """Where the stored matrix has it told: each space costs a JVM, so that one is tried first."""
+    stored = json.loads(MATRIX.read_text(encoding="utf-8"))["mutants"]
+    return next((one["told"].get("graph", "") for one in stored if one["name"] == mutant.name), "")
+
+
+def judge_tla(mutant: TlaMutant, rights: list[Right]) -> Outcome:
     """TLC on the mutated specification against the right graph: its verdict, its counts, its edges."""
     outcome: Outcome = {}
     with tempfile.TemporaryDirectory(prefix="rallypoint-mutant-") as place:
-        text = mutant.text() if mutant else (SPEC_DIR / "Rendezvous.tla").read_text(encoding="utf-8")
-        Path(place, "Rendezvous.tla").write_text(text, encoding="utf-8")
-        for right in rights:
-            job = replace(right.config.job(), spec_dir=Path(place), timeout_s=30.0)
-            result, graph = tlc.state_graph(job)
+        for name, text in mutant.texts().items():
+            Path(place, f"{name}.tla").write_text(text, encoding="utf-8")
+        for right in sorted(rights, key=lambda it: it.config.name not in _told_before(mutant)):
+            result, graph = tlc.state_graph(replace(right.config.job(), spec_dir=Path(place)))
+            assert result.states, f"{mutant.name}: TLC did not start, which is no kill: {result.reason}"
             if result.verdict != "holds":
                 outcome.setdefault("invariants", f"{result.violates or result.reason} in '{right.config.name}'")
             counts = (result.states, result.edges, result.depth)

@@ -27,6 +27,7 @@ import rallypoint.model.etcd.fair
 import rallypoint.spec.etcd
 import rallypoint.tla.twin_etcd
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.modules import sources
 
 MODEL_DIR = Path(rallypoint.model.__path__[0])
 CONTRACTS_DIR = Path(__file__).parent.parent / "model"
@@ -47,6 +48,7 @@ MUTATED = {
         )
     },
     "fair": "fair.py",
+    "relation": "relation.py",
 }
 """The mutated modules, and their files in ``MODEL_DIR``."""
 
@@ -54,17 +56,17 @@ THOROUGH = {
     "system._forget",  # the floor of the version numbers
     "participant.is_foreign",  # bounds
     "wants.await_address",
-    "wants.closed_ttl",
     "worker._on_foreign",
-    "worker._last_number",
-    "worker.cut_off",
-    "worker.introduce",
+    "worker._counter",
+    "pytorch.cut_off",
+    "participant.introduce",
     "worker.notice",  # a member that sees its version closed
     "worker.reenter",  # mixed groups
     "system.told",
 }
 
 RELOADED = (
+    "rallypoint.model.relation",
     "rallypoint.model.etcd.document",
     "rallypoint.model.etcd.store",
     "rallypoint.model.etcd.rules",
@@ -74,12 +76,14 @@ RELOADED = (
     "rallypoint.model.etcd.wants",
     "rallypoint.model.etcd.worker",
     "rallypoint.model.etcd.pytorch",
+    "rallypoint.model.etcd.variants",
     "rallypoint.model.etcd.system",
     "rallypoint.model.fair",
     "rallypoint.model.etcd.fair",
     "rallypoint.model.explorer",
     "rallypoint.spec.etcd",
     "rallypoint.spec.liveness",
+    "rallypoint.tla.twin",
     "rallypoint.tla.twin_etcd",
     "document_contracts",
     "etcd_contracts",
@@ -259,86 +263,79 @@ def _place(name: str, module: ModuleType | None) -> None:
 
 @dataclass(frozen=True)
 class TlaMutant:
-    """A text that occurs once in Rendezvous.tla, and what stands there instead."""
+    """A text that occurs once in Rendezvous.tla and the modules that build on it, and what stands there instead."""
 
     name: str
     old: str
     new: str
 
-    def text(self) -> str:
-        source = (SPEC_DIR / "Rendezvous.tla").read_text(encoding="utf-8")
-        assert source.count(self.old) == 1, f"{self.name}: {source.count(self.old)} places"
-        return source.replace(self.old, self.new)
+    def texts(self) -> dict[str, str]:
+        right = sources(SPEC_DIR, "RendezvousVariants")
+        places = "".join(right.values()).count(self.old)
+        assert places == 1, f"{self.name}: {places} places"
+        return {name: text.replace(self.old, self.new) for name, text in right.items()}
 
 
 TLA_MUTANTS = (
     TlaMutant("Joined: freezes early", "j.size = MaxOf(x) THEN Frozen(j)", "j.size >= MinOf(x) THEN Frozen(j)"),
-    TlaMutant("ConfirmedBy: repetitions count", "~IdempotentConfirm(x) \\/ key \\notin Elements(d.keeps)", "TRUE"),
+    TlaMutant("ConfirmedBy: repetitions count", "key \\notin Elements(d.keeps)", "TRUE"),
     TlaMutant(
         "ConfirmedBy: count starts at 1", '!.status = "final", !.waiting = 0', '!.status = "final", !.waiting = 1'
     ),
-    TlaMutant("Announced: not once", "ELSE IF x.id \\in Elements(d.waiters) THEN d\n", "ELSE IF FALSE THEN d\n"),
+    TlaMutant("Announced: not once", "IF x.id \\in Elements(d.waiters) THEN d", "IF FALSE THEN d"),
     TlaMutant("RankOf: one more", "id => k <= m) - 1", "id => k <= m)"),
     TlaMutant(
         "Covered: at least",
         "Covered(d) == Cardinality(Elements(d.keeps)) = d.size",
         "Covered(d) == Cardinality(Elements(d.keeps)) <= d.size",
     ),
-    TlaMutant("Enter: keeps its lease", "ELSE IF LeaveAtOnce(x) THEN", "ELSE IF ~LeaveAtOnce(x) THEN"),
+    TlaMutant("Enter: keeps its lease", 'Leaving(x, "leave", "create")', 'Idle(x, "create")'),
     TlaMutant("Dispatch: ignores the missing", "ELSE IF missing # {} THEN Seeing", "ELSE IF FALSE THEN Seeing"),
-    TlaMutant("Hurried: only when frozen", 'd.status = "frozen" \\/ d.size >= MinOf(x)', 'd.status = "frozen"'),
+    TlaMutant("Hurried: only when frozen", ' \\/ (d.status = "joinable" /\\ d.size >= MinOf(x))', ""),
     TlaMutant("Gathered: waits for no confirmation", "id) \\in store.ready", "id) \\in store.keys"),
     TlaMutant("Readied: brings a lease back", "IF key \\in store.keys \\ store.ready", "IF key \\notin store.ready"),
-    TlaMutant("ToJoin: each for itself", 'IF ~Led(x) \\/ Owned(d) = <<>> THEN "join"', 'IF TRUE THEN "join"'),
-    TlaMutant("Apply: final keeps its TTL", 'Swap(x.seen, c, c.status # "final")', "Swap(x.seen, c, TRUE)"),
-    TlaMutant("Apply: bump from anything", "IF Counter(store.count) = x.seen", "IF store.count <= x.version"),
+    TlaMutant("ToJoin: each for itself", 'IF Leader(d) = None THEN "join"', 'IF TRUE THEN "join"'),
     TlaMutant(
-        "Bump: fatal",
-        'IF RacesNotFatal(w[i]) THEN "read" ELSE "fatal"',
-        'IF RacesNotFatal(w[i]) THEN "fatal" ELSE "read"',
+        "Apply: final keeps its TTL", "x.seen, d, Hurried(d, x))", 'x.seen, d, Hurried(d, x) \\/ x.pc = "confirm")'
     ),
+    TlaMutant(
+        "Apply: bump from anything",
+        'store.count = (IF r.op = "create" THEN NoCount ELSE r.m)',
+        'store.count <= (IF r.op = "create" THEN NoCount ELSE r.n)',
+    ),
+    TlaMutant("Bump: fatal", 'Overtaken(x) == At(x, "read")', 'Overtaken(x) == At(x, "fatal")'),
     TlaMutant("OwnsLastCall: the first", "x.rank = MinOf(x) - 1", "x.rank = 0"),
-    TlaMutant("Refused: rereads", "ELSE IF store.doc = NoDoc THEN Enter(x)\n    ELSE Phase", "ELSE Phase"),
+    TlaMutant("Refused: rereads", "IF d = NoDoc THEN StartOver(x) ELSE Phase", "Phase"),
     TlaMutant("LoseReply: even if nothing changed", "    /\\ store' # store\n", ""),
-    TlaMutant(
-        "Held: no grace for a new key",
-        'IF w[i].pc = "confirm" /\\ w[i].lease = None\n',
-        'IF w[i].pc = "confirm" /\\ FALSE\n',
-    ),
+    TlaMutant("Held: no grace for a new key", 'IF x.pc = "confirm" /\\ x.lease = None', "IF FALSE"),
     TlaMutant(
         "DocumentExpires: keeps the mark", "[store EXCEPT !.doc = NoDoc, !.ttl = FALSE]", "[store EXCEPT !.doc = NoDoc]"
     ),
-    TlaMutant("Foreign: never", "Foreign(x, d) == BoundsAgreed(x) /\\ d.bounds", "Foreign(x, d) == FALSE /\\ d.bounds"),
+    TlaMutant("Foreign: never", "Foreign(x, d) == d.bounds", "Foreign(x, d) == FALSE /\\ d.bounds"),
     TlaMutant(
         "OnForeign: waits on",
         'Seeing(x, "destroy", d) ELSE Dispatch(x, d, {})',
         "Seeing(x, x.pc, d) ELSE Dispatch(x, d, {})",
     ),
     TlaMutant("OthersHaveStayed: at any moment", "OthersHaveStayed(i) == Quiet /\\ ", "OthersHaveStayed(i) == "),
-    TlaMutant("Opened: other bounds", "THEN <<MinOf(x), MaxOf(x)>> ELSE None]", "THEN <<Min, Max>> ELSE None]"),
-    TlaMutant("Met: never mixed", "!.mixed = OwnedSlots(x) /\\ None", "!.mixed = FALSE /\\ None"),
+    TlaMutant(
+        "Opened: other bounds", "Joined(Joinable(x.version, Bounds(x))", "Joined(Joinable(x.version, <<Min, Max>>)"
+    ),
+    TlaMutant("Met: never mixed", "!.mixed = IsMixed(d)", "!.mixed = FALSE"),
     TlaMutant("Counted: the floor stays", "!.count = n, !.floor = IF n > @ THEN n ELSE @]", "!.count = n]"),
     TlaMutant("LastNumber: of the counter alone", "store.floor > store.count THEN", "FALSE THEN"),
     TlaMutant("Recount: from zero", "!.version = store.floor]", "!.version = 0]"),
-    TlaMutant("OnAddress: waits on", "/\\ missing = {} THEN [x EXCEPT !.seen = d]", "THEN [x EXCEPT !.seen = d]"),
-    TlaMutant(
-        "Apply: closed for ever",
-        "Swap(x.seen, ClosedOf(x.seen, x.outcome), ClosedExpires(x))",
-        "Swap(x.seen, ClosedOf(x.seen, x.outcome), FALSE)",
-    ),
+    TlaMutant("OnAddress: waits on", "/\\ Missing(x) = {} THEN [x EXCEPT", "THEN [x EXCEPT"),
+    TlaMutant("Apply: closed for ever", "ClosedOf(x.seen, x.outcome), ClosedTtl", "ClosedOf(x.seen, x.outcome), FALSE"),
     TlaMutant("Remember: closed for ever", "THEN [hist EXCEPT !.closed = FALSE] ELSE hist", "THEN hist ELSE hist"),
     TlaMutant(
         "SeeClosed: in any version",
-        'Expected(w[i], store.doc, "closed")\n    /\\ store.doc.outcome',
-        'store.doc.status = "closed"\n    /\\ store.doc.outcome',
+        '"member" /\\ IsDone(x)',
+        '"member" /\\ IsDone([x EXCEPT !.version = store.doc.version])',
     ),
-    TlaMutant(
-        "Standing: spares disturb",
-        "SparesParked(x) /\\ store.doc.size >= MaxOf(x)",
-        "FALSE /\\ store.doc.size >= MaxOf(x)",
-    ),
-    TlaMutant("CutOff: goes on", "IF x.pc \\notin Ended /\\ Reread(x) THEN Enter(x)", "IF FALSE THEN Enter(x)"),
-    TlaMutant("Reenter: leaves a mixed version at once", "!.lease = IF x.mixed THEN None ELSE @]", "!.lease = @]"),
+    TlaMutant("Standing: spares disturb", " /\\ HasRoom(x) THEN", " THEN"),
+    TlaMutant("CutOff: goes on", "TheirCutOff(x) == IF x.pc \\in Ended", "TheirCutOff(x) == IF TRUE"),
+    TlaMutant("Reenter: leaves a mixed version at once", "IF x.mixed \\/ x.lease", "IF x.lease"),
     TlaMutant("RunOut: at any moment", "RunOut == Quiet /\\ ", "RunOut == "),
     TlaMutant("LastCallEnds: at any moment", "LastCallEnds(i) == Quiet /\\ ", "LastCallEnds(i) == "),
     TlaMutant("MeetAgain: untold", "Standing(w[i]) > 0 /\\ MeetsAgain(i)", "MeetsAgain(i)"),

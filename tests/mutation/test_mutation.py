@@ -23,7 +23,7 @@ SAMPLE = (
     "document.confirm and-or 2",
     "store.enabled comparison 1",
     "worker._dispatch comparison 8",
-    "system.pay constant 1",
+    "relation.pay constant 1",
 )
 """Mutants of the model for the default run; one of the TLA+ is the sixth."""
 
@@ -49,7 +49,7 @@ def test_there_are_enough_mutants_and_each_changes_its_module() -> None:
     for mutant in mutants:
         compile(mutated(mutant), mutant.name, "exec")
     assert {f"{mutant.module}.{mutant.function}" for mutant in mutants} >= THOROUGH
-    assert all(mutant.text() for mutant in TLA_MUTANTS)
+    assert all(mutant.texts() for mutant in TLA_MUTANTS)
 
 
 def test_the_documented_example_plants_something() -> None:

@@ -53,19 +53,25 @@ def test_whose_line_is_whose() -> None:
     address = Budget(crashes=1, deadlines=1)
     met = [Config(ours, 2, budget) for budget in (*faults, Budget(lost_runs=1))]
     met.append(Config(ours, 2, Budget(), others=(1,), other_bounds=(2, 2)))
-    assert lines(*met, Config(Rules(2, 2, bootstrap=True), 2, address)) == set(worker.TABLE) - {"mkdir", "keep_alive"}
+    assert lines(*met, Config(Rules(2, 2, bootstrap=True), 2, address)) == set(worker.TABLE)
     met = [Config(theirs, 2, budget) for budget in faults]
     assert lines(*met, Config(upstream(Rules(2, 2, bootstrap=True)), 2, address)) == set(pytorch.TABLE)
 
 
-def test_every_action_of_the_spec_names_its_function_and_where_it_comes_from() -> None:
-    named = dict.fromkeys(re.findall(r"^    \\/ (?:\\E i \\in Slots : )?(\w+)(?:\(i\))?$", SPEC, re.M))
-    groups = {"Progress", "Mishap"}
-    actions = [*(set(named) - groups), "LastCallEnds", "RunOut", "MeetAgain"]
-    assert {row.action for row in system.LINES.values()} < set(actions)
-    for action in actions:
-        about = re.search(rf"^\\\* (\w+)\.(\w+); (ours|upstream \d|of ).*\n{action}(?:\(i\))? ==", SPEC, re.M)
-        assert about, f"{action} has no comment"
-        folder = MODEL_DIR if about[1] == "fair" else MODEL_DIR / "etcd"
-        source = (folder / f"{about[1]}.py").read_text(encoding="utf-8")
-        assert re.search(rf"^def {about[2]}\(", source, re.M), f"{action}: no function {about[1]}.{about[2]}"
+def test_every_action_of_the_spec_names_its_function() -> None:
+    named = {it[2]: it[:2] for it in re.findall(r"^\\\* (\w+)\.(\w+)[.;].*\n(\w+)(?:\(i\))? ==", SPEC, re.M)}
+    listed = SPEC[SPEC.index("Opening(i) ==") : SPEC.index("\nSpec ==")]
+    actions = set(re.findall(r"(?:==|\\/|:) ([A-Z]\w+)", listed)) - set(re.findall(r"^\w+", listed, re.M))
+    assert {row.action for row in worker.TABLE.values()} < actions
+    assert set(named) >= {*actions, "LastCallEnds", "RunOut", "MeetAgain"}
+    for row in worker.TABLE.values():
+        assert named[row.action] == ("worker", row.react.__name__)
+    for action, (module, function) in named.items():
+        source = (MODEL_DIR / ("" if module == "fair" else "etcd") / f"{module}.py").read_text(encoding="utf-8")
+        assert f"\ndef {function}(" in source, f"{action}: no function {module}.{function}"
+
+
+def test_every_line_of_pytorchs_worker_names_its_function_and_where_it_comes_from() -> None:
+    text = (SPEC_DIR / "RendezvousPyTorch.tla").read_text(encoding="utf-8")
+    for line, row in pytorch.TABLE.items():
+        assert re.search(rf'"{line}".* ->.*\\\* pytorch\.{row.react.__name__}; upstream \d', text), line

@@ -78,7 +78,7 @@ def test_a_cycle_may_be_deeper_than_any_recursion() -> None:
 ALL = tuple(
     config
     for config in manifest.load_manifest()
-    if config.module == twin.MODULE and not config.name.startswith("reach-")
+    if config.module in twin.MODULES and not config.name.startswith("reach-")
 )
 TEMPORAL = tuple(config for config in ALL if config.properties)
 

@@ -51,9 +51,18 @@ def test_it_runs_in_plain_tlc(module: str, folder: Path) -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", ["lost-reply", "v3-lost-reply"])
-@pytest.mark.parametrize("wrong", [{"Min": 3}, {"Rules": ["owned_slot"]}], ids=["bounds", "rule"])
-def test_a_mistyped_constant_is_refused(name: str, wrong: dict[str, int | list[str]], folder: Path) -> None:
+def test_impossible_bounds_are_refused(name: str, folder: Path) -> None:
     [config] = [config for config in CONFIGS.values() if config.name == name]
-    for file, text in files(replace(config, constants={**config.constants, **wrong})).items():
+    for file, text in files(replace(config, constants={**config.constants, "Min": 3})).items():
         (folder / file).write_text(text)
     assert re.search(r"Assumption line \d+, .* is false", tlc(folder, module_name(config)))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("replaced", "said"), [({}, "Assumption line .* is false"), ({"Leavin": "StartOver"}, "Error: .*Leavin")]
+)
+def test_a_forgotten_or_mistyped_replacement_is_refused(replaced: dict[str, str], said: str, folder: Path) -> None:
+    for file, text in files(replace(CONFIGS["MCMixed"], replaced=replaced)).items():
+        (folder / file).write_text(text)
+    assert re.search(said, tlc(folder, "MCMixed"))

@@ -112,7 +112,7 @@ def test_a_manifest_out_of_format_is_one_clear_line(tmp_path: Path, text: str, r
     ("constants", "reason"),
     [
         ("Crashs = 1", "constant 'Crashs', which Rendezvous does not declare"),
-        ('Rules = ["owned_slots", "no_such_rule"]', "Rules has 'no_such_rule', of which Rendezvous knows nothing"),
+        ('Rules = ["no_such_rule"]', "Rules has 'no_such_rule', of which Rendezvous knows nothing"),
     ],
 )
 def test_what_the_module_does_not_know_is_refused(tmp_path: Path, constants: str, reason: str) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd3 import system as system3
-from rallypoint.model.etcd3 import worker as machine
+from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import etcd3 as rendezvous3
 from rallypoint.tla import twin_etcd3 as twin3
@@ -18,7 +18,7 @@ from rallypoint.tla.tlc import TlcResult, run_all, state_graph, state_graphs
 from rallypoint.tla.values import State, Value
 from side_by_side import apart, job
 
-CONFIGS = {config.name: config for config in load_manifest() if config.module == twin3.MODULE}
+CONFIGS = {config.name: config for config in load_manifest() if config.module in twin3.MODULES}
 LARGEST = 1_500  # states
 SMALL = [
     config

@@ -13,7 +13,7 @@ from rallypoint.tla.manifest import Config, load_manifest
 from rallypoint.tla.tlc import TlcResult, state_graph, state_graphs
 from rallypoint.tla.twin import model_graph
 
-CONFIGS = {config.name: config for config in load_manifest() if config.module == twin.MODULE}
+CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES}
 SAMPLE = ("lost-reply", "early-wake-upstream", "dead-participant", "meeting-again")
 """Both rule sets, and all three formulas."""
 

@@ -7,10 +7,10 @@ from functools import cache
 
 import pytest
 from rallypoint.model.etcd import system
-from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import HARDENING
 from rallypoint.model.etcd.system import Config as ModelConfig
 from rallypoint.model.etcd.system import State as ModelState
+from rallypoint.model.etcd.variants import machine
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import etcd as properties
 from rallypoint.spec.etcd import INVARIANTS
@@ -58,7 +58,7 @@ def small() -> dict[str, Config]:
     """Every small space once, under the name of its first configuration."""
     found: dict[str, Config] = {}
     for config in load_manifest():
-        if config.module == twin.MODULE and config.constants not in [other.constants for other in found.values()]:
+        if config.module in twin.MODULES and config.constants not in [other.constants for other in found.values()]:
             found[config.name] = config
     base = found["lost-reply"]
     chosen = {
@@ -67,7 +67,10 @@ def small() -> dict[str, Config]:
         if (config.counts.states or 0) <= LARGEST
         and Explorer(twin.model_config(config)).explore(max_states=LARGEST).complete
     }
-    return chosen | {name: replace(base, constants={**base.constants, **changes}) for name, changes in MORE.items()}
+    for name, changes in MORE.items():
+        config = replace(base, module="RendezvousVariants", constants={**base.constants, **changes})
+        chosen[name] = replace(config, replaced=twin.replaced(twin.model_config(config).rules))
+    return chosen
 
 
 @pytest.fixture(scope="module")

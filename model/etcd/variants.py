@@ -1,0 +1,122 @@
+"""Each hardening of ours taken away from outside, to see what it is needed for. Twin of ``RendezvousVariants.tla``.
+
+``machine`` is for whoever follows workers of any kind: it has the functions of ``worker.py``, and each does what its
+``Rules`` name: ours, ours without some hardenings, or PyTorch's class.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from rallypoint.model.etcd import document as docs
+from rallypoint.model.etcd import participant, pytorch, standing, wants
+from rallypoint.model.etcd import worker as ours
+from rallypoint.model.etcd.participant import Worker, keep_alive, seen_text
+from rallypoint.model.etcd.rules import Rules
+from rallypoint.model.etcd.store import Done, Reply
+from rallypoint.model.etcd.table import at
+from rallypoint.model.variant import Instead, by_rules, varied
+
+__all__ = ["VARIANTS", "machine"]
+
+
+def _mkdir(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return at(worker, "publish", version=worker.version)
+
+
+def _join_and_remember(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    rank = docs.size(docs.parse(seen_text(worker))) if isinstance(reply, Done) else worker.rank
+    return ours._swapped(rules, replace(worker, rank=rank), reply)
+
+
+def _confirm_and_renew(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    after = replace(worker, lease=keep_alive(rules, worker)) if isinstance(reply, Done) else replace(worker, pc="read")
+    return ours._swapped(rules, after, reply)
+
+
+def _held_or_written(rules: Rules, worker: Worker) -> str | None:
+    return worker.lease or (keep_alive(rules, worker) if worker.pc == "confirm" else None)
+
+
+def _fatal_deadline(rules: Rules, worker: Worker) -> Worker:
+    if worker.pc in ("await_address", "withdraw"):
+        return pytorch.deadline(rules, worker)
+    return ours._leaving(worker, "withdraw", "timed_out")
+
+
+TABLE = {
+    **ours.TABLE,
+    "mkdir": pytorch.TABLE["mkdir"]._replace(react=_mkdir),
+    "keep_alive": pytorch.TABLE["keep_alive"],
+}
+
+_RENEWED_FROM_CONFIRM: Instead = {ours._confirm: _confirm_and_renew, standing.held: _held_or_written}
+_LEADERLESS: Instead = {
+    **_RENEWED_FROM_CONFIRM,
+    docs.leader: lambda document: None,
+    ours.table: lambda rules: TABLE,
+    ours._numbered: lambda worker: at(worker, "mkdir", version=worker.version),
+    ours._to_confirm: lambda worker, document: "confirm",
+    wants._opened: lambda rules, worker: docs.publish(worker.version, participant.bounds(rules)),
+    wants._vouched: lambda rules, worker: (keep_alive(rules, worker),),
+}
+"""Each joins and confirms for itself: a leader needs the first three hardenings (``Rules.led``)."""
+
+VARIANTS: dict[str, Instead] = {
+    "idempotent_confirm": {
+        **_LEADERLESS,
+        wants._confirmed: lambda document, keys: docs.confirm(document, *keys, once=False),
+        participant.has_confirmed: lambda rules, worker, document: worker.pc in ("confirm", "wait_final"),
+        ours._all_confirmed: lambda *_: True,
+    },
+    "early_lease": {
+        **_LEADERLESS,
+        participant.keep_alive: pytorch.keep_alive,
+        participant.watched_keys: pytorch.watched_keys,
+        participant.rank_in: lambda rules, worker, document: docs.rank_of(document, worker.id),
+        ours._to_join: lambda *_: "join",
+        ours._to_confirm: lambda worker, document: "keep_alive",
+    },
+    "owned_slots": {
+        participant.owner_name: lambda worker: None,
+        participant.rank_in: lambda rules, worker, now: worker.rank if worker.version == now.version else None,
+        participant.is_mixed: lambda document: False,
+        ours._join: _join_and_remember,
+        standing._is_set_back: lambda worker, document: False,
+    },
+    "counted_once": {ours._to_announce: lambda worker: "announce", wants.announce: pytorch.TABLE["announce"].want},
+    "races_not_fatal": {ours._overtaken: lambda worker: at(worker, "fatal"), _mkdir: pytorch._mkdir},
+    "leave_at_once": {ours._leaving: lambda worker, pc, otherwise: Worker(worker.id, otherwise)},
+    "told_when_stale": {standing._stale: lambda *_: ""},
+    "spares_parked": {standing.has_room: pytorch.has_room},
+    "tireless_leases": {**_RENEWED_FROM_CONFIRM, ours.cut_off: lambda rules, worker: replace(worker, lease=None)},
+    "counter_restored": {ours._counter: pytorch._counter},
+    "bounds_agreed": {participant.bounds: pytorch.bounds, participant.is_foreign: lambda rules, document: False},
+    "address_watched": {
+        wants.await_address: pytorch.TABLE["await_address"].want,
+        ours._await_address: pytorch._await_address,
+        ours.deadline: _fatal_deadline,
+    },
+    "closing_always_closes": {ours._nothing_to_close: lambda worker: replace(worker, pc="fatal")},
+    "closed_expires": {wants.closed_ttl: lambda rules: None, ours.notice: pytorch.notice},
+    "members_decide": {ours.outcomes: pytorch.outcomes},
+}
+"""A hardening -> the functions that hold it, each with what is done without it. Of two for one, the later counts."""
+
+_MODULES = (ours, wants, standing, participant, docs, sys.modules[__name__])
+
+
+def machine_of(rules: Rules) -> ModuleType:
+    if rules.reread:
+        return pytorch
+    instead = {old: new for name in VARIANTS if not getattr(rules, name) for old, new in VARIANTS[name].items()}
+    return varied(_MODULES, instead) if instead else ours
+
+
+if TYPE_CHECKING:
+    machine = ours
+else:
+    machine = by_rules(ours, machine_of)

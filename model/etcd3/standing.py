@@ -1,0 +1,110 @@
+"""What a member learns when it looks, what it owes the others, and which lease is kept alive for it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rallypoint.model.etcd3 import document as docs
+from rallypoint.model.etcd3.document import FINAL
+from rallypoint.model.etcd3.participant import (
+    MEMBER,
+    Mark,
+    Worker,
+    candidates,
+    document,
+    is_closed,
+    lost,
+    mark,
+    number,
+)
+from rallypoint.model.etcd3.rules import (
+    Rules,
+    everything,
+    run,
+)
+from rallypoint.model.etcd3.store import (
+    Delete,
+    Request,
+    Revoke,
+    Txn,
+    View,
+)
+from rallypoint.model.etcd3.wants import (
+    rewrite,
+    unchanged,
+)
+from rallypoint.model.job import FAILED, NODE_FAILED, Standing
+
+
+def may_finish(worker: Worker, closed: Mark | None) -> bool:
+    """The run is closed, and this member's job is what it was closed for."""
+    return closed is not None and closed.outcome != FAILED and closed.version in ("", str(worker.version))
+
+
+def waits_in_vain(rules: Rules, worker: Worker, view: View) -> bool:
+    """As ``worker.waits_in_vain``."""
+    closed, found = mark(rules, view), document(rules, view)
+    if closed is not None:
+        return not may_finish(worker, closed)
+    return found is not None and found[1].status == FINAL and number(rules, found[0]) != worker.version
+
+
+def standing(rules: Rules, worker: Worker, view: View) -> Standing:
+    """What a member learns from what is below ``run/``: ``waiting`` > 0 tells its agent to meet again."""
+    closed = mark(rules, view)
+    if closed is not None and closed.outcome == FAILED:
+        return Standing(1, True, NODE_FAILED)
+    if worker.pc == "closed" or may_finish(worker, closed):
+        return Standing(0, False, "")
+    found = document(rules, view)
+    if found is None or number(rules, found[0]) != worker.version:
+        return _over(worker)
+    now = found[1]
+    if worker.id not in now.members[worker.rank : (worker.rank or 0) + 1]:
+        return Standing(1, True, f"version {worker.version} is another one of this number: etcd was set back")
+    return Standing(now.waiting, False, f"{now.waiting} workers wait to be let in" if now.waiting else "")
+
+
+def _over(worker: Worker) -> Standing:
+    return Standing(1, True, f"version {worker.version} is over: it has lost a member")
+
+
+def horizon(rules: Rules, worker: Worker) -> str:
+    """The prefix of what a member looks at: rank 0 looks after all others."""
+    return everything(rules) if worker.rank == 0 else run(rules)
+
+
+def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
+    """What a member owes the others while its agent asks nothing, by what is within its ``horizon``. Refused or not:
+    look again.
+
+    Rank 0 ends its version if a member is lost, and tells the members how many want to be let in, if there is room. Who
+    has become a part of a version in the making by a registration that came late leaves: the others would wait for it.
+    """
+    found = document(rules, view)
+    if found is None or worker.pc != MEMBER:
+        return None
+    node, now = found
+    if now.status != FINAL and worker.id in (now.leader, *now.members) and worker.lease is not None:
+        return Revoke(worker.lease)
+    if now.leader != worker.id:
+        return None
+    if lost(rules, view, now):
+        return Txn(unchanged(node), (Delete(node.key),))
+    late = set(candidates(rules, view, worker.id)) - set(now.members)
+    waiting = len(late) if len(now.members) < rules.max_workers else 0
+    if waiting == now.waiting or is_closed(rules, view):
+        return None
+    return rewrite(rules, worker, node, docs.tell_of(now, waiting))
+
+
+class Lease(NamedTuple):
+    """A lease to keep alive: renewed well within ``ttl`` seconds."""
+
+    name: str
+    ttl: float
+
+
+def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
+    """What the worker must keep alive in this state: nothing any more, once it has seen the run closed."""
+    return () if worker.lease is None or worker.pc == "closed" else (Lease(worker.lease, rules.keep_alive_ttl),)

@@ -1,0 +1,27 @@
+------------------------ MODULE Rendezvous3Variants -------------------------
+(***************************************************************************)
+(* What a worker would do without one of its rules.  A cfg file puts these *)
+(* operators in the place of those that hold it ([variants] in             *)
+(* manifest_etcd3.toml), and a property fails.  Twin of                    *)
+(* model/etcd3/variants.py.                                                *)
+(***************************************************************************)
+EXTENDS Rendezvous3
+
+Always(x) == TRUE
+Anyhow(x, y) == TRUE
+Never(x) == FALSE
+Nothing(x) == {}
+Zero(x) == 0
+One(x) == 1
+Unleased(id) == None
+Unaware == 0
+
+\* leave_at_once
+Lapsing(x, then) == [At(x, then) EXCEPT !.lease = None]
+
+\* members_decide: who has given up ends the job of all others, too.
+CloseForAll(i) ==
+    /\ w[i].pc \in {"timed_out", "mismatch"}
+    /\ Become(i, At(w[i], "close_read"))
+    /\ Quietly /\ UNCHANGED left
+=============================================================================
