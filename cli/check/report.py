@@ -147,7 +147,7 @@ def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
     live: Counter[str] = Counter()
     for kind, count in seen.kinds.items():
         live[re.split(" > | of ", kind)[0]] += count
-    live.update(getattr(item, "action", "") for run in seen.runs for history in run.histories for item in history)
+    live |= Counter(getattr(item, "action", "") for run in seen.runs for history in run.histories for item in history)
     most = max(taken.values(), default=1)
     for action in dict.fromkeys([*known, *sorted(taken)]):
         share = taken[action].bit_length() / most.bit_length()

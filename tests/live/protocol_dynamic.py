@@ -95,7 +95,6 @@ class _Past(Past):
         self._index = 0
         self._said: list[Record] = []  # in the stores of this life's rounds
         self._last: dict[str, Record] = {}  # by node, of its machine
-        self._silent: set[str] = set()
         self._judged: object = None
 
     def take(self, event: Event) -> None:
@@ -105,14 +104,15 @@ class _Past(Past):
             self.lost += [last for last in self._last.values() if isinstance(last.request, Confirm | Publish)]
             self.store, self._index, self._said = Store(), record.index // LIFE * LIFE, []
             self.state = self.state._replace(left=Budget(), history=replace(self.state.history, stray=True))
+        beating = set(self.store.document.beating)
         super().take(event)
+        if record.turn == WROTE:
+            self.expiries += len(beating - {*self.store.document.beating, event.worker.id})
         self._index = record.index
         if isinstance(record.request, Publish):
             self._said.append(record)
         if record.kind == MEET:
             self._last[record.by] = record
-        self._silent.update(getattr(view_of(record.reply), "lost", ()))
-        self.expiries = len(self._silent)
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Any]:
         """Any other node may have been paused. The index moves by a write, and by nothing else."""

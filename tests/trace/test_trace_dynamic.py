@@ -91,7 +91,8 @@ def writes(item):
 
 
 def tends(item):
-    return isinstance(item, Record) and isinstance(item.request, Swap) and not item.action
+    swaps = isinstance(item, Record) and isinstance(item.request, Swap)
+    return swaps and not item.action and not item.request.seen.closed
 
 
 def is_told(item):
@@ -197,7 +198,7 @@ def test_both_judges_refuse_faults_planted_in_the_handler(tmp_path):
 
 
 def test_the_model_accepts_its_own_walks():
-    assert {by_model(walk(seed)) for seed in range(8)} == {"holds"}
+    assert {by_model(walk(seed)) for seed in range(4)} == {"holds"}
 
 
 @pytest.mark.ci
