@@ -7,5 +7,5 @@ Replace the prefix ``torch.distributed.elastic.rendezvous`` by ``rallypoint.impl
     a process and its run         run, course   etcd_run      etcd3_run      dynamic_run
     the model's requests                        etcd_client   etcd3_client   dynamic_client
     one attempt at one request    connections   etcd_http     etcd3_http     tcpstore, or etcd_http
-    the store of a version                      etcd_kv       etcd3_kv       dynamic_kv
+    the store of a version        kv            etcd_kv       etcd3_kv       dynamic_kv
 """

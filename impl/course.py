@@ -14,11 +14,11 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.impl.agent_store import AgentStore
 from rallypoint.impl.leases import KEEPER, Renewing
+from rallypoint.impl.retry import PAUSE, answered, rest
 from rallypoint.model.errors import Unavailable
 
 logger = logging.getLogger(__name__)
 
-PAUSE = 0.2  # seconds between two attempts while etcd cannot be reached
 SWEEP = 1.0  # seconds by which etcd may be late to remove a key whose TTL has run out
 GRACE = 2.0  # seconds after the deadline for giving up the lease
 
@@ -51,7 +51,6 @@ class Worker(Protocol):
 
 R = TypeVar("R", bound=Rules)
 W = TypeVar("W", bound=Worker)
-_T = TypeVar("_T")
 _R_contra = TypeVar("_R_contra", bound=Rules, contravariant=True)
 
 
@@ -72,17 +71,6 @@ class Machine(Protocol[_R_contra, W]):
     def others_stay(self, rules: _R_contra, worker: W, /) -> W: ...
     def leases(self, rules: _R_contra, worker: W, /) -> tuple[Any, ...]: ...
     def reason(self, rules: _R_contra, worker: W, /) -> str: ...
-
-
-def answered(ask: Callable[[], _T], deadline: float) -> _T:
-    """What etcd answers, asked again until the deadline while it is away. Raises Unavailable, saying why."""
-    while True:
-        try:
-            return ask()
-        except Unavailable:
-            time.sleep(max(0.0, min(PAUSE, deadline - time.monotonic())))
-            if time.monotonic() >= deadline:
-                raise
 
 
 class Client(Renewing, Protocol):
@@ -206,7 +194,7 @@ class Course(Generic[R, W]):
             if not self.cut_off:
                 logger.warning("%s, while %s; trying again", error, self.reason(worker))
             self.cut_off = str(error)
-            time.sleep(max(0.0, min(PAUSE, until - time.monotonic())))
+            rest(PAUSE, until)
             return None
         self.cut_off = ""
         return reply

@@ -8,16 +8,15 @@ ranks that they would have if all nodes had as many; they wait for the lost peer
 
 from __future__ import annotations
 
-import contextlib
 import json
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
+from rallypoint.impl.ends import Doubt
 from torch.distributed import DistError, DistNetworkError, DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore, Store
-from torch.distributed.elastic.rendezvous import RendezvousError
 
 LOOK = 1.0  # seconds between two questions whether a wait is in vain
 WORKERS = "torchelastic/role_info/"  # what the agents write there: how many workers they have
@@ -27,9 +26,7 @@ EXCHANGED = (WORKERS, "torchelastic/assigned_ranks/")  # and rank 0: which ranks
 class RoundStore(PrefixStore):
     """``store`` below ``prefix``, for the node with this ``rank`` of ``world``."""
 
-    in_vain: Callable[[], Callable[[], bool] | None] = staticmethod(lambda: None)
-    """Gives what is asked while the agent waits for a key: will nobody write it any more? A weak reference, so that who
-    keeps the store does not stay in the run. The question may raise RendezvousError: unknown."""
+    in_vain = Doubt()
 
     def __init__(self, prefix: str, store: Store, rank: int, world: int) -> None:
         super().__init__(prefix, store)
@@ -85,18 +82,12 @@ class RoundStore(PrefixStore):
             except DistStoreError:
                 if left <= LOOK:
                     raise
-            if self._is_in_vain() and not self._store.check(names):
+            if self.in_vain() and not self._store.check(names):
                 break
         raise DistStoreError(f"{', '.join(names[:3])}: awaited in vain, the round is over")
 
     def _name(self, key: str) -> str:
         return f"{self._prefix}/{key}"
-
-    def _is_in_vain(self) -> bool:
-        with contextlib.suppress(RendezvousError):
-            question = self.in_vain()
-            return question is not None and question()
-        return False
 
     def _instead(self, key: str) -> bytes:
         if key.startswith(WORKERS):

@@ -10,13 +10,13 @@ from base64 import b64decode, b64encode
 from datetime import timedelta
 from functools import partial
 
-from rallypoint.impl.course import answered
 from rallypoint.impl.dynamic_client import Place, Register
 from rallypoint.impl.dynamic_run import DynamicRendezvous
 from rallypoint.impl.etcd_options import duration, duration_or_none
 from rallypoint.impl.etcd_rendezvous import Handler, failure_recorded
 from rallypoint.impl.etcd_rendezvous_backend import create_backend
 from rallypoint.impl.outage import POLL
+from rallypoint.impl.retry import answered
 from rallypoint.impl.run import rendezvous_errors
 from rallypoint.impl.tcpstore import NotAStoreError, TcpStore, is_here, serve
 from rallypoint.model.dynamic.worker import Rules
@@ -91,10 +91,10 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
     Raises ValueError for unusable options, RendezvousConnectionError if something else listens at the endpoint.
     """
     with failure_recorded(params, "create_c10d_handler"):
-        host, port = parse_rendezvous_endpoint(params.endpoint, DEFAULT_PORT)
-        is_host, timeout = params.get_as_bool("is_host"), duration("read_timeout", params.get("read_timeout", 60))
         if str(params.get("store_type", "tcp")).strip().lower() != "tcp":
             raise ValueError("store_type must be tcp: name HOST:PORT in --rdzv-endpoint")
+        host, port = parse_rendezvous_endpoint(params.endpoint, DEFAULT_PORT)
+        is_host, timeout = params.get_as_bool("is_host"), duration("read_timeout", params.get("read_timeout", 60))
         with rendezvous_errors(f"run {params.run_id!r}"):
             store = Host(host, port, params.run_id, timeout, is_host=is_here(host) if is_host is None else is_host)
             answered(store.greet, time.monotonic() + min(timeout, _join_timeout(params)))

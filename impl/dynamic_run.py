@@ -12,10 +12,11 @@ import weakref
 from collections.abc import Callable
 
 from rallypoint.impl import trace
-from rallypoint.impl.course import PAUSE, Course
+from rallypoint.impl.course import Course
 from rallypoint.impl.dynamic_client import LONGEST, Place, Register, round_key
 from rallypoint.impl.dynamic_kv import RoundStore
 from rallypoint.impl.dynamic_wire import OURS, name_of, node_of
+from rallypoint.impl.retry import PAUSE
 from rallypoint.impl.run import LEAVING, Run
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import View
@@ -131,7 +132,9 @@ class DynamicRendezvous(Run[Worker]):
     def _attempt(self) -> Worker:
         """A spare waits without a limit, as long as the store answers."""
         if self._pid != os.getpid() or not self._ending.alive:
+            store = self._driver.agent_store
             self._start()
+            self._driver.agent_store = store
         self._round_store = None
         while (ended := self._enter(self.node)).pc == "timed_out" and self._is_spare:
             self._deadline = self._driver.client.looked + self._timeout

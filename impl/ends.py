@@ -1,14 +1,18 @@
 """How the end of a job passes between agents: what one says when it ends, and how others end by it.
 
 May live here: what torch's launcher and its agent make of exceptions. Must not live here: whose word counts
-(``model/etcd/worker.py``), or how it is passed on (``etcd_run.py``, ``etcd3_run.py``).
+(``model/etcd/worker.py``), or how it is passed on (``run.py``).
 """
 
 from __future__ import annotations
 
+import contextlib
+import weakref
+from collections.abc import Callable
+
 from rallypoint.model.job import FAILED, NODE_FAILED, SUCCEEDED
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-from torch.distributed.elastic.rendezvous import RendezvousClosedError
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousError
 
 
 class JobSucceededError(RendezvousClosedError, SystemExit):
@@ -17,6 +21,21 @@ class JobSucceededError(RendezvousClosedError, SystemExit):
     def __init__(self, message: str) -> None:
         super().__init__(message)
         self.code = 0
+
+
+class Doubt:
+    """What a store asks while it waits for a key: will nobody write it any more? False if that is not known.
+
+    The method that answers is held weakly, so that who keeps the store does not stay in the run.
+    """
+
+    def __init__(self, method: Callable[[], bool] | None = None) -> None:
+        self._method = None if method is None else weakref.WeakMethod(method)
+
+    def __call__(self) -> bool:
+        with contextlib.suppress(RendezvousError):
+            return bool(self._method and (method := self._method()) and method())
+        return False
 
 
 def outcome_by(error: BaseException | None) -> str:

@@ -18,7 +18,6 @@ import math
 import os
 import threading
 import time
-from base64 import b64encode
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any
@@ -32,10 +31,12 @@ from rallypoint.impl.etcd3_http import (
     Fields,
     Found,
     Refusal,
+    as_base64,
     read,
     refused,
 )
 from rallypoint.impl.etcd_http import EtcdUnavailable
+from rallypoint.impl.retry import rest
 from rallypoint.model.etcd3 import store as model
 from rallypoint.model.etcd3.worker import Lease
 
@@ -145,7 +146,7 @@ class EtcdV3:
                     return None
                 if not mirror.follow(min(until, mirror.sure_until)):
                     self._mirror = None
-                    time.sleep(max(0.0, min(REST, deadline - time.monotonic())))
+                    rest(REST, deadline)
                     mirror = self._watching(request.prefix, deadline)
 
     def view(self, prefix: str, deadline: float) -> model.View:
@@ -286,7 +287,7 @@ def lease_id(name: str) -> int:
 
 def below(prefix: str) -> dict[str, str]:
     """The range of all keys that begin with the prefix, which ends in an ASCII character."""
-    return {"key": _base64(prefix), "range_end": _base64(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
+    return {"key": as_base64(prefix), "range_end": as_base64(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
 
 
 def node_of(found: Found) -> model.Node:
@@ -316,20 +317,16 @@ def _transaction(request: model.Txn) -> Fields:
 
 def _compare(compare: model.Compare) -> Fields:
     target, field = ("CREATE", "create_revision") if isinstance(compare, model.Created) else ("MOD", "mod_revision")
-    return {"key": _base64(compare.key), "target": target, field: compare.revision}
+    return {"key": as_base64(compare.key), "target": target, field: compare.revision}
 
 
 def _write(write: model.Write) -> Fields:
     if isinstance(write, model.Delete):
-        return {"request_delete_range": {"key": _base64(write.key)}}
+        return {"request_delete_range": {"key": as_base64(write.key)}}
     return {"request_put": put(write)}
 
 
 def put(write: model.Put) -> Fields:
     """One key to write."""
     lease = 0 if write.lease is None else lease_id(write.lease)
-    return {"key": _base64(write.key), "value": _base64(write.value), "lease": lease}
-
-
-def _base64(text: str) -> str:
-    return b64encode(text.encode()).decode()
+    return {"key": as_base64(write.key), "value": as_base64(write.value), "lease": lease}

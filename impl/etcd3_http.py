@@ -100,7 +100,7 @@ class Etcd3Http(Endpoints):
 
         Raises UnusableError (no v3 API, TLS, user refused), or EtcdUnavailable if none can be reached.
         """
-        self.first(lambda: self.call("/kv/range", {"key": b64encode(key.encode()).decode()}, deadline))
+        self.first(lambda: self.call("/kv/range", {"key": as_base64(key)}, deadline))
 
     def call(self, path: str, fields: Fields, deadline: float) -> Answer | Refusal:
         """Perform one request once, by ``deadline`` (monotonic seconds) and within ``attempt_timeout``, or longer if it
@@ -159,6 +159,10 @@ class Etcd3Http(Endpoints):
         if isinstance(answer, Refusal) and answer.code == TOO_LARGE:
             return Refusal(TOO_LARGE, f"{answer.reason}; this one has about {len(body) * 3 // 4} bytes")
         return answer
+
+
+def as_base64(text: str) -> str:
+    return b64encode(text.encode("utf-8", "surrogateescape")).decode()
 
 
 def refused(refusal: Refusal, where: str) -> UnusableError:

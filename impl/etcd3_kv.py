@@ -12,19 +12,16 @@ own.
 from __future__ import annotations
 
 import os
-import random
 import secrets
-import threading
 import time
 from base64 import b64encode
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Protocol
 
-from rallypoint.impl.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Found, Refusal, refused
-from rallypoint.impl.etcd_http import EtcdUnavailable, checked_key, joined_key
-from rallypoint.impl.etcd_kv import Slot
-from rallypoint.impl.etcd_sure import PAUSES, OutOfTimeError
+from rallypoint.impl.etcd3_client import below
+from rallypoint.impl.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refused
+from rallypoint.impl.etcd_http import EtcdUnavailable
+from rallypoint.impl.kv import Slot, Space
+from rallypoint.impl.retry import PAUSES, OutOfTimeError, persist, rest
 
 
 class Lifetime(Protocol):
@@ -35,33 +32,14 @@ class Lifetime(Protocol):
     def ensure(self, deadline: float) -> None: ...
 
 
-class _Mark:
-    """A key that one writer writes, and the revision at which it did so last (0: never)."""
-
-    def __init__(self, name: bytes) -> None:
-        self.name = name
-        self.revision = 0
-
-
-class KeyValue3:
-    """The space below ``prefix``. Deadlines are monotonic seconds; safe for several threads, and in a fork.
-
-    ``lifetime`` None: the keys stay. All methods raise OutOfTimeError when etcd gave no definite reply in time,
-    UnusableError when there cannot be one. Raises ValueError if the prefix is none.
-    """
+class KeyValue3(Space[Etcd3Http]):
+    """Over the v3 API. ``lifetime`` None: the keys stay."""
 
     def __init__(self, http: Etcd3Http, prefix: str, lifetime: Lifetime | None = None) -> None:
-        self.http = http
-        self.root = checked_key(joined_key(prefix))
-        if self.root == "/":
-            raise ValueError("a store needs a prefix of its own, not the root of etcd")
+        super().__init__(http, prefix)
         self.lifetime = lifetime
-        self._disown()
-
-    def _disown(self) -> None:
-        self._pid = os.getpid()
-        self._marks: list[_Mark] = []
-        self._lock = threading.Lock()
+        self._marks: dict[int, list[tuple[str, int]]] = {}
+        """By process: the marks that no writer has at this time, and the revision at which each was written last."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
         """The name of a key, for the other methods."""
@@ -73,50 +51,24 @@ class KeyValue3:
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
         """One linearizable read."""
-        answer, _ = self._insist("/kv/range", {"key": _base64(names[0])}, deadline)
-        return _slot(names, answer.found, answer.revision)
+        answer, _ = self._insist("/kv/range", {"key": as_base64(names[0])}, deadline)
+        value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
+        return Slot(names, names[0], value, modified, answer.revision)
 
     def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
         """Write whatever is there, once: after a lost reply not over what others wrote on top of it."""
-        self._write(names[0], [], self._putting(names[0], value), deadline)
+        while not self._write(names[0], value, [], deadline):
+            pass  # its mark has gone with the lease
 
-    def update(
-        self, names: tuple[str, ...], change: Callable[[bytes | None], bytes | None], deadline: float
-    ) -> bytes | None:
-        """Replace the value (None: absent) by ``change(value)``, atomically and once; None: leave it as it is.
-
-        Returns what the key holds after that.
-        """
-        slot = self.read(names, deadline)
-        pause = 0.005
-        while True:
-            new = change(slot.value)
-            if new is None:
-                return slot.value
-            there = self._write(names[0], [_unchanged(slot)], self._putting(names[0], new), deadline)
-            if there is None:
-                return new
-            slot = there
-            time.sleep(max(0.0, min(random.uniform(0, pause), deadline - time.monotonic())))
-            pause = min(0.1, 2 * pause)
-
-    def remove(self, names: tuple[str, ...], deadline: float) -> bool:
-        """Delete the key. True: it was there, and this call removed it."""
-        slot = self.read(names, deadline)
-        while slot.value is not None:
-            delete = {"request_delete_range": {"key": _base64(names[0])}}
-            there = self._write(names[0], [_unchanged(slot)], delete, deadline)
-            if there is None:
-                return True
-            slot = there
-        return False
+    def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
+        return self._write(slot.name, value, [_unchanged(slot.name, slot.modified)], deadline)
 
     def await_change(self, slot: Slot, deadline: float) -> None:
         """Return when the key may differ from ``slot``, at the latest at the deadline. No event is missed.
 
         Also after ``attempt_timeout`` without one: an etcd that hangs would tell of none.
         """
-        where = {"create_request": {"key": _base64(slot.name)}}
+        where = {"create_request": {"key": as_base64(slot.name)}}
         try:
             # Etcd looks only ten times a second after a watch that begins in the past. So it begins now, and a read
             # tells what has happened before.
@@ -130,74 +82,51 @@ class KeyValue3:
             finally:
                 stream.close()
         except (EtcdUnavailable, OSError, OutOfTimeError):
-            time.sleep(max(0.0, min(PAUSES[0], deadline - time.monotonic())))
+            rest(PAUSES[0], deadline)
 
     def keys(self, deadline: float) -> list[bytes]:
         """All keys, in no particular order; queues are not keys."""
-        first, last = f"{self.root}/k/", f"{self.root}/k0"
-        fields = {"key": _base64(first), "range_end": _base64(last), "keys_only": True}
-        answer, _ = self._insist("/kv/range", fields, deadline)
+        first = f"{self.root}/k/"
+        answer, _ = self._insist("/kv/range", {**below(first), "keys_only": True}, deadline)
         return [found.key[len(first.encode()) :] for found in answer.found]
 
-    def _putting(self, name: str, value: bytes) -> dict[str, Any]:
-        return {"request_put": {"key": _base64(name), "value": b64encode(value).decode(), **self._lease()}}
+    def _writing(self, name: str, value: bytes | None) -> Fields:
+        if value is None:
+            return {"request_delete_range": {"key": as_base64(name)}}
+        lease = 0 if self.lifetime is None else self.lifetime.number
+        return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
 
-    def _lease(self) -> dict[str, int]:
-        return {} if self.lifetime is None else {"lease": self.lifetime.number}
-
-    def _write(self, name: str, conditions: list[Fields], write: Fields, deadline: float) -> Slot | None:
-        """One write with its mark. None: it took effect, once; else what the key holds instead."""
-        with self._mark() as mark:
-            marked = {"request_put": {"key": b64encode(mark.name).decode(), **self._lease()}}
-            ranges = [{"request_range": {"key": key}} for key in (b64encode(mark.name).decode(), _base64(name))]
-            own = {"key": b64encode(mark.name).decode(), "target": "MOD", "mod_revision": mark.revision}
-            fields = {"compare": [own, *conditions], "success": [write, marked], "failure": ranges}
-            answer, unsure = self._insist("/kv/txn", fields, deadline)
-            if answer.held:
-                mark.revision = answer.revision
-                return None
-            marks, there = answer.parts
-            written = marks.found[0].modified if marks.found else 0
-            if unsure and written != mark.revision:
-                mark.revision = written
-                return None
-            return _slot((name,), there.found, answer.revision)
-
-    @contextmanager
-    def _mark(self) -> Iterator[_Mark]:
-        """A mark that no other writer has at this time. One of which nobody knows what it holds is not used again."""
-        if self._pid != os.getpid():
-            self._disown()
-        with self._lock:
-            mark = self._marks.pop() if self._marks else None
-        if mark is None:
-            mark = _Mark(f"{self.root}/w/{secrets.token_hex(8)}".encode())
-        yield mark
-        with self._lock:
-            self._marks.append(mark)
+    def _write(self, name: str, value: bytes | None, conditions: list[Fields], deadline: float) -> bool:
+        """It took effect, once. After an error nobody knows what the mark holds, and it is not used again."""
+        idle = self._marks.setdefault(os.getpid(), [])
+        try:
+            mark, before = idle.pop()
+        except IndexError:
+            mark, before = f"{self.root}/w/{secrets.token_hex(8)}", 0
+        fields = {
+            "compare": [_unchanged(mark, before), *conditions],
+            "success": [self._writing(name, value), self._writing(mark, b"")],
+            "failure": [{"request_range": {"key": as_base64(mark)}}],
+        }
+        answer, unsure = self._insist("/kv/txn", fields, deadline)
+        written = answer.revision if answer.held else next((one.modified for one in answer.parts[0].found), 0)
+        idle.append((mark, written))
+        return answer.held or (unsure and written > before)
 
     def _insist(self, path: str, fields: Fields, deadline: float) -> tuple[Answer, bool]:
         """Repeat a request until etcd answers it; the answer, and whether an earlier attempt may have been carried out.
 
         Raises OutOfTimeError at the deadline, or UnusableError.
         """
-        unsure, attempt = False, 0
-        while True:
-            try:
-                answer = self.http.call(path, fields, deadline)
-                if not isinstance(answer, Refusal):
-                    return answer, unsure
+
+        def attempt(unsure: bool) -> tuple[Answer, bool]:
+            while isinstance(answer := self.http.call(path, fields, deadline), Refusal):
                 if answer.code != NOT_FOUND or self.lifetime is None:
                     raise refused(answer, self.root)
                 self.lifetime.ensure(deadline)
-            except EtcdUnavailable as error:
-                unsure = unsure or error.maybe_applied
-                pause = PAUSES[min(attempt, len(PAUSES) - 1)]
-                if time.monotonic() + pause >= deadline:
-                    doubt = "; it may have taken effect" if unsure and path == "/kv/txn" else ""
-                    raise OutOfTimeError(f"{error.reason}{doubt}") from error
-                time.sleep(pause)
-            attempt += 1
+            return answer, unsure
+
+        return persist(attempt, deadline, writes=path == "/kv/txn")
 
 
 def _text(key: bytes) -> str:
@@ -205,15 +134,5 @@ def _text(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def _base64(name: str) -> str:
-    return b64encode(name.encode("utf-8", "surrogateescape")).decode()
-
-
-def _unchanged(slot: Slot) -> Fields:
-    return {"key": _base64(slot.name), "target": "MOD", "mod_revision": slot.modified}
-
-
-def _slot(names: tuple[str, ...], found: tuple[Found, ...], revision: int) -> Slot:
-    if not found:
-        return Slot(names, names[0], None, 0, revision)
-    return Slot(names, names[0], found[0].value, found[0].modified, revision)
+def _unchanged(name: str, modified: int) -> Fields:
+    return {"key": as_base64(name), "target": "MOD", "mod_revision": modified}

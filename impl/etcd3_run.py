@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rallypoint.impl import trace
-from rallypoint.impl.course import GRACE, Course, answered
+from rallypoint.impl.course import GRACE, Course
 from rallypoint.impl.etcd3_client import EtcdV3, lease_id, put
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd3_kv import KeyValue3
@@ -19,6 +19,7 @@ from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.identity import members_record, new_identity
 from rallypoint.impl.leases import KEEPER
 from rallypoint.impl.outage import POLL
+from rallypoint.impl.retry import answered
 from rallypoint.impl.run import LEAVING, Run
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd3 import document as docs

@@ -14,13 +14,14 @@ from posixpath import commonpath
 from typing import TypeAlias
 
 from rallypoint.impl.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal, joined_key
+from rallypoint.impl.retry import rest
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.standing import Lease
 
 Observer: TypeAlias = Callable[[model.Request, model.Reply, int], None]
 
 REST = 0.05  # seconds before a watch that was cut off is set up again
-FIRST, PATIENCE = 0.25, 1.0  # seconds for which an Await watches its key alone, at first and at last
+FIRST, PATIENCE = 0.5, 1.0  # seconds for which an Await watches its key alone, at first and at last
 MUSTER = 0.0005  # seconds to wait for each other key that may come
 FACTS = 4  # values that are remembered
 
@@ -254,7 +255,7 @@ def _concerns(node: Node, keys: list[str]) -> bool:
 
 
 def _rest(seconds: float, deadline: float) -> None:
-    time.sleep(max(0.0, min(seconds, REST, deadline - time.monotonic())))
+    rest(min(seconds, REST), deadline)
 
 
 def _crowd(crowd: model.Crowd, keys: dict[str, str | None]) -> tuple[str, ...]:

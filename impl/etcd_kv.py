@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import binascii
 import os
-import random
 import time
 from base64 import b64decode, b64encode, urlsafe_b64encode
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 
-from rallypoint.impl.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal, checked_key, joined_key
-from rallypoint.impl.etcd_sure import PAUSES, HistoryLostError, delete_once, find_value, insist, write_once
+from rallypoint.impl.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal
+from rallypoint.impl.etcd_sure import HistoryLostError, delete_once, find_value, insist, write_once
+from rallypoint.impl.kv import Slot, Space
+from rallypoint.impl.retry import PAUSES, rest
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_DIRECTORY, NOT_A_FILE, NOT_FOUND
 
@@ -39,29 +39,8 @@ class UnreadableError(Exception):
     """A value under the prefix is not base64."""
 
 
-@dataclass(frozen=True, slots=True)
-class Slot:
-    """Where a key is, or would be: ``name`` of the possible ``names``, value (None: absent), indices of the read."""
-
-    names: tuple[str, ...]
-    name: str
-    value: bytes | None
-    modified: int
-    index: int
-
-
-class KeyValue:
-    """The space below ``prefix``. Deadlines are monotonic seconds; safe for several threads.
-
-    All methods raise OutOfTimeError when etcd gave no definite reply in time, UnusableError when there cannot be one.
-    Raises ValueError if the prefix cannot be a directory of etcd.
-    """
-
-    def __init__(self, http: EtcdHttp, prefix: str) -> None:
-        self.http = http
-        self.root = checked_key(joined_key(prefix))
-        if self.root == "/":
-            raise ValueError("a store needs a directory of its own, not the root of etcd")
+class KeyValue(Space[EtcdHttp]):
+    """Over the v2 API."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
         """The possible names of a key; the first one is always possible."""
@@ -99,36 +78,15 @@ class KeyValue:
             _check_refusal(reply, name, len(text))
             self.put(names, value, deadline)
 
-    def update(
-        self, names: tuple[str, ...], change: Callable[[bytes | None], bytes | None], deadline: float
-    ) -> bytes | None:
-        """Replace the value (None: absent) by ``change(value)``, atomically and once; None: leave it as it is.
-
-        Returns what the key holds after that. Raises HistoryLostError if a reply was lost and, more than 1000 events
-        later, nobody can tell what became of the write.
-        """
-        pause = 0.005
-        while True:
-            slot = self.read(names, deadline)
-            new = change(slot.value)
-            if new is None:
-                return slot.value
-            text = b64encode(new).decode() + os.urandom(8).hex().translate(_TO_MARKS)
-            reply = write_once(self.http, slot.name, {"value": text}, (slot.modified, slot.index), deadline)
-            if isinstance(reply, Answer):
-                return new
+    def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
+        """Raises HistoryLostError if a reply was lost and, more than 1000 events later, nobody can tell its effect."""
+        if value is None:
+            return delete_once(self.http, slot.name, slot.modified, deadline)
+        text = b64encode(value).decode() + os.urandom(8).hex().translate(_TO_MARKS)
+        reply = write_once(self.http, slot.name, {"value": text}, (slot.modified, slot.index), deadline)
+        if isinstance(reply, Refusal):
             _check_refusal(reply, slot.name, len(text))
-            time.sleep(max(0.0, min(random.uniform(0, pause), deadline - time.monotonic())))
-            pause = min(0.1, 2 * pause)
-
-    def remove(self, names: tuple[str, ...], deadline: float) -> bool:
-        """Delete the key. True: it was there, and this call removed it."""
-        while True:
-            slot = self.read(names, deadline)
-            if slot.value is None:
-                return False
-            if delete_once(self.http, slot.name, slot.modified, deadline):
-                return True
+        return isinstance(reply, Answer)
 
     def await_change(self, slot: Slot, deadline: float) -> None:
         """Return when the key may differ from ``slot``, at the latest at the deadline. No event is missed."""
@@ -138,7 +96,7 @@ class KeyValue:
             try:
                 event = self.http.watch(slot.name if alone else self.root, index, deadline, recursive=not alone)
             except EtcdUnavailable:
-                time.sleep(max(0.0, min(PAUSES[0], deadline - time.monotonic())))
+                rest(PAUSES[0], deadline)
                 return
             if alone or not isinstance(event, Answer) or event.node.key in slot.names:
                 return

@@ -12,20 +12,19 @@ import contextlib
 import logging
 import sys
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
 from rallypoint.impl.access import access_of, is_open
-from rallypoint.impl.course import answered
-from rallypoint.impl.ends import JobSucceededError, outcome_by
+from rallypoint.impl.ends import Doubt, JobSucceededError, outcome_by
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd3_run import Etcd3Rendezvous
 from rallypoint.impl.etcd_http import EtcdHttp
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, rendezvous_parameters, settings_of
 from rallypoint.impl.etcd_run import EtcdRendezvous, SupersededError
 from rallypoint.impl.outage import Outage
+from rallypoint.impl.retry import answered
 from rallypoint.impl.run import ANSWER, Run, rendezvous_errors
 from rallypoint.model.job import Standing
 from torch.distributed.elastic.events import construct_and_record_rdzv_event
@@ -135,7 +134,7 @@ class Handler(RendezvousHandler, Generic[_Run]):
             trace.met(version, rank, world_size, f"{bootstrap.master_addr}:{bootstrap.master_port}")
         met = f"met as rank {rank} of {world_size} in version {version}, after {time.monotonic() - started:.2f} s"
         self._record("next_rendezvous", met, rank=rank, master=f"{bootstrap.master_addr}:{bootstrap.master_port}")
-        store.in_vain = weakref.WeakMethod(self._rdzv_impl.waits_in_vain)
+        store.in_vain = Doubt(self._rdzv_impl.waits_in_vain)
         return RendezvousInfo(store, rank, world_size, bootstrap)
 
     def is_closed(self) -> bool:

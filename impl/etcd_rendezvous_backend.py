@@ -29,7 +29,8 @@ from rallypoint.impl.etcd_http import (
 )
 from rallypoint.impl.etcd_kv import TOO_LARGE, KeyValue
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.etcd_sure import HistoryLostError, OutOfTimeError, insist, is_absent, write_once
+from rallypoint.impl.etcd_sure import HistoryLostError, insist, is_absent, write_once
+from rallypoint.impl.retry import OutOfTimeError
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND
 from torch.distributed.elastic.rendezvous.api import (

@@ -22,6 +22,7 @@ from rallypoint.impl.etcd_options import directory_of, time_to_live
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.identity import members_record, new_identity
 from rallypoint.impl.outage import POLL
+from rallypoint.impl.retry import rest
 from rallypoint.impl.run import LEAVING, Run, rendezvous_errors
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd import document as docs
@@ -85,7 +86,7 @@ class Driver(Course[Rules, Worker]):
         """After refused compare-and-swaps, wait a little longer each time before the next: others are at it, too."""
         if self._refusals:
             pause = random.uniform(0, 0.002 * 2**self._refusals)
-            time.sleep(max(0.0, min(pause, until - time.monotonic())))
+            rest(pause, until)
 
 
 def _says_closed(text: str | None) -> bool:

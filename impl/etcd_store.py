@@ -7,7 +7,6 @@ exceptions. Must not live here: how etcd is talked to.
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import operator
 import random
@@ -18,14 +17,16 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 
 import torch.distributed as dist
+from rallypoint.impl.ends import Doubt
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd3_kv import KeyValue3
 from rallypoint.impl.etcd_http import EtcdHttp
-from rallypoint.impl.etcd_kv import KeyValue, Slot, UnreadableError
-from rallypoint.impl.etcd_sure import HistoryLostError, OutOfTimeError
+from rallypoint.impl.etcd_kv import KeyValue, UnreadableError
+from rallypoint.impl.etcd_sure import HistoryLostError
+from rallypoint.impl.kv import Slot
+from rallypoint.impl.retry import OutOfTimeError
 from rallypoint.model.errors import UnusableError
 from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import RendezvousError
 
 if TYPE_CHECKING:
     import etcd
@@ -81,9 +82,7 @@ class EtcdStore(Store):
     """
 
     timeout: datetime.timedelta  # torch's, set by set_timeout
-    in_vain: Callable[[], Callable[[], bool] | None] = staticmethod(lambda: None)
-    """Gives what is asked while the store waits for a key: will nobody write it any more? A weak reference, so that who
-    keeps the store does not stay in the run. The question may raise RendezvousError: unknown."""
+    in_vain = Doubt()
 
     def __init__(
         self,
@@ -251,18 +250,14 @@ class EtcdStore(Store):
             if in_vain:
                 raise dist.DistStoreError(f"{_shown(key)} is awaited in vain: its version of the run is over")
             self._wait_on(slot, wait, key)
-            in_vain = self._is_in_vain()
+            in_vain = self.in_vain()
 
     def _wait_on(self, slot: Slot, wait: _Wait, key: Text) -> None:
         if time.monotonic() >= wait.end:
             raise StoreTimeoutError(f"wait timeout after {wait.seconds * 1000:.0f}ms, keys: {_shown(key)}")
-        self._kv.await_change(slot, wait.end if self.in_vain() is None else min(wait.end, time.monotonic() + LOOK))
-
-    def _is_in_vain(self) -> bool:
-        with contextlib.suppress(RendezvousError):
-            question = self.in_vain()
-            return question is not None and question()
-        return False
+        self._kv.await_change(
+            slot, wait.end if self.in_vain is EtcdStore.in_vain else min(wait.end, time.monotonic() + LOOK)
+        )
 
     @contextmanager
     def _call(self, what: str, *keys: Text) -> Iterator[None]:

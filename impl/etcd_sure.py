@@ -12,14 +12,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 from rallypoint.impl.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, EtcdUnavailable, Refusal
+from rallypoint.impl.retry import PAUSES, OutOfTimeError, persist, rest
 from rallypoint.model.etcd.store import NOT_FOUND
 
-PAUSES = (0.02, 0.05, 0.1, 0.2, 0.5)  # seconds between attempts; the last one from then on
 QUIET = 0.5  # seconds without an event after which an absent key is taken to have no further history
-
-
-class OutOfTimeError(Exception):
-    """The deadline came before a definite reply; the text says what the last attempt met."""
 
 
 class HistoryLostError(Exception):
@@ -48,21 +44,11 @@ def insist(
     ``settled`` is asked before a request is repeated that may have been carried out: an answer from it ends the matter.
     Raises OutOfTimeError at the deadline, or UnusableError as ``EtcdHttp.call``.
     """
-    unsure, attempt = False, 0
-    while True:
-        try:
-            return Outcome(http.call(method, key, params, deadline), unsure)
-        except EtcdUnavailable as error:
-            unsure = unsure or error.maybe_applied
-            pause = PAUSES[min(attempt, len(PAUSES) - 1)]
-            if time.monotonic() + pause >= deadline:
-                doubt = "; it may have taken effect" if unsure and method != "GET" else ""
-                raise OutOfTimeError(f"{error.reason}{doubt}") from error
-            time.sleep(pause)
-        attempt += 1
-        answer = settled() if unsure else None
-        if answer is not None:
-            return Outcome(answer, unsure)
+
+    def attempt(unsure: bool) -> Outcome:
+        return Outcome((settled() if unsure else None) or http.call(method, key, params, deadline), unsure)
+
+    return persist(attempt, deadline, writes=method != "GET")
 
 
 def write_once(
@@ -147,7 +133,7 @@ def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: boo
         try:
             event = http.watch(key, index, end, recursive=False)
         except EtcdUnavailable:
-            time.sleep(max(0.0, min(PAUSES[0], end - time.monotonic())))
+            rest(PAUSES[0], end)
             continue
         if isinstance(event, Answer):
             if f"{key}/".startswith(f"{event.node.key}/"):

@@ -7,11 +7,11 @@ cannot be used; the caller knows both.
 from __future__ import annotations
 
 import json
-import time
+from functools import partial
 from typing import Any
 
-from rallypoint.impl.course import PAUSE, Course
-from rallypoint.impl.etcd_client import EtcdUnavailable
+from rallypoint.impl.course import Course
+from rallypoint.impl.retry import answered
 from rallypoint.model.etcd import store as etcd
 from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
 
@@ -39,13 +39,7 @@ def await_key(driver: Course[Any, Any], node: str, key: str, deadline: float) ->
     """The value under ``key`` once it is there (L-T). Raises as ``publish``, and RendezvousTimeoutError."""
     text = None
     while True:
-        try:
-            reply = driver.client.perform(etcd.Await(node, text), deadline)
-        except EtcdUnavailable:
-            if time.monotonic() + PAUSE >= deadline:
-                raise
-            time.sleep(PAUSE)
-            continue
+        reply = answered(partial(driver.client.perform, etcd.Await(node, text), deadline), deadline)
         if not isinstance(reply, etcd.Snapshot):
             raise RendezvousTimeoutError(f"extra data {key!r} was not published in time")
         text = reply.value

@@ -6,6 +6,7 @@ creator that it returns. So nothing heavy is imported before a creator is called
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -50,65 +51,42 @@ OTHER_NAMES = {"timeout": "join_timeout", "heartbeat": "heartbeat_timeout"}
 
 def rallypoint() -> Creator:
     """``--rdzv-backend=rallypoint``: our handler, on etcd's v2 API where the server offers it, and on v3 elsewhere."""
-
-    def create(params: RendezvousParameters) -> RendezvousHandler:
-        from rallypoint.impl.etcd_rendezvous import create_handler
-
-        return create_handler(with_own_id(params), agent_store=agent_store())
-
-    return create
+    return _creator("etcd", "create_handler", with_own_id)
 
 
 def rallypoint_etcd() -> Creator:
     """``--rdzv-backend=rallypoint-etcd``: our handler on etcd's v2 API."""
-
-    def create(params: RendezvousParameters) -> RendezvousHandler:
-        from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
-
-        return create_rdzv_handler(with_own_id(params), agent_store=agent_store())
-
-    return create
+    return _creator("etcd", "create_rdzv_handler", with_own_id)
 
 
 def rallypoint_etcd3() -> Creator:
     """``--rdzv-backend=rallypoint-etcd3``: our handler on etcd's v3 API."""
-
-    def create(params: RendezvousParameters) -> RendezvousHandler:
-        from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
-
-        return create_etcd3_handler(with_own_id(params), agent_store=agent_store())
-
-    return create
+    return _creator("etcd", "create_etcd3_handler", with_own_id)
 
 
 def rallypoint_c10d() -> Creator:
     """``--rdzv-backend=rallypoint-c10d``: our handler on c10d's TCPStore; no etcd is needed."""
-
-    def create(params: RendezvousParameters) -> RendezvousHandler:
-        from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
-
-        named = with_own_id(params) if params.max_nodes == 1 else params  # the endpoint is the job's own
-        known = with_known_options(named, C10D_OPTIONS)
-        return create_c10d_handler(known, agent_store=agent_store())
-
-    return create
+    return _creator("dynamic", "create_c10d_handler", _for_c10d)
 
 
 def rallypoint_etcd_v2() -> Creator:
     """``--rdzv-backend=rallypoint-etcd-v2``: the same handler on the keys of PyTorch's ``etcd-v2``."""
+    return _creator("dynamic", "create_etcd_v2_handler", lambda one: with_known_options(with_own_id(one)))
 
-    def create(params: RendezvousParameters) -> RendezvousHandler:
-        from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 
-        known = with_known_options(with_own_id(params), BACKEND_OPTIONS)
-        return create_etcd_v2_handler(known, agent_store=agent_store())
+def _creator(module: str, name: str, prepared: Callable[[RendezvousParameters], RendezvousParameters]) -> Creator:
+    """The agent serves the workers' store, unless torch's own switch says that the workers do."""
+
+    def create(params: RendezvousParameters) -> Any:
+        make = getattr(importlib.import_module(f"rallypoint.impl.{module}_rendezvous"), name)
+        return make(prepared(params), agent_store=os.environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE") != "1")
 
     return create
 
 
-def agent_store() -> bool:
-    """The agent serves the workers' store, unless torch's own switch says that the workers do."""
-    return os.environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE") != "1"
+def _for_c10d(params: RendezvousParameters) -> RendezvousParameters:
+    """A job of several nodes needs no id here: the endpoint is its own."""
+    return with_known_options(with_own_id(params) if params.max_nodes == 1 else params, C10D_OPTIONS)
 
 
 def with_own_id(params: RendezvousParameters) -> RendezvousParameters:
@@ -121,7 +99,9 @@ def with_own_id(params: RendezvousParameters) -> RendezvousParameters:
     return _changed(params, own_run_id(params.run_id, params.max_nodes), params.config)
 
 
-def with_known_options(params: RendezvousParameters, of_backend: frozenset[str]) -> RendezvousParameters:
+def with_known_options(
+    params: RendezvousParameters, of_backend: frozenset[str] = BACKEND_OPTIONS
+) -> RendezvousParameters:
     """The parameters under the names that our handler reads. Raises ValueError for an option nobody reads."""
     known = HANDLER_OPTIONS | of_backend
     unknown = sorted(set(params.config) - known - set(OTHER_NAMES))

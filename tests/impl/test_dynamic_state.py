@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import pickle
+import pickletools
 import tracemalloc
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from rallypoint.impl import dynamic_wire as wire
-from rallypoint.impl.dynamic_state import checked_state
+from rallypoint.impl.dynamic_state import _SHORT_STEPS, checked_state
 from rallypoint.model.dynamic.document import Document
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
@@ -81,6 +84,18 @@ def test_D_L_a_few_bytes_do_not_cost_gigabytes(step: bytes) -> None:
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()
+
+
+@given(st.data())
+def test_D_L_the_quick_look_passes_no_step_that_the_walk_refuses(data: st.DataObject) -> None:
+    state = bytearray(pickle.dumps(a_state()))
+    assert _SHORT_STEPS.fullmatch(state)
+    at = data.draw(st.sampled_from([at for _, _, at in pickletools.genops(bytes(state))]))
+    step = data.draw(
+        st.sampled_from([b"q\x01", b"r\xff\xff\xff\x0f", b"p9\n", b"B\xff\xff\xff\x7f", b"\x96" + bytes(8)])
+    )
+    state[at:at] = step
+    assert not _SHORT_STEPS.fullmatch(state)
 
 
 OURS, PLAIN = f"host0_100_{wire.OURS}", "host_1_101_1/plain"

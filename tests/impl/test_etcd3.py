@@ -356,3 +356,12 @@ def test_a_refusal_is_an_answer() -> None:
 def test_a_lease_has_one_number_everywhere() -> None:
     assert lease_id("a") == lease_id("a") != lease_id("b")
     assert 0 < lease_id("a") < 1 << 63
+
+
+def test_a_store_that_has_lost_its_lease_loses_no_later_write(make: Make, v3: EtcdV3) -> None:
+    handler = make(1, 1)
+    store = handler.next_rendezvous().store
+    store.set("before", "v")
+    v3.perform(model.Revoke(handler._rdzv_impl._store_lease.name), soon())
+    store.set("after", "v")
+    assert (store.check(["before"]), store.check(["after"])) == (False, True)

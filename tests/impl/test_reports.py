@@ -194,8 +194,8 @@ def _document(http: EtcdHttp, prefix: str) -> bytes:
 
 def test_a_killed_member_is_replaced_within_its_ttl_and_a_second() -> None:
     """R13, R01: SIGKILL, a replacement that waits already, and a survivor that asks as an agent does."""
-    with Stage(Side(OURS), participants=1) as stage:
-        victim = stage.participants[0]
+    with Stage(Side(OURS)) as stage:
+        victim = stage.participant()
         options: dict[str, Any] = {"keep_alive_ttl": 2, "last_call_timeout": 0}
         victim.order("rendezvous_barrier", stage.direct, 2, 2, **options)
         survivor = stage.handler(2, 2, **options)

@@ -347,6 +347,17 @@ def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> Non
         assert not other.is_closed()
 
 
+@both
+@isolated(60)
+def test_who_has_left_is_no_member_and_can_meet_again(backend: str) -> None:
+    with stage(backend) as run:
+        handler = run.make(nodes=(1, 1))
+        for _ in range(2):
+            assert handler.next_rendezvous().world_size == 1
+            handler._rdzv_impl.leave()
+            assert not handler._rdzv_impl.is_member
+
+
 class Evil:
     """Unpickling this makes a directory."""
 

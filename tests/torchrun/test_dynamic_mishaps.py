@@ -1,0 +1,153 @@
+"""Bad input and bad luck under unmodified torchrun with ``rallypoint-c10d``, and what becomes of the store's host."""
+
+import socket
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch.distributed.run  # noqa: F401  (once, for all forks)
+from dynamic_stage import BACKENDS, STEADY, die, meet, stage
+from rallypoint.impl import dynamic_client
+from rallypoint.impl.dynamic_rendezvous import Host
+from rallypoint.impl.dynamic_wire import document_of, read
+from rallypoint.live.network import isolated
+from rallypoint.live.torchrun_agents import PORT, Agents, becomes
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+pytestmark = pytest.mark.ci
+C10D = "rallypoint-c10d"
+LONG = 60  # seconds for what must happen, on a busy machine
+
+
+def started(nodes, bounds="2", **more):
+    sys.stderr = sys.__stderr__  # not pytest's: each agent has a log
+    job = Agents(C10D, bounds, **more)
+    for node in nodes:
+        job.start(node)
+    return job
+
+
+def running(**more):
+    job = started("AB", **more)
+    assert job.met("AB", LONG)
+    return job
+
+
+def with_spare(job):
+    job.start("C")
+    host = Host("127.0.0.1", PORT, "job", LONG, is_host=False)
+    assert becomes(lambda: document_of(read(host.get_state()[0])).spares, LONG)
+    return job
+
+
+def error_of(job, node):
+    """The last words of an agent that fails."""
+    assert becomes(lambda: node in job.ended(), LONG), job.log(node)
+    assert job.ended()[node] == 1
+    return job.log(node).splitlines()[-1]
+
+
+@isolated(200)
+def test_a_job_needs_no_id_and_leaves_its_port_free():
+    assert running(options=("--rdzv-id=none",), conf="store_type=tcp").let_go(LONG) == {"A": 0, "B": 0}
+    socket.create_server(("", PORT)).close()
+
+
+@isolated(200)
+def test_something_else_listens_at_the_endpoint():
+    other = socket.create_server(("127.0.0.1", PORT))
+
+    def answer():
+        while True:
+            with other.accept()[0] as client:
+                client.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+    threading.Thread(target=answer, daemon=True).start()
+    job = started("AB", conf="join_timeout=1,read_timeout=600")
+    for node in "AB":
+        assert "does not answer as c10d's TCPStore does; name a free port in --rdzv-endpoint" in error_of(job, node)
+
+
+@isolated(200)
+def test_no_host_ever_comes():
+    job = started("BC", conf="join_timeout=1")
+    for node in "BC":
+        assert "the machine that --rdzv-endpoint names must be one of the nodes" in error_of(job, node)
+
+
+@isolated(200)
+def test_each_machine_takes_itself_for_the_host():
+    """This network is one of them: it cannot reach the other."""
+    said = error_of(started("A", conf="join_timeout=2"), "A")
+    assert f"This node keeps the store at 127.0.0.1:{PORT} itself: on all nodes, that name must lead to" in said
+
+
+@isolated(200)
+def test_nodes_with_two_nnodes_start_together():
+    jobs = {"A": started("A", "2", conf="join_timeout=6"), "B": started("B", "3", conf="join_timeout=6")}
+    said = [error_of(job, node) for node, job in jobs.items()]
+    assert any("give all nodes the same" in one or "the same --rdzv-id" in one for one in said)
+    assert not any(job.told() for job in jobs.values())
+
+
+@isolated(200)
+def test_a_spare_learns_of_the_success_before_the_host_ends():
+    assert with_spare(running()).let_go(LONG) == {"A": 0, "B": 0, "C": 0}
+
+
+@isolated(200)
+def test_all_learn_of_the_failure_before_the_host_ends():
+    job = with_spare(running())
+    job.kill_worker("A")
+    for node in "BC":
+        assert "a node has failed for good" in error_of(job, node)
+
+
+@isolated(200)
+def test_members_and_spares_give_up_a_host_that_stays_away():
+    job = with_spare(running(conf="join_timeout=10"))
+    job.kill("A")
+    for node in "BC":
+        assert f"the store at 127.0.0.1:{PORT} cannot be reached" in error_of(job, node)
+
+
+@isolated(200)
+def test_a_host_that_hangs_costs_no_round_and_one_that_comes_back_one():
+    job = running()
+    job.pause("A")
+    time.sleep(11)  # longer than it takes to be lost
+    job.resume("A")
+    assert not becomes(lambda: len(job.told()) > 2 or job.ended(), 4)
+    job.kill("A")
+    assert job.met("AB", LONG, job.start("A"))
+    assert job.let_go(LONG) == {"A": 0, "B": 0}
+    assert len(job.told()) == 4
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@isolated(200)
+def test_all_options_of_the_handler_are_taken_and_a_short_keep_alive_works(backend):
+    options = {"timeout": "60", "close_timeout": "9", "heartbeat": "3", "heartbeat_timeout": "3", "read_timeout": "9"}
+    with stage(backend) as run:
+        lost, other = run.make(keep_alive_max_attempt=2), run.make(keep_alive_max_attempt="2", **options)
+        meet(lost, other)
+        die(lost)
+        assert becomes(other.num_nodes_waiting, LONG)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@isolated(100)
+def test_nodes_meet_by_bells_without_waiting_for_their_next_look(backend):
+    dynamic_client.LONGEST = 1000
+    with stage(backend) as run, ThreadPoolExecutor(8) as pool:
+        nodes = [run.make(nodes=(8, 8), keep_alive_interval=100, **STEADY) for _ in range(8)]
+        for _ in range(2):
+            assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(8))
+
+
+def test_a_file_store_is_refused():
+    with pytest.raises(ValueError, match="store_type must be tcp"):
+        get_rendezvous_handler(RendezvousParameters(C10D, "/a/file", "job", 1, 2, store_type="file"))
