@@ -8,6 +8,8 @@ started it.
 from __future__ import annotations
 
 import contextlib
+import functools
+import importlib
 import logging
 import os
 import signal
@@ -23,13 +25,16 @@ os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
 
 # All that a worker needs is imported here, once, so that none of it is measured.
-import rallypoint.impl.etcd_rendezvous  # noqa: F401
+import rallypoint.impl.dynamic_rendezvous  # noqa: F401
 import torch.distributed.elastic.rendezvous.c10d_rendezvous_backend
 import torch.distributed.elastic.rendezvous.etcd_rendezvous
 import torch.distributed.elastic.rendezvous.etcd_rendezvous_backend  # noqa: F401
+from floor import Bare
+from results import FT_LAUNCHER, ON_TCPSTORE
 from torch.distributed.elastic.rendezvous import RendezvousParameters, rendezvous_handler_registry
 
 LIMIT = 40  # seconds that a process lives at most, and one more for each worker: some backends can wait for ever
+FT_PACKAGE = "nvidia_resiliency_ext.fault_tolerance"
 FORK = get_context("fork")
 Result = TypeVar("Result")
 
@@ -39,30 +44,49 @@ class FailedError(Exception):
 
 
 def available(backend: str) -> bool:
-    """Does torchrun know this backend here?"""
-    return backend in rendezvous_handler_registry._registry
+    """Does this installation have it?"""
+    return _ft_rendezvous() is not None if backend == FT_LAUNCHER else backend in rendezvous_handler_registry._registry
+
+
+@functools.cache
+def _ft_rendezvous() -> Any:
+    """ft_launcher's own copy of torch's rendezvous package, in which ``c10d`` is its handler; None: not installed."""
+    logging.basicConfig()  # else it has everything logged
+    try:
+        importlib.import_module(f"{FT_PACKAGE}.launcher")._register_ft_rdzv_handler()
+        return importlib.import_module(f"{FT_PACKAGE}._torch_elastic_compat.rendezvous")
+    except ImportError:
+        return None
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where workers of one backend meet. ``fewest`` and ``most``: min and max of a run; ``last_call`` in seconds."""
+    """Where workers of one backend meet. ``fewest`` and ``most``: min and max of a run; ``last_call`` in seconds.
+
+    ``bare``: they only send as many requests (``floor.py``).
+    """
 
     backend: str
     endpoint: str
     fewest: int
     most: int
     last_call: int = 30
+    bare: bool = False
 
     def handler(self, number: int, run_id: str = "bench") -> Any:
         """A new worker; ``number`` 0 hosts the store of c10d."""
-        options: dict[str, Any] = {"last_call_timeout": self.last_call}
-        if self.backend == "c10d":
+        if self.bare:
+            return Bare(self.backend, self.endpoint, number, self.most)
+        options: dict[str, Any] = {"last_call_timeout": self.last_call, "local_addr": "localhost"}
+        if self.backend in ON_TCPSTORE:
             options["is_host"] = str(number == 0)
-        return rendezvous_handler_registry.create_handler(
-            RendezvousParameters(
-                self.backend, self.endpoint, run_id, self.fewest, self.most, local_addr="localhost", **options
+        run = (self.endpoint, run_id, self.fewest, self.most)
+        if self.backend == FT_LAUNCHER:
+            theirs = _ft_rendezvous()
+            return theirs.rendezvous_handler_registry.create_handler(
+                theirs.RendezvousParameters("c10d", *run, **options)
             )
-        )
+        return rendezvous_handler_registry.create_handler(RendezvousParameters(self.backend, *run, **options))
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +141,7 @@ def _meet(call: Callable[[Any], tuple[int, int]], handlers: list[Any]) -> list[M
 
 def _whole(handler: Any) -> tuple[int, int]:
     info = handler.next_rendezvous()
-    return info.rank, info.world_size
+    return info[1:] if isinstance(info, tuple) else (info.rank, info.world_size)  # ft_launcher's is a tuple
 
 
 def _barrier(handler: Any) -> tuple[int, int]:
@@ -153,8 +177,14 @@ def _live(orders: Connection, place: Place, numbers: range) -> None:
             orders.send(f"{type(error).__name__}: {error}")
             return
         orders.send("ready")
+        earlier = []
         while True:
-            call = CALLS[orders.recv()]
+            if (order := orders.recv()) not in CALLS:
+                earlier.extend(handlers)  # one may keep the store
+                handlers = [place.handler(number, order) for number in numbers]
+                orders.send("ready")
+                continue
+            call = CALLS[order]
             before = time.process_time()
             found = _meet(call, handlers)
             orders.send((found, time.process_time() - before))
@@ -204,6 +234,13 @@ class Crowd:
             raise FailedError(f"{self._place.backend}: {len(found)} workers met wrongly")
         started, returned = min(one.started for one in found), max(one.returned for one in found)
         return Meeting(started, returned, sum(cpu for _, cpu in answers))
+
+    def move_to(self, run_id: str) -> None:
+        """Each process makes new workers, for another run."""
+        for _, orders in self._processes:
+            orders.send(run_id)
+        for _, orders in self._processes:
+            self._answer(orders)
 
     def _answer(self, orders: Connection) -> Any:
         return _received(orders, LIMIT + self._place.most)

@@ -9,6 +9,7 @@ import contextlib
 import os
 import signal
 import socket
+import struct
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
+from results import ON_TCPSTORE
 
 LIMIT = 300  # seconds that a relay lives at most
 
@@ -65,6 +67,24 @@ class Load:
         return Load(self.requests - before.requests, self.cpu - before.cpu)
 
 
+def _outer(pid: int) -> str:
+    """What /proc calls a process: in a network of their own, processes have numbers of their own."""
+    with open(os.pidfd_open(pid)) as process:
+        return Path(f"/proc/self/fdinfo/{process.fileno()}").read_text().partition("Pid:")[2].split()[0]
+
+
+def messages_sent() -> int:
+    """How many packets with data this process has sent on its open connections, as the kernel counts them.
+
+    A TCPStore counts nothing itself. On loopback, a request is one packet.
+    """
+    sent = 0
+    for number in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError), socket.fromfd(int(number), socket.AF_INET, socket.SOCK_STREAM) as one:
+            sent += struct.unpack("156xI", one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160))[0]  # data_segs_out
+    return sent
+
+
 def _load(server: EtcdServer) -> Load:
     """From etcd's own counters; v2 watches have one to themselves. A stream of v3 counts each message of a client."""
     with urllib.request.urlopen(f"http://{server.get_endpoint()}/metrics", timeout=30) as reply:
@@ -75,14 +95,14 @@ def _load(server: EtcdServer) -> Load:
         "grpc_server_msg_received_total{",
     )
     requests = sum(int(float(line.rpartition(" ")[2])) for line in lines if line.startswith(counters))
-    fields = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()
+    fields = Path(f"/proc/{_outer(server.pid)}/stat").read_text().rpartition(")")[2].split()
     return Load(requests, (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"))
 
 
 @contextlib.contextmanager
 def etcd_for(backend: str) -> Iterator[tuple[str, Callable[[], Load]]]:
-    """A fresh etcd (for c10d a free port): its endpoint, and what it has done so far."""
-    if backend == "c10d":
+    """A fresh etcd (for a TCPStore a free port): its endpoint, and what it has done so far."""
+    if backend in ON_TCPSTORE:
         with find_free_port() as sock:
             port = sock.getsockname()[1]
         yield f"localhost:{port}", Load

@@ -1,6 +1,6 @@
-"""How fast workers meet, PyTorch's backends and ours side by side: ``python benchmarks/rendezvous.py``.
+"""How fast workers meet, and jobs go on, with PyTorch, ft_launcher and us: ``python benchmarks/rendezvous.py``.
 
-The backends take turns within each repetition, each on an etcd of its own, so that whatever else the machine does
+The backends take turns within each repetition, each in a network of its own, so that whatever else the machine does
 meets all of them; ratios compare the two of one repetition. Timed is ``next_rendezvous`` as torchrun calls it, the
 address of rank 0 included, from the first worker's start to the last one's return. Requests and CPU seconds of etcd are
 etcd's own counts. The results go to a file, from which the plots and the documentation are made (``report.py``).
@@ -14,25 +14,35 @@ import itertools
 import os
 import statistics
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+import jobs
 from crowd import Crowd, FailedError, Place, apart, available
-from meter import etcd_for, metered_etcd
-from results import RESULTS, Record, Results, digits, spread, surroundings
+from meter import etcd_for, messages_sent, metered_etcd
+from rallypoint.live.network import NoNetworkError, isolated
+from results import EVENTS, ON_TCPSTORE, OURS, RESULTS, Record, Results, digits, spread, surroundings
 from targets import judged
 
 Values = dict[str, float]
 Key = tuple[str, str, int, int]  # part, backend, size, repetition
 LAST_CALL = 1  # seconds
 KEYS_READ = 50  # times that a store is asked
+SETTLED, WAITED = 4, 10  # seconds until a waiting node's requests are counted, and for how long
 UNITS = {
     "seconds": "s",
+    "floor": "s for its floor",
+    "started": "s until the workers were started",
+    "rounds": "rounds",
+    "ended": "s until an agent ended",
+    "stalled": "s without going on",
     "requests": "requests",
     "etcd_cpu": "s of CPU in etcd",
     "cpu": "s of CPU in the workers",
+    "warm_cpu": "s in a second run",
     "kilobytes": "kB",
     "threads": "threads",
     "milliseconds": "ms",
@@ -41,21 +51,36 @@ UNITS = {
 # --- what can be measured: functions of a backend and a size ----------------------------------------------------
 
 
-def _meet(backend: str, size: int, *, threads: bool = False, call: str = "next_rendezvous") -> Values:
+def _meet(
+    backend: str,
+    size: int,
+    *,
+    threads: bool = False,
+    call: str = "next_rendezvous",
+    bare: bool = False,
+    twice: bool = False,
+) -> Values:
     with (
         etcd_for(backend) as (endpoint, load),
-        Crowd(Place(backend, endpoint, size, size), size, threads=threads) as crowd,
+        Crowd(Place(backend, endpoint, size, size, bare=bare), size, threads=threads) as crowd,
     ):
         before = load()
         meeting = crowd.meet(call)
         done = load() - before
-    values = {"seconds": meeting.seconds, "cpu": meeting.cpu}
-    return values if backend == "c10d" else {**values, "requests": done.requests, "etcd_cpu": done.cpu}
+        values = {"seconds": meeting.seconds, "cpu": meeting.cpu}
+        if twice:
+            crowd.move_to("second")
+            meeting = crowd.meet(call)
+            values |= {"warm_seconds": meeting.seconds, "warm_cpu": meeting.cpu}
+    return values if backend in ON_TCPSTORE else {**values, "requests": done.requests, "etcd_cpu": done.cpu}
 
 
 def processes(backend: str, size: int) -> Values:
-    """N workers arrive at once, each a process."""
-    return _meet(backend, size)
+    """N workers arrive at once, each a process; ours beside their floor."""
+    if backend not in OURS:
+        return _meet(backend, size)
+    floor = _meet(backend, size, bare=True, twice=True)
+    return _meet(backend, size, twice=True) | {"floor": floor["seconds"], "warm_floor": floor["warm_seconds"]}
 
 
 def threads(backend: str, size: int) -> Values:
@@ -108,16 +133,48 @@ def _idle(place: Place, size: int) -> Values:
         handler = place.handler(number, f"run{number}")
         return handler, handler.next_rendezvous()
 
-    def memory() -> int:
-        gc.collect()
-        fields = [line.split() for line in Path("/proc/self/smaps_rollup").read_text().splitlines()]
-        return sum(int(field[1]) for field in fields if field[0] in ("Private_Dirty:", "Private_Clean:"))
-
-    alone = len(os.listdir("/proc/self/task"))
+    alone = _threads()
     kept = [member(number) for number in range(4)]  # what only the first ones cost
-    before = memory()
+    before = _memory()
     kept += [member(number) for number in range(4, 4 + size)]
-    return {"kilobytes": (memory() - before) / size, "threads": len(os.listdir("/proc/self/task")) - alone}
+    return {"kilobytes": (_memory() - before) / size, "threads": _threads() - alone}
+
+
+def _memory() -> int:
+    """Kilobytes that this process shares with no other."""
+    gc.collect()
+    fields = [line.split() for line in Path("/proc/self/smaps_rollup").read_text().splitlines()]
+    return sum(int(field[1]) for field in fields if field[0] in ("Private_Dirty:", "Private_Clean:"))
+
+
+def _threads() -> int:
+    return len(os.listdir("/proc/self/task"))
+
+
+def waiting(backend: str, size: int) -> Values:
+    """What each of N nodes costs that wait for others, in WAITED seconds. Another process keeps the store."""
+    with etcd_for(backend) as (endpoint, _), Crowd(place := Place(backend, endpoint, 2, 2), 1):
+        return apart(_waiting, place, size)
+
+
+def _waiting(place: Place, size: int) -> Values:
+    def wait(run: str) -> list[threading.Thread]:
+        calls = [place.handler(1, f"{run}{number}").next_rendezvous for number in range(size)]
+        nodes = [threading.Thread(target=call, daemon=True) for call in calls]
+        for node in nodes:
+            node.start()
+        time.sleep(SETTLED)
+        return nodes
+
+    nodes = wait("first")  # what only the first ones cost
+    memory, alone = _memory(), _threads()
+    nodes += wait("more")
+    costs = {"kilobytes": (_memory() - memory) / size, "threads": (_threads() - alone) / size}
+    before = messages_sent()
+    time.sleep(WAITED)
+    if not all(node.is_alive() for node in nodes):
+        raise FailedError("a node has stopped waiting")
+    return {"requests": (messages_sent() - before) / len(nodes), **costs}
 
 
 def store(backend: str, size: int) -> Values:
@@ -142,6 +199,11 @@ def _store(place: Place, size: int) -> Values:
 # --- the plan -----------------------------------------------------------------------------------------------------
 
 MEASURES: dict[str, Callable[[str, int], Values]] = {
+    "scale-up": jobs.scale_up,
+    "restart": jobs.restart,
+    "spare": jobs.spare,
+    "replacement": jobs.replacement,
+    "waiting": waiting,
     "processes": processes,
     "threads": threads,
     "barrier": barrier,
@@ -152,9 +214,9 @@ MEASURES: dict[str, Callable[[str, int], Values]] = {
     "idle": idle,
     "store": store,
 }
-OURS = ("rallypoint-etcd", "rallypoint-etcd3")
-LEGACY = ("etcd", *OURS)
-ALL = (*LEGACY, "etcd-v2", "c10d")
+ON_ETCD = ("rallypoint-etcd", "rallypoint-etcd3")
+LEGACY = ("etcd", *ON_ETCD)
+ALL = (*ON_TCPSTORE, "etcd-v2", "rallypoint-etcd-v2", *LEGACY)
 
 
 class Row(NamedTuple):
@@ -166,13 +228,16 @@ class Row(NamedTuple):
     repetitions: int
 
 
+JOBS = (*(Row(event, ON_TCPSTORE, (2,), 1) for event in EVENTS), Row("waiting", ON_TCPSTORE, (16,), 1))
+SHORT = (*JOBS, Row("processes", ALL, (16, 64), 3))
 PLAN = (
+    *JOBS,
     Row("processes", ALL, (1, 2, 4, 8, 16, 32, 64), 3),
     Row("processes", LEGACY, (128,), 1),  # PyTorch's others do not meet in time
-    Row("processes", OURS, (256,), 3),
+    Row("processes", ON_ETCD, (256,), 3),
     Row("threads", ALL, (1, 4, 16), 3),
     Row("threads", (*LEGACY, "c10d"), (64,), 1),
-    Row("threads", OURS, (128,), 3),
+    Row("threads", ON_ETCD, (128,), 3),
     Row("barrier", LEGACY, (4, 16, 64, 128), 1),
     Row("moved", LEGACY, (2, 8, 32), 1),
     Row("last-call", ALL, (16,), 1),
@@ -186,16 +251,18 @@ QUICK = (
     Row("threads", LEGACY, (1,), 1),
     Row("barrier", LEGACY, (1,), 1),
     Row("moved", LEGACY, (1,), 1),
-    Row("idle", OURS, (4,), 1),
+    Row("idle", ON_ETCD, (4,), 1),
     Row("store", LEGACY, (10,), 1),
 )
 
 
 def chosen(given: argparse.Namespace) -> list[Row]:
     """The rows of the plan that were asked for."""
-    rows = [row for row in (QUICK if given.quick else PLAN) if not given.parts or row.part in given.parts]
+    plan = QUICK if given.quick else SHORT if given.short else PLAN
+    rows = [row for row in plan if not given.parts or row.part in given.parts]
     if given.sizes:
         rows = [Row(part, ALL, tuple(given.sizes), 3) for part in given.parts or ("processes", "threads")]
+        rows = [next((fixed for fixed in JOBS if fixed.part == row.part), row) for row in rows]
     return [
         Row(
             row.part,
@@ -236,10 +303,18 @@ def line(results: Results, part: str, backend: str, size: int) -> str:
     """What was found for one backend at one size."""
     names = [name for name in UNITS if results.values(part, backend, size, name)]
     told = [f"{spread(results.values(part, backend, size, name).values())} {UNITS[name]}" for name in names]
-    faster = results.ratios(part, backend, ALL[0], size, names[0]) if backend != ALL[0] and names else []
-    if faster:
-        told.insert(1, f"{ALL[0]} needs {spread(faster)} times as much")
-    return f"{part:10} {size:5} {backend:17} {'; '.join(told)}"
+    if part == "processes" and (times := results.over_floor(backend, size)):
+        told.insert(1, f"{spread(times)} times its floor")
+    return f"{part:11} {size:5} {backend:18} {'; '.join(told)}"
+
+
+@isolated(900)
+def _taken(part: str, backend: str, size: int) -> Values | str:
+    """One measurement, or why there is none."""
+    try:
+        return MEASURES[part](backend, size)
+    except FailedError as error:
+        return str(error)
 
 
 def measure(plan: list[Key], results: Results, file: Path | None) -> int:
@@ -253,10 +328,9 @@ def measure(plan: list[Key], results: Results, file: Path | None) -> int:
                 continue
             _, backend, _, repetition = key
             started = time.monotonic()
-            try:
-                values = MEASURES[part](backend, size)
-            except FailedError as error:
-                print(f"{part:10} {size:5} {backend:17} no figure: {error}", flush=True)
+            values = _taken(part, backend, size)
+            if isinstance(values, str):
+                print(f"{part:11} {size:5} {backend:18} no figure: {values}", flush=True)
                 failed += backend in OURS
                 continue
             took = round(time.monotonic() - started, 2)
@@ -281,7 +355,8 @@ def begun(file: Path | None, plan: list[Key], *, resume: bool) -> Results:
     stored.records = [one for one in stored.records if (one.part, one.size) not in anew]
     if not stored.records:
         return fresh
-    if (stored.machine, stored.versions) != (fresh.machine, fresh.versions):
+    stored.versions = fresh.versions | stored.versions  # ft_launcher may have come or gone
+    if stored.machine != fresh.machine or not fresh.versions.items() <= stored.versions.items():
         raise ValueError(f"{file} is from another machine or other versions: measure all parts, or name another --out")
     return stored
 
@@ -293,6 +368,7 @@ def parsed() -> argparse.Namespace:
     options.add_argument("--sizes", type=int, nargs="+", metavar="N", help="other sizes than planned, 3 times each")
     options.add_argument("--repetitions", type=int, metavar="R", help="another number than planned")
     options.add_argument("--quick", action="store_true", help="a few small measurements; keeps nothing without --out")
+    options.add_argument("--short", action="store_true", help="running jobs, waiting nodes, and 16 and 64 processes")
     options.add_argument("--out", type=Path, metavar="FILE", help=f"default: {RESULTS.parent.name}/{RESULTS.name}")
     options.add_argument(
         "--resume", action="store_true", help="go on with what an interrupted run has left in the file"
@@ -317,11 +393,15 @@ def main() -> int:
         if not available(backend):
             print(f"not checked: {backend}: this installation does not have it")
     print(forecast([key for key in plan if key not in {one.key for one in results.records}], known), flush=True)
-    failed = measure(plan, results, file)
+    try:
+        failed = measure(plan, results, file)
+    except NoNetworkError as error:
+        print(f"not checked: {error}", file=sys.stderr)
+        return 2
     print("\nTargets")
     for target, verdict, figure in judged(results):
         sign = ">=" if target.least else "<="
-        print(f"{verdict:12} {target.backend:17} {target.text}: {figure or '-'} ({sign} {digits(target.bound)})")
+        print(f"{verdict:12} {target.backend:18} {target.text}: {figure or '-'} ({sign} {digits(target.bound)})")
     return 1 if failed else 0
 
 

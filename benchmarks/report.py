@@ -12,20 +12,38 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from results import RESULTS, Results, digits, spread
+from results import EVENTS, ON_TCPSTORE, OURS, RESULTS, Results, digits, spread
 from targets import judged
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "performance.md"
 PLOTS = ROOT / "docs" / "performance"
-README = ROOT / "README.md"
 BLOCK = re.compile(r"(<!-- figures: .*? -->\n).*?(<!-- end of figures -->)", re.S)
+
+CHINESE = {
+    "a node joins": "新节点加入",
+    "a worker fails": "一个 worker 失败",
+    "a spare steps in": "备用节点接替",
+    "a killed node is replaced": "替换被终止的节点",
+    "{} nodes meet": "{} 个节点会合",
+    "seconds": "秒",
+    "not checked": "未检查",
+    "an agent ends": "agent 退出",
+    "stalled after {} s": "{} 秒后仍停滞",
+    "With default settings, on {} cores ({}):": "默认设置\uff0c{} 核\uff08{}\uff09\uff1a",
+    "[How it is measured, and all backends](docs/performance.md).": "[测量方法及所有后端](docs/performance.md)。",
+}
+READMES: dict[Path, Callable[[str], str]] = {ROOT / "README.md": str, ROOT / "README.zh.md": CHINESE.__getitem__}
+"""Each with what translates its words."""
 
 # Told apart without colour, too.
 STYLES = {
     "etcd": {"color": "#b00020", "marker": "o", "linestyle": "-"},
     "etcd-v2": {"color": "#e07b00", "marker": "s", "linestyle": "--"},
     "c10d": {"color": "#7a7a7a", "marker": "^", "linestyle": ":"},
+    "ft_launcher": {"color": "#000000", "marker": "x", "linestyle": ":"},
+    "rallypoint-c10d": {"color": "#6a2fa8", "marker": "P", "linestyle": "-"},
+    "rallypoint-etcd-v2": {"color": "#008b9b", "marker": "*", "linestyle": "--"},
     "rallypoint-etcd": {"color": "#0b5fa5", "marker": "D", "linestyle": "-"},
     "rallypoint-etcd3": {"color": "#0a7d4f", "marker": "v", "linestyle": "-."},
 }
@@ -170,7 +188,9 @@ def _row(cells: Iterable[str]) -> str:
 
 def _table(results: Results, part: str, name: str, first: str) -> str:
     """Medians by size and backend, lowest and highest behind them."""
-    backends = [backend for backend in STYLES if results.sizes(part, backend)]
+    backends = [
+        one for one in STYLES if any(results.values(part, one, size, name) for size in results.sizes(part, one))
+    ]
     sizes = sorted({size for backend in backends for size in results.sizes(part, backend)})
     rows = [_row([first, *(f"`{backend}`" for backend in backends)]), _row(["---:"] * (len(backends) + 1))]
     for size in sizes:
@@ -196,12 +216,47 @@ def _targets(results: Results) -> str:
     return "\n".join(rows)
 
 
-def _conditions(stored: Any) -> str:
-    machine, versions = stored["machine"], stored["versions"]
-    used = ", ".join(f"{name} {number}" for name, number in versions.items())
-    return (
-        f"{stored['date']} on {machine['cores']} cores ({machine['architecture']}), {machine['system']}, with\n{used}"
-    )
+def _conditions(results: Results) -> str:
+    machine, dates = results.machine, " and ".join(sorted({record.date for record in results.records}))
+    used = ", ".join(f"{name} {number}" for name, number in results.versions.items())
+    return f"{dates} on {machine['cores']} cores ({machine['architecture']}), {machine['system']}, with\n{used}"
+
+
+def _cell(results: Results, part: str, backend: str, size: int, name: str, say: Callable[[str], str]) -> str:
+    if results.values(part, backend, size, "ended"):
+        return say("an agent ends")
+    if given := results.median(part, backend, size, "stalled"):
+        return say("stalled after {} s").format(digits(given))
+    value = results.median(part, backend, size, name)
+    return say("not checked") if value is None else digits(value)
+
+
+def _rivals(
+    results: Results, corner: str, cases: dict[str, tuple[str, int, str]], say: Callable[[str], str] = str
+) -> str:
+    """A column for each that needs no etcd, a row for each case: (part, size, name of the value)."""
+    rows = [_row([corner, *(f"`{one}`" for one in ON_TCPSTORE)]), _row(["---", *["---:"] * len(ON_TCPSTORE)])]
+    for text, (part, size, name) in cases.items():
+        rows.append(_row([text, *(_cell(results, part, one, size, name, say) for one in ON_TCPSTORE)]))
+    return "\n".join(rows)
+
+
+def _events(results: Results, name: str, corner: str) -> str:
+    return _rivals(results, corner, {text: (event, 2, name) for event, text in EVENTS.items()})
+
+
+def _floors(results: Results, kind: str = "") -> str:
+    rows = [_row(["backend", "N", "seconds", "floor, s", "times the floor", "CPU of a worker, ms"])]
+    rows.append(_row(["---", *["---:"] * 5]))
+    for backend in OURS:
+        for size in (16, 64):
+            if times := results.over_floor(backend, size, kind):
+                took, floor, cpu = (
+                    results.median("processes", backend, size, kind + one) for one in ("seconds", "floor", "cpu")
+                )
+                cells = digits(took), digits(floor), spread(times), digits(1000 * cpu / size)
+                rows.append(_row([f"`{backend}`", str(size), *cells]))
+    return "\n".join(rows)
 
 
 def _predictions(scale: Any) -> str:
@@ -232,18 +287,17 @@ def page(results: Results, scale: Any) -> str:
     """docs/performance.md."""
     breaks = "\n".join(f"* `{backend}` fails {told['breaks']}." for backend, told in scale["predictions"].items())
     site = scale["cluster"]
+    costs = {"memory, kB": "kilobytes", "threads": "threads", "requests in 10 s": "requests"}
     return f"""# How fast workers meet
 
 <!-- `python benchmarks/report.py` writes this page from benchmarks/results. Change the program, not the page. -->
 
-This page compares five values of torchrun's `--rdzv-backend`. Three are PyTorch's own: `etcd`, `etcd-v2` and `c10d`.
-Two are rallypoint's: `rallypoint-etcd` uses etcd's v2 API and the same keys as `etcd`, and `rallypoint-etcd3` uses
-the v3 API.
+This page compares rallypoint's backends with PyTorch's `c10d`, `etcd` and `etcd-v2`, and with NVIDIA's `ft_launcher`.
 
-Each figure is a median, with the lowest and the highest value in brackets. Every measurement starts a new etcd, which
-keeps its data in memory. In each repetition, the backends take turns.
+Each figure is a median. If a measurement was repeated, the lowest and the highest value follow in brackets. Every
+measurement has a network of its own and a new store, which keeps its data in memory. The backends take turns.
 
-Measured on {_conditions({"machine": results.machine, "versions": results.versions, "date": results.date})}. All
+Measured on {_conditions(results)}. All
 workers share these few cores, so many workers take longer here than on a cluster. The requests and the CPU time of
 etcd are the same there.
 
@@ -251,11 +305,29 @@ etcd are the same there.
 
 {_targets(results)}
 
+## Running jobs
+
+Real agents run a job on two nodes, with default settings and `--max-restarts=3`. The job has gone on when its new
+workers have finished an all-reduce over gloo. So the time includes their `import torch`, but not that of a new agent.
+A killed node is never the one with the store, and the others notice it only by its heartbeats.
+
+{_events(results, "seconds", "seconds until the job goes on")}
+
+{_events(results, "started", "seconds until the new workers are started")}
+
+{_events(results, "rounds", "rounds")}
+
+## A node that waits
+
+{_rivals(results, "one more waiting node", {text: ("waiting", 16, name) for text, name in costs.items()})}
+
+The memory is without the code that is imported. The threads include the one that waits.
+
 ## N workers arrive at once
 
 N workers call `next_rendezvous()` at the same time. The tables show the seconds until the last call has returned,
 with the address of rank 0. Exactly N workers are wanted, so there is no last call. The handlers exist before; to
-create one takes a request or more.
+create one takes a request or more. The handler of `ft_launcher` returns no address.
 
 ![Seconds until the last worker has met, by N](performance/meeting.svg)
 
@@ -275,6 +347,21 @@ PyTorch's `etcd` is slow for three reasons:
 * All workers write to the same document. If N of them write at the same time, only one succeeds, and the others try
   again.
 * After each change, every worker reads the document again.
+
+## The floor
+
+The *floor* of a backend is the time in which N processes send the protocol's number of small requests over bare
+sockets, and do nothing else. It is measured just before each meeting.
+
+{_floors(results)}
+
+The workers are forks, so in their first meeting the kernel copies each page of memory that they touch. A real agent
+does not pay for that. This is a second run of the same processes, with new handlers and a new id:
+
+{_floors(results, "warm_")}
+
+`rallypoint-c10d` and `rallypoint-etcd-v2` keep PyTorch's format: one pickle names all nodes. To join, the nodes must
+read, check and write it one after the other. Their floors do none of this.
 
 ## The load on etcd
 
@@ -325,26 +412,23 @@ after the other. The workers share parsed documents, so their own CPU time is a 
 ## Measure it yourself
 
     make figures                                        # measures everything; first it says how long that takes
+    python benchmarks/rendezvous.py --short             # running jobs, waiting nodes, 16 and 64 processes
     python benchmarks/rendezvous.py --parts processes --sizes 2 16
     python benchmarks/report.py                         # writes this page again, from the stored results
+
+`ft_launcher` is "not checked" unless Python finds it. Install it apart, and name the folder in `PYTHONPATH`:
+
+    pip install --no-deps --target build/ft nvidia-resiliency-ext==0.4.1 defusedxml nvidia-ml-py psutil pyyaml
 """
 
 
-def summary(results: Results) -> str:
-    """The README's paragraph."""
-    size = 64
-    lines = [
-        f"{size} workers arrive at once, on {results.machine['cores']} cores ({results.date}):",
-        "",
-        "| `--rdzv-backend` | seconds | requests to etcd | times as fast as PyTorch's `etcd` |",
-        "|---|---:|---:|---:|",
-    ]
-    for backend in STYLES:
-        if results.values("processes", backend, size, "requests"):
-            costs = [digits(results.median("processes", backend, size, name) or 0) for name in ("seconds", "requests")]
-            ratios = results.ratios("processes", backend, "etcd", size, "seconds") if backend != "etcd" else []
-            lines.append(f"| `{backend}` | {' | '.join(costs)} | {spread(ratios) if ratios else '1'} |")
-    return "\n".join([*lines, "", "[More sizes, plots, and 10,000 workers](docs/performance.md).", ""])
+def summary(results: Results, say: Callable[[str], str]) -> str:
+    """A README's paragraph."""
+    cases = {say(text): (event, 2, "seconds") for event, text in EVENTS.items()}
+    cases |= {say("{} nodes meet").format(size): ("processes", size, "seconds") for size in (16, 64)}
+    head = say("With default settings, on {} cores ({}):").format(results.machine["cores"], results.date)
+    more = say("[How it is measured, and all backends](docs/performance.md).")
+    return f"{head}\n\n{_rivals(results, say('seconds'), cases, say)}\n\n{more}\n"
 
 
 def main() -> int:
@@ -356,9 +440,10 @@ def main() -> int:
         return 2
     draw(results, scale)
     PAGE.write_text(page(results, scale), encoding="utf-8")
-    readme = README.read_text(encoding="utf-8")
-    README.write_text(BLOCK.sub(lambda found: found[1] + summary(results) + found[2], readme), encoding="utf-8")
-    print(f"written: {PAGE.relative_to(ROOT)}, {len(FIGURES)} plots, the figures in {README.name}")
+    for readme, say in READMES.items():
+        text = BLOCK.sub(rf"\g<1>{summary(results, say)}\g<2>", readme.read_text(encoding="utf-8"))
+        readme.write_text(text, encoding="utf-8")
+    print(f"written: {PAGE.relative_to(ROOT)}, {len(FIGURES)} plots, the figures in the READMEs")
     return 0
 
 

@@ -13,12 +13,26 @@ import statistics
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
-from importlib.metadata import version
+from importlib.metadata import distributions, version
 from pathlib import Path
 
 from rallypoint.impl.etcd_server import find_etcd
 
 RESULTS = Path(__file__).parent / "results" / "rendezvous.json"
+FT_LAUNCHER = "ft_launcher"
+ON_TCPSTORE = ("c10d", FT_LAUNCHER, "rallypoint-c10d")
+OURS = ("rallypoint-c10d", "rallypoint-etcd-v2", "rallypoint-etcd", "rallypoint-etcd3")
+EVENTS = {
+    "scale-up": "a node joins",
+    "restart": "a worker fails",
+    "spare": "a spare steps in",
+    "replacement": "a killed node is replaced",
+}
+"""The parts that are about a running job of two nodes."""
+
+
+def today() -> str:
+    return datetime.now(timezone.utc).date().isoformat()
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +45,7 @@ class Record:
     repetition: int
     took: float
     values: dict[str, float]
+    date: str = field(default_factory=today)
 
     @property
     def key(self) -> tuple[str, str, int, int]:
@@ -40,6 +55,7 @@ class Record:
 def surroundings() -> dict[str, dict[str, str | int]]:
     """What a figure depends on, besides the code."""
     packages = ("torch", "python-etcd", "urllib3", "rallypoint")
+    rival = next(iter(distributions(name="nvidia-resiliency-ext")), None)
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return {
         "machine": {"cores": cores, "architecture": platform.machine(), "system": platform.system()},
@@ -47,6 +63,7 @@ def surroundings() -> dict[str, dict[str, str | int]]:
             "python": platform.python_version(),
             "etcd": find_etcd().version,
             **{package: version(package) for package in packages},
+            **({FT_LAUNCHER: rival.version} if rival else {}),
         },
     }
 
@@ -65,13 +82,13 @@ class Results:
         """Raises OSError, and ValueError for what is no result file."""
         try:
             data = json.loads(file.read_text(encoding="utf-8"))
-            return cls(**{**data, "records": [Record(**one) for one in data["records"]]})
+            return cls(**{**data, "records": [Record(**{"date": data["date"], **one}) for one in data["records"]]})
         except (KeyError, TypeError, json.JSONDecodeError) as error:
             raise ValueError(f"{file}: not a result file of these benchmarks: {error}") from error
 
     def save(self, file: Path) -> None:
         """One line for each record; an interrupted run leaves the file whole."""
-        self.date = datetime.now(timezone.utc).date().isoformat()
+        self.date = today()
         head = [f'  "{name}": {json.dumps(getattr(self, name))},' for name in ("machine", "versions", "date")]
         lines = ",\n".join(f"    {json.dumps(asdict(record))}" for record in self.records)
         text = "\n".join(["{", *head, '  "records": [', lines, "  ]", "}", ""])
@@ -96,6 +113,11 @@ class Results:
         """How many times the value of ``backend`` goes into that of ``base``, for each repetition that has both."""
         ours, theirs = (self.values(part, one, size, name) for one in (backend, base))
         return [theirs[repetition] / ours[repetition] for repetition in ours if repetition in theirs]
+
+    def over_floor(self, backend: str, size: int, kind: str = "") -> list[float]:
+        """How many times its floor a meeting of processes took, for each repetition. "warm_": their second."""
+        seconds, floors = (self.values("processes", backend, size, kind + name) for name in ("seconds", "floor"))
+        return [seconds[repetition] / floor for repetition, floor in floors.items()]
 
     def sizes(self, part: str, backend: str) -> list[int]:
         return sorted({one.size for one in self.records if (one.part, one.backend) == (part, backend)})

@@ -20,6 +20,7 @@ from typing import Any
 
 from crowd import Place, apart, available
 from meter import Load, etcd_for
+from rallypoint.live.network import isolated
 from results import RESULTS, Results, digits, surroundings
 from simulation import Costs, Outcome, Run, Site, TooLongError, Variant
 from variants import LIMITS, Version2, Version3
@@ -39,6 +40,7 @@ SIZES = {"etcd": (64, 128, 256), "rallypoint-etcd": (64, 128, 1000, 2000), "rall
 """What a minute or two can simulate; upstream's requests grow as N^2, their bytes as N^3. More is extrapolated."""
 
 
+@isolated(600)
 def costs(backend: str) -> Costs:
     """What a request of this backend's client costs here."""
     with etcd_for(backend) as (endpoint, load):

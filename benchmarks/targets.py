@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Callable
 from typing import NamedTuple
 
-from results import Results, digits, spread
+from results import EVENTS, FT_LAUNCHER, OURS, Results, digits, spread
 
-V2, V3 = "rallypoint-etcd", "rallypoint-etcd3"
+C10D, V2, V3 = "rallypoint-c10d", "rallypoint-etcd", "rallypoint-etcd3"
 Figure = tuple[float, str]  # what is compared, and how it is told
 
 
@@ -48,8 +49,8 @@ def _median(
 
 def _growth(backend: str) -> Callable[[Results], Figure | None]:
     def figure(results: Results) -> Figure | None:
-        ours, theirs = (results.exponent("processes", one, "seconds") for one in (backend, "etcd"))
-        return None if ours is None else (ours, f"N^{ours:.2f}" + (f", etcd N^{theirs:.2f}" if theirs else ""))
+        exponent = results.exponent("processes", backend, "seconds")
+        return None if exponent is None else (exponent, f"N^{exponent:.2f}")
 
     return figure
 
@@ -60,14 +61,64 @@ def _ranked(results: Results) -> Figure | None:
     return None if ranks is None else (ranks, f"{digits(ranks)}, with the address of rank 0 {digits(whole or 0)}")
 
 
+def _floor(backend: str) -> Callable[[Results], Figure | None]:
+    def figure(results: Results) -> Figure | None:
+        found = results.over_floor(backend, 64)
+        return (statistics.median(found), f"{spread(found)} times") if found else None
+
+    return figure
+
+
+def _survived(results: Results, part: str, size: int, name: str) -> float | None:
+    """The value of ``rallypoint-c10d``; endless if a job did not survive."""
+    lost = any(results.values(part, C10D, size, end) for end in ("ended", "stalled"))
+    return math.inf if lost else results.median(part, C10D, size, name)
+
+
+def _worst(name: str, *events: str) -> Callable[[Results], Figure | None]:
+    def figure(results: Results) -> Figure | None:
+        found = [_survived(results, event, 2, name) for event in events]
+        return None if None in found else (max(found), digits(max(found)))
+
+    return figure
+
+
+def _share(other: str, name: str, *cases: tuple[str, int]) -> Callable[[Results], Figure | None]:
+    """Ours divided by the other's, in the worst of the cases that the other has survived."""
+
+    def figure(results: Results) -> Figure | None:
+        if not all(size in results.sizes(part, one) for part, size in cases for one in (C10D, other)):
+            return None
+        shares = [
+            _survived(results, part, size, name) / theirs
+            for part, size in cases
+            if (theirs := results.median(part, other, size, name))
+        ]
+        return (max(shares), f"{digits(max(shares))} times") if shares else None
+
+    return figure
+
+
+RACES = (*((event, 2) for event in EVENTS), ("processes", 16), ("processes", 64))
 TTL = 10  # seconds: a keep-alive, by default
 
 TARGETS = (
-    Target(V2, "times as fast as `etcd`, with 32 workers", 15, True, _faster(V2, "etcd", 32)),
-    Target(V2, "times as fast as `etcd`, with 64 workers", 30, True, _faster(V2, "etcd", 64)),
+    *(
+        Target(C10D, f"seconds when {EVENTS[event]}", bound, False, _worst("seconds", event))
+        for event, bound in (("scale-up", 5), ("restart", 5), ("spare", 15), ("replacement", 15))
+    ),
+    Target(C10D, "rounds for one of these events", 1, False, _worst("rounds", *EVENTS)),
+    *(
+        Target(C10D, f"time beside `{other}`, at worst", 1, False, _share(other, "seconds", *RACES))
+        for other in ("c10d", FT_LAUNCHER)
+    ),
+    *(
+        Target(C10D, f"{name} of a waiting node beside `c10d`", 1, False, _share("c10d", name, ("waiting", 16)))
+        for name in ("kilobytes", "threads", "requests")
+    ),
+    *(Target(backend, "time beside its floor, with 64 workers", 1.5, False, _floor(backend)) for backend in OURS),
     Target(V2, "requests until 64 workers have ranks", 8 * 64, False, _ranked),
     Target(V2, "exponent of the growth of the time, from 16 workers on", 1.3, False, _growth(V2)),
-    Target(V3, "times as fast as `etcd`, with 64 workers", 50, True, _faster(V3, "etcd", 64)),
     Target(V3, "times as fast as `c10d`, with 64 workers", 20, True, _faster(V3, "c10d", 64)),
     Target(V3, "times as fast as `etcd-v2`, with 64 workers", 20, True, _faster(V3, "etcd-v2", 64)),
     Target(V3, "seconds until 256 workers have met", 1.5, False, _median("processes", V3, 256, "seconds", "s")),

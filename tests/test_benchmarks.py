@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BENCHMARKS = ROOT / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 OURS = {"rallypoint-etcd", "rallypoint-etcd3"}
+DYNAMIC = {"rallypoint-c10d", "rallypoint-etcd-v2"}
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +24,7 @@ def quick(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     """The result file of the quick mode, and what it printed."""
     file = tmp_path_factory.mktemp("results") / "quick.json"
     command = [sys.executable, str(BENCHMARKS / "rendezvous.py"), "--quick", "--out", str(file)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
     return file, ran.stdout
 
@@ -36,7 +37,9 @@ def found(file: Path, part: str) -> dict[str, dict[str, float]]:
 @pytest.mark.ci
 def test_the_quick_mode_measures_both_sides(quick: tuple[Path, str]) -> None:
     file, _ = quick
-    assert found(file, "processes").keys() == {"etcd", "etcd-v2", "c10d", *OURS}
+    assert found(file, "processes").keys() - {"ft_launcher"} == {"etcd", "etcd-v2", "c10d", *OURS, *DYNAMIC}
+    assert ("ft_launcher" in found(file, "processes")) != ("not checked: ft_launcher" in quick[1])
+    assert {backend for backend, values in found(file, "processes").items() if values.get("floor")} == OURS | DYNAMIC
     for part in ("processes", "threads", "moved", "idle", "store"):
         for backend, values in found(file, part).items():
             assert found(file, part).keys() >= OURS
@@ -108,7 +111,35 @@ def test_the_documentation_shows_the_stored_figures() -> None:
     results, scale = Results.load(RESULTS), json.loads(RESULTS.with_name("scale.json").read_text())
     advice = "run python benchmarks/report.py"
     assert report.PAGE.read_text() == report.page(results, scale), advice
-    assert report.summary(results) in report.README.read_text(), advice
+    for readme, say in report.READMES.items():
+        assert report.summary(results, say) in readme.read_text(), advice
+
+
+def test_a_result_file_without_floors_and_dates_of_records_opens(tmp_path: Path) -> None:
+    """As release fe4b8a2 has written them."""
+    from results import Results
+    from targets import judged
+
+    record = {"part": "again", "backend": "rallypoint-etcd", "size": 16, "repetition": 0, "took": 1.0}
+    old = {"machine": {}, "versions": {}, "date": "2026-12-17", "records": [{**record, "values": {"seconds": 0.05}}]}
+    (tmp_path / "old.json").write_text(json.dumps(old))
+    results = Results.load(tmp_path / "old.json")
+    assert results.records[0].date == "2026-12-17"
+    assert [one.figure for one in judged(results) if one.verdict != "not checked"] == ["0.05 s"]
+
+
+@pytest.mark.parametrize(
+    ("ours", "verdict"), [({"seconds": 3}, "reached"), ({"seconds": 6}, "not reached"), ({"ended": 1}, "not reached")]
+)
+def test_a_job_that_is_slow_or_ends_misses_its_targets(ours: dict[str, float], verdict: str) -> None:
+    from results import Record, Results
+    from targets import RACES, judged
+
+    sides = {"rallypoint-c10d": ours, "c10d": {"seconds": 4}}
+    records = [Record(part, side, size, 0, 1, values) for part, size in RACES for side, values in sides.items()]
+    told = {one.target.text: one.verdict for one in judged(Results({}, {}, records=records))}
+    assert told["seconds when a node joins"] == told["time beside `c10d`, at worst"] == verdict
+    assert told["time beside `ft_launcher`, at worst"] == "not checked"
 
 
 def test_a_mutant_that_is_judged_anew_replaces_its_line_in_the_matrix(tmp_path: Path) -> None:
