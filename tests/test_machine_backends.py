@@ -46,6 +46,7 @@ def test_every_kind_of_fault_in_one_run(backend: str) -> None:
 PLANTED = {
     "rank_always_zero": ("RankUnique", TWO),
     "ranks_rotated": ("Model", TWO),
+    "compare_dropped": ("Model", "start ours, start ours, advance 0 end, advance 1 end, kill 0"),
     "never_told": ("Told", f"{TWO}, leave 1"),
     "always_closed": ("ClosedIsTold", TWO),
     "never_closed": ("ClosedIsTold", f"{TWO}, close 0"),

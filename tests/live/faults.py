@@ -13,13 +13,15 @@ from contextlib import AbstractContextManager
 from typing import Any, TypeAlias
 from unittest import mock
 
-from rallypoint.impl import leases
+from rallypoint.impl import etcd3_client, leases
+from rallypoint.impl.dynamic_client import Register
 from rallypoint.impl.dynamic_run import DynamicRendezvous
 from rallypoint.impl.etcd3_run import Etcd3Rendezvous
+from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
-from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd3.store import Created
 from rallypoint.model.job import Standing
 
 Met: TypeAlias = tuple[str, int, int]
@@ -65,15 +67,19 @@ def confirm_skipped() -> AbstractContextManager[Any]:
 
 def compare_dropped() -> AbstractContextManager[Any]:
     """Compare-and-swap writes whatever the key holds: late, so that somebody else has written meanwhile."""
-    perform = EtcdV2.perform
+    perform, write = EtcdV2.perform, Register._write
 
-    def wrong(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
+    def over_v2(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
         if isinstance(request, etcd.Cas):
             time.sleep(0.5)
             request = etcd.Put(request.key, request.value, request.ttl)
         return perform(self, request, deadline)
 
-    return mock.patch.object(EtcdV2, "perform", wrong)
+    patches, always = contextlib.ExitStack(), etcd3_client._compare(Created("/no such key", 0))
+    patches.enter_context(mock.patch.object(EtcdV2, "perform", over_v2))
+    patches.enter_context(mock.patch.object(etcd3_client, "_compare", return_value=always))
+    patches.enter_context(mock.patch.object(Register, "_write", lambda *asked: write(*asked) or write(*asked)))
+    return patches
 
 
 def _answering(method: str, answer: object) -> AbstractContextManager[Any]:

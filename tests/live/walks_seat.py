@@ -19,7 +19,7 @@ from types import SimpleNamespace
 from typing import Any, TypeAlias
 from unittest import mock
 
-from rallypoint.impl import etcd_run, etcd_v2, leases
+from rallypoint.impl import etcd_client, etcd_run, leases
 from rallypoint.impl.etcd_http import Access, EtcdHttp
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, EtcdRendezvousHandler
 from rallypoint.impl.identity import new_identity
@@ -81,8 +81,8 @@ def obedient() -> Iterator[None]:
             patches.enter_context(mock.patch.object(module, "time", clocks))
         patches.enter_context(mock.patch.object(etcd_run, "new_identity", named))
         for trusting in ("_since", "_change"):
-            patches.enter_context(mock.patch.object(etcd_v2.EtcdV2, trusting, return_value=None))
-        patches.enter_context(mock.patch.object(etcd_v2, "FIRST", 60.0))
+            patches.enter_context(mock.patch.object(etcd_client.EtcdV2, trusting, return_value=None))
+        patches.enter_context(mock.patch.object(etcd_client, "FIRST", 60.0))
         yield
 
 

@@ -44,6 +44,10 @@ class DynamicJudge(Judge):
         left_behind = any(met.rank == 0 and met.address in earlier and len(now) < met.world for met in now)
         super().find(judge, text, seat, left_behind=left_behind, **facts)
 
+    def objection(self, seat: Seat, call: str, sight: Sight) -> tuple[str, str] | None:
+        """A node that has seen its run closed answers by that while it is cut off."""
+        return None if seat.isolated and self.over else super().objection(seat, call, sight)
+
 
 @functools.lru_cache(256)
 def _document(text: str | None) -> Document:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any, ClassVar
 
-from rallypoint.impl.etcd3 import below, view_of
+from rallypoint.impl.etcd3_client import below, view_of
 from rallypoint.live.machine.backend import Backend
-from rallypoint.live.machine.judge import ABSENT, CLOSED, Sight
+from rallypoint.live.machine.judge import ABSENT, CLOSED, Judge, Sight
 from rallypoint.live.machine.script import OURS
 from rallypoint.live.machine.seat import Seat, Wrote
 from rallypoint.live.machine.servers import LiveEtcd3
@@ -16,16 +16,25 @@ from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, View
 
 
+class Etcd3Judge(Judge):
+    def objection(self, seat: Seat, call: str, sight: Sight) -> tuple[str, str] | None:
+        """Only rank 0 sees that a member is lost. The others learn it when the version ends."""
+        if seat.member and seat.member.rank and not seat.value:
+            sight = sight._replace(kept=seat.member.world)
+        return super().objection(seat, call, sight)
+
+
 class Etcd3(Backend):
     name = "rallypoint-etcd3"
     ttl = 2  # etcd grants no shorter lease
-    closed_ttl = 3
+    closed_ttl = 5
     options: ClassVar[dict[str, Any]] = {"keep_alive_ttl": ttl, "closed_ttl": closed_ttl}
-    lag = 5.0  # members learn of a loss from rank 0, or by its own
+    lag = 2.0  # a handler answers by what its watch has told
     rare = ("wait", "restart", "clear_history", "reuse", "kill_leader")
     uncounted = ("kinds of steps",)
     kinds = (OURS,)
     server_type = LiveEtcd3
+    judge_type = Etcd3Judge
 
     def sight(self) -> Sight:
         rules = machine.Rules(1, 1, root=f"/torchelastic/p2p/run_{self.run_id}/rdzv3")

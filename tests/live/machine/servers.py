@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from rallypoint.impl.course import answered
-from rallypoint.impl.etcd3 import put
+from rallypoint.impl.etcd3_client import put
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd_cluster import EtcdCluster
 from rallypoint.impl.etcd_http import Access, Answer, EtcdHttp, Node
