@@ -45,6 +45,8 @@ def by_rules(ours: ModuleType, machine_of: Callable[[Any], ModuleType]) -> Modul
     def chosen(name: str, value: Any) -> Any:
         if not isinstance(value, FunctionType) or value.__code__.co_varnames[:1] != ("rules",):
             return value
+        if value.__module__ == ours.Rules.__module__:  # names of keys: the same for all, and asked in every state
+            return value
         return lambda rules, *arguments: getattr(machine_of(rules), name, value)(rules, *arguments)
 
     machine = ModuleType(ours.__name__)

@@ -7,33 +7,28 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from itertools import combinations
-from typing import TypeAlias
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
+from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.participant import READY, owned_keys, seen_text
 from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
+from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of
-from rallypoint.spec.etcd_reach import NEVER
 from rallypoint.spec.liveness import Liveness
-
-__all__ = ["INVARIANTS", "LIVENESS", "NEVER"]
-
-Invariant: TypeAlias = Callable[[Config, State], bool]
-
-
-def _members(state: State) -> list[Worker]:
-    return [worker for worker in state.workers if worker.pc == machine.MEMBER]
-
-
-def _keys(config: Config, state: State, version: int | None) -> tuple[str, ...]:
-    below = machine.directory(config.rules, version) + "/"
-    return tuple(key for key, _ in state.store.nodes if key.startswith(below))
+from rallypoint.spec.members import (
+    members_of,
+    never_two_versions,
+    one_live_version,
+    rank_unique,
+    ranks_dense,
+    world_agree,
+    world_bounds,
+)
 
 
 def type_ok(config: Config, state: State) -> bool:
@@ -50,34 +45,6 @@ def type_ok(config: Config, state: State) -> bool:
     )
 
 
-def rank_unique(config: Config, state: State) -> bool:
-    """No two members of one version share a rank."""
-    held = [(worker.version, worker.rank) for worker in _members(state)]
-    return len(held) == len(set(held))
-
-
-def ranks_dense(config: Config, state: State) -> bool:
-    """Ranks are 0 .. world size - 1."""
-    return all(
-        worker.rank is not None and worker.world is not None and 0 <= worker.rank < worker.world
-        for worker in _members(state)
-    )
-
-
-def world_agree(config: Config, state: State) -> bool:
-    """All members of a version report the same world size."""
-    return all(a.world == b.world for a, b in combinations(_members(state), 2) if a.version == b.version)
-
-
-def world_bounds(config: Config, state: State) -> bool:
-    """min <= world size <= max."""
-    for worker in _members(state):
-        rules = system.rules_of(config, worker)
-        if not rules.min_workers <= (worker.world or 0) <= rules.max_workers:
-            return False
-    return True
-
-
 def final_all_confirmed(config: Config, state: State) -> bool:
     """A final document means that every participant has confirmed, once; who leads has asked each of the others."""
     document = system.document(config.rules, state.store)
@@ -86,21 +53,6 @@ def final_all_confirmed(config: Config, state: State) -> bool:
     asked = owned_keys(config.rules, document)[1:] if config.rules.led else ()
     said = all((node := state.store.get(key)) is None or node.value == READY for key in asked)
     return said and docs.covered(document) and len(document.keep_alives or ()) == docs.size(document)
-
-
-def one_live_version(config: Config, state: State) -> bool:
-    """At most one version has members that believe in it; a member of any other is told when it asks."""
-    members = _members(state)
-    if len({worker.version for worker in members}) < 2:
-        return True
-    newest = max(worker.version or 0 for worker in members)
-    text = state.store.value(machine.active(config.rules))
-    return all(
-        machine.standing(system.rules_of(config, worker), worker, text, _keys(config, state, worker.version)).waiting
-        > 0
-        for worker in members
-        if worker.version != newest
-    )
 
 
 def version_never_reused(config: Config, state: State) -> bool:
@@ -124,7 +76,7 @@ def count_matches_waiters(config: Config, state: State) -> bool:
     document = system.document(rules, state.store)
     if document is None or document.status != docs.FINAL:
         return True
-    keys = _keys(config, state, document.version)
+    keys = system.keys_of(config, state, document.version)
     waiting = [worker for worker in state.workers if worker.pc in WAITING and worker.version == document.version]
     announced = sum(worker.pc == "monitor" and worker.lease in (None, *keys) for worker in waiting)
     unexpired = sum("/waiter_" in key for key in keys)
@@ -138,19 +90,15 @@ WAITING = ("announce_read", "announce", "queue", "monitor_read", "alive", "monit
 def told_if_room(config: Config, state: State) -> bool:
     """A member of ours that is told of waiting workers has room for one, or its version is over anyway."""
     document = system.document(config.rules, state.store)
-    text = state.store.value(machine.active(config.rules))
-    for worker in _members(state):
-        rules = system.rules_of(config, worker)
-        if document is None or document.version != worker.version or document.status != docs.FINAL:
-            continue
-        if config.theirs and slot_of(worker) in config.theirs:
-            continue
-        keys = _keys(config, state, document.version)
-        void = any(key not in keys for key in document.keep_alives or ())
-        told = machine.standing(rules, worker, text, keys).waiting > 0
-        if told and not void and docs.size(document) >= rules.max_workers:
-            return False
-    return True
+    if document is None or document.status != docs.FINAL:
+        return True
+    if not set(document.keep_alives or ()) <= set(system.keys_of(config, state, document.version)):
+        return True
+    return not any(
+        docs.size(document) >= system.rules_of(config, worker).max_workers and system.told(config, state, worker)
+        for worker in members_of(state)
+        if worker.version == document.version and not (config.theirs and slot_of(worker) in config.theirs)
+    )
 
 
 def one_slot_each(config: Config, state: State) -> bool:
@@ -169,7 +117,7 @@ def lease_kept(config: Config, state: State) -> bool:
         return True
     return all(
         state.store.get(machine.keep_alive(system.rules_of(config, worker), worker)) is not None
-        for worker in _members(state)
+        for worker in members_of(state)
     )
 
 
@@ -194,11 +142,11 @@ def failure_is_told(config: Config, state: State) -> bool:
     document = system.document(config.rules, state.store)
     if document is None or document.outcome != FAILED:
         return True
-    ours = [worker for worker in _members(state) if slot_of(worker) not in config.theirs]
+    ours = [worker for worker in members_of(state) if slot_of(worker) not in config.theirs]
     return all(system.told(config, state, worker) for worker in ours)
 
 
-INVARIANTS: dict[str, Invariant] = {
+INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "RankUnique": rank_unique,
     "RanksDense": ranks_dense,
@@ -256,15 +204,15 @@ def min_are_members(config: Config, state: State) -> bool:
     document = system.document(config.rules, state.store)
     if document is None or document.status != docs.FINAL:
         return False
-    members = [worker for worker in state.workers if worker.pc == machine.MEMBER]
-    return sum(worker.version == document.version for worker in members) >= config.rules.min_workers
+    members = members_of(state)
+    return len([worker for worker in members if worker.version == document.version]) >= config.rules.min_workers
 
 
 def somebody_untold(config: Config, state: State) -> bool:
     """A member whose version is over, or lacks a member, is not told."""
     document = system.document(config.rules, state.store)
     now = None if document is None else document.version
-    members = [worker for worker in state.workers if worker.pc == machine.MEMBER]
+    members = members_of(state)
     inside = Counter(worker.version for worker in members)
     return not _closed(config, state) and any(
         ((worker.version or 0) < state.history.published and worker.version != now)
@@ -292,8 +240,7 @@ def dead_entry(config: Config, state: State) -> bool:
         return True
     if document.status != docs.FINAL:
         return False
-    below = machine.directory(rules, document.version) + "/"
-    keys = tuple(key for key, _ in state.store.nodes if key.startswith(below))
+    keys = system.keys_of(config, state, document.version)
     waiting = sum(trying(worker) and worker.version == document.version and worker.rank is None for worker in alive)
     return machine.waiting(rules, document, keys) > waiting
 
@@ -311,3 +258,63 @@ CLOSED_ENDS = Liveness("ClosedEnds", _closed)
 """A closed run can be used again one day."""
 
 LIVENESS = {it.name: it for it in (EVENTUALLY_FINAL, EVENTUALLY_TOLD, EVENTUALLY_FREE, CLOSED_ENDS)}
+
+
+# ------------------------------------------------------------------------------------------------- must be violated
+
+CLOSING = ("close_read", "close", "close_create")
+
+
+def _never_at(pc: str) -> Check:
+    return lambda config, state: all(worker.pc != pc for worker in state.workers)
+
+
+def _never_document(reached: Callable[[Config, State, Document], bool]) -> Check:
+    def holds(config: Config, state: State) -> bool:
+        document = system.document(config.rules, state.store)
+        return document is None or not reached(config, state, document)
+
+    return holds
+
+
+def _counted(config: Config, state: State, document: Document) -> bool:
+    keys = system.keys_of(config, state, document.version)
+    return document.status == docs.FINAL and machine.waiting(config.rules, document, keys) > 0
+
+
+def _found_own_slot(config: Config, state: State, document: Document) -> bool:
+    opening = [worker for worker in state.workers if worker.pc == "publish"]
+    return any(docs.rank_of(document, worker.id) is not None for worker in opening)
+
+
+def _reopened(config: Config, state: State, document: Document) -> bool:
+    over = state.left.closes < config.budget.closes and all(worker.pc not in CLOSING for worker in state.workers)
+    return over and not state.history.closed and document.status == docs.JOINABLE
+
+
+def _never_overtaken(config: Config, state: State) -> bool:
+    count = state.store.value(machine.counter(config.rules))
+    return all(worker.pc != "publish" or count == str(worker.version) for worker in state.workers)
+
+
+def _never_addressed(config: Config, state: State) -> bool:
+    return not any(key.endswith("/address") for key, _ in state.store.nodes)
+
+
+NEVER: dict[str, Check] = {
+    "NeverFinal": _never_document(lambda config, state, document: document.status == docs.FINAL),
+    "NeverLastCall": _never_at("freeze"),
+    "NeverWaiting": _never_at("monitor"),
+    "NeverCounted": _never_document(_counted),
+    "NeverVoid": _never_at("destroy"),
+    "NeverTwoVersions": never_two_versions,
+    "NeverOvertaken": _never_overtaken,
+    "NeverFoundOwnSlot": _never_document(_found_own_slot),
+    "NeverWithdrawing": _never_at("withdraw"),
+    "NeverMismatch": _never_at("mismatch"),
+    "NeverMixed": lambda config, state: not any(worker.mixed for worker in state.workers),
+    "NeverReopened": _never_document(_reopened),
+    "NeverAddressed": _never_addressed,
+    "NeverOverruled": _never_at("overruled"),
+}
+"""States that the checks above are about: where one is never reached, they say nothing."""

@@ -7,8 +7,6 @@ Each is judged on one state; the statement is its docstring.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import combinations
-from typing import TypeAlias
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
@@ -18,14 +16,18 @@ from rallypoint.model.etcd3.store import Node, View
 from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
+from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED
 from rallypoint.spec.liveness import Liveness
-
-Check: TypeAlias = Callable[[Config, State], bool]
-
-
-def _members(state: State) -> list[Worker]:
-    return [worker for worker in state.workers if worker.pc == machine.MEMBER]
+from rallypoint.spec.members import (
+    members_of,
+    never_two_versions,
+    one_live_version,
+    rank_unique,
+    ranks_dense,
+    world_agree,
+    world_bounds,
+)
 
 
 def _document(config: Config, state: State) -> tuple[Node, Document] | None:
@@ -52,39 +54,10 @@ def type_ok(config: Config, state: State) -> bool:
     return all(worker.pc in machine.TABLE or worker.pc in machine.ENDED for worker in state.workers)
 
 
-def rank_unique(config: Config, state: State) -> bool:
-    """No two members of one version share a rank."""
-    held = [(worker.version, worker.rank) for worker in _members(state)]
-    return len(held) == len(set(held))
-
-
-def ranks_dense(config: Config, state: State) -> bool:
-    """Ranks are 0 .. world size - 1."""
-    return all(0 <= (worker.rank or 0) < (worker.world or 0) for worker in _members(state))
-
-
-def world_agree(config: Config, state: State) -> bool:
-    """All members of a version report the same world size."""
-    return all(a.world == b.world for a, b in combinations(_members(state), 2) if a.version == b.version)
-
-
-def world_bounds(config: Config, state: State) -> bool:
-    """min <= world size <= max, as each member was told them."""
-    rules = [(system.rules_of(config, worker), worker.world or 0) for worker in _members(state)]
-    return all(mine.min_workers <= world <= mine.max_workers for mine, world in rules)
-
-
 def final_all_confirmed(config: Config, state: State) -> bool:
     """A version becomes final only when every member that is still there has confirmed this very list of members (under
     the lease that it has: after an early loss, perhaps under the one before)."""
     return not state.history.unconfirmed or state.left.lost_leases < config.budget.lost_leases
-
-
-def one_live_version(config: Config, state: State) -> bool:
-    """At most one version has members that believe in it; a member of any other is told when it asks."""
-    members = _members(state)
-    newest = max((worker.version or 0 for worker in members), default=0)
-    return all(worker.version == newest or system.told(config, state, worker) for worker in members)
 
 
 def version_never_reused(config: Config, state: State) -> bool:
@@ -116,7 +89,7 @@ def failure_is_told(config: Config, state: State) -> bool:
     ended = [worker for worker in state.workers if worker.pc == "closed"]
     if reopened or not _closed(config, state) or all(worker.outcome != FAILED for worker in ended):
         return True
-    at_work = [*_members(state), *(worker for worker in ended if worker.version)]
+    at_work = [*members_of(state), *(worker for worker in ended if worker.version)]
     return all(system.told(config, state, worker) for worker in at_work)
 
 
@@ -126,7 +99,7 @@ def count_matches_waiters(config: Config, state: State) -> bool:
     found = _document(config, state)
     if found is None or found[1].status != docs.FINAL or _closed(config, state):
         return True
-    leader = next((worker for worker in _members(state) if worker.id == found[1].leader), None)
+    leader = next((worker for worker in members_of(state) if worker.id == found[1].leader), None)
     if leader is None or machine.upkeep(config.rules, leader, state.store.keys.nodes) is not None:
         return True
     leases = {lease for lease in state.store.keys.leases if not lease.endswith(machine.CLOSED)}
@@ -143,7 +116,7 @@ def lease_kept(config: Config, state: State) -> bool:
         return True
     found = _document(config, state)
     now = None if found is None else machine.number(config.rules, found[0])
-    inside = [worker for worker in _members(state) if worker.version == now]
+    inside = [worker for worker in members_of(state) if worker.version == now]
     return all(state.store.keys.get(machine.worker_key(config.rules, worker.id)) for worker in inside)
 
 
@@ -153,7 +126,7 @@ def final_stays(config: Config, state: State) -> bool:
     return (
         found is None
         or found[1].status == docs.FINAL
-        or all(worker.version != machine.number(config.rules, found[0]) for worker in _members(state))
+        or all(worker.version != machine.number(config.rules, found[0]) for worker in members_of(state))
     )
 
 
@@ -207,15 +180,15 @@ def min_are_members(config: Config, state: State) -> bool:
     if found is None:
         return False
     now = machine.number(config.rules, found[0])
-    return sum(worker.version == now for worker in _members(state)) >= config.rules.min_workers
+    return len([worker for worker in members_of(state) if worker.version == now]) >= config.rules.min_workers
 
 
 def somebody_untold(config: Config, state: State) -> bool:
     """A member whose version has lost one of its own is not told."""
     return not _closed(config, state) and any(
         not system.told(config, state, worker)
-        and sum(other.version == worker.version for other in _members(state)) < (worker.world or 0)
-        for worker in _members(state)
+        and sum(other.version == worker.version for other in members_of(state)) < (worker.world or 0)
+        for worker in members_of(state)
     )
 
 
@@ -282,8 +255,8 @@ NEVER: dict[str, Check] = {
     "NeverWaiting": _never_at("wait", _behind),
     "NeverCounted": _never_document(lambda document: document.waiting > 0),
     "NeverThawed": _never_at("thaw"),
-    "NeverVoid": lambda config, state: _document(config, state) is not None or not _members(state),
-    "NeverTwoVersions": lambda config, state: len({worker.version for worker in _members(state)}) < 2,
+    "NeverVoid": lambda config, state: _document(config, state) is not None or not members_of(state),
+    "NeverTwoVersions": never_two_versions,
     "NeverFoundOwnKey": _never_at("join", _registered),
     "NeverMismatch": _never_at("mismatch"),
     "NeverOverruled": _never_at("overruled"),

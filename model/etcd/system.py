@@ -161,11 +161,18 @@ def _forget(rules: Rules, before: Store, after: Store) -> Store:
     return etcd.forget_indices(after, max(before.index, count))
 
 
+def reason(config: Config, worker: Worker) -> str:
+    return machine.reason(rules_of(config, worker), worker)
+
+
+def keys_of(config: Config, state: State, version: int | None) -> tuple[str, ...]:
+    below = machine.directory(config.rules, version) + "/"
+    return tuple(key for key, _ in state.store.nodes if key.startswith(below))
+
+
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
-    below = machine.directory(config.rules, worker.version) + "/"
-    keys = tuple(key for key, _ in state.store.nodes if key.startswith(below))
-    text = state.store.value(machine.active(config.rules))
+    text, keys = state.store.value(machine.active(config.rules)), keys_of(config, state, worker.version)
     return machine.standing(rules_of(config, worker), worker, text, keys).waiting > 0
 
 

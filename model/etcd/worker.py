@@ -57,8 +57,9 @@ from rallypoint.model.etcd.store import (
 from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
 from rallypoint.model.job import FAILED, SUCCEEDED, Standing
 
-# Who runs a worker needs these, too.
-__all__ = ["ENDED", "HARDENING", "MEMBER", "Lease", "Rules", "Worker", "active", "counter", "directory", "upstream"]
+# What the drivers call, and the names of the files beside this one that they need.
+__all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "step", "want"]
+__all__ += ["ENDED", "HARDENING", "MEMBER", "Lease", "Rules", "Worker", "active", "counter", "directory", "upstream"]
 __all__ += ["address", "bounds", "introduce", "keep_alive", "owns_last_call", "waiter_key"]
 __all__ += ["Standing", "has_room", "held", "leases", "standing", "waiting"]
 

@@ -177,6 +177,10 @@ def _settled(rules: Rules, before: Etcd, after: Store) -> Etcd:
     return before._replace(keys=Store(nodes, after.leases, revision))
 
 
+def reason(config: Config, worker: Worker) -> str:
+    return machine.reason(rules_of(config, worker), worker)
+
+
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
     rules = rules_of(config, worker)

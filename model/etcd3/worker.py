@@ -71,8 +71,9 @@ from rallypoint.model.etcd3.wants import (
 )
 from rallypoint.model.job import FAILED, SUCCEEDED
 
-# Who runs a worker needs these, too.
-__all__ = ["SWITCHES", "Rules", "closed_key", "confirmed_key", "everything", "run", "version_key", "worker_key"]
+# What the drivers call, and the names of the files beside this one that they need.
+__all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "owns_last_call", "reason", "step", "want"]
+__all__ += ["SWITCHES", "Rules", "closed_key", "confirmed_key", "everything", "run", "version_key", "worker_key"]
 __all__ += ["BETWEEN", "CLOSING", "ENDED", "MEMBER", "Worker", "candidates", "document", "is_closed", "mark", "number"]
 __all__ += ["CLOSED", "Lease", "horizon", "leases", "standing", "upkeep", "waits_in_vain"]
 

@@ -63,6 +63,7 @@ THOROUGH = {
     "worker.notice",  # a member that sees its version closed
     "worker.reenter",  # mixed groups
     "system.told",
+    "system.keys_of",
 }
 
 RELOADED = (
@@ -81,6 +82,7 @@ RELOADED = (
     "rallypoint.model.fair",
     "rallypoint.model.etcd.fair",
     "rallypoint.model.explorer",
+    "rallypoint.spec.members",
     "rallypoint.spec.etcd",
     "rallypoint.spec.liveness",
     "rallypoint.tla.twin",

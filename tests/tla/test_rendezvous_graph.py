@@ -1,21 +1,24 @@
-"""The rendezvous: TLA+ and the model are the same labelled graph, under each of the spec's formulas."""
+"""Both protocols on etcd: TLA+ and the model are the same labelled graph, under each of the spec's formulas."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 import pytest
+from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import without
 from rallypoint.model.etcd.system import Config as ModelConfig
 from rallypoint.tla import twin_etcd as twin
+from rallypoint.tla import twin_etcd3
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.tlc import TlcResult, state_graph, state_graphs
+from rallypoint.tla.tlc import TlcResult, run_all, state_graph, state_graphs
 from rallypoint.tla.twin import model_graph
 
-CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES}
+CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES + twin_etcd3.MODULES}
 SAMPLE = ("lost-reply", "early-wake-upstream", "dead-participant", "meeting-again")
-"""Both rule sets, and all three formulas."""
+SAMPLE += ("v3-closed-ends", "v3-meeting-again-live")
+"""Each machine, and all three formulas."""
 
 LARGEST = 50_000  # states; beyond, `rallypoint tlc --long` compares counts and depth
 ENDLESS = {"lost-announcement-upstream", "outage-upstream", "outage-lease-upstream", "closing-upstream"}
@@ -41,9 +44,7 @@ def sampled() -> Mapping[str, tuple[TlcResult, Graph]]:
 
 
 def judge(config: Config, result: TlcResult, graph: Graph) -> None:
-    difference = compare(
-        graph, model_graph(twin.model_config(config), twin.tla_state, config.specification), "TLC", "model"
-    )
+    difference = compare(graph, spaces.graph(config), "TLC", "model")
     assert difference is None, difference.text()
     assert graph.edges.total() == result.edges
     if config.expected.verdict == "holds":
@@ -86,3 +87,11 @@ def test_tlc_and_the_model_have_the_same_graph_everywhere(config: Config) -> Non
     result, graph = state_graph(config.job(checking=False))
     assert graph is not None, result
     judge(config, result, graph)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_tlc_has_all_verdicts_of_the_manifest_for_v3() -> None:
+    configs = [config for config in CONFIGS.values() if config.module in twin_etcd3.MODULES]
+    for index, result in run_all([config.job() for config in configs], parallel=2):
+        assert configs[index].surprises(result) == [], configs[index].name

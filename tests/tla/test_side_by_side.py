@@ -1,4 +1,4 @@
-"""Every small space of the manifest: the model and TLA+ take the same steps, and say the same of each state."""
+"""Every small space on etcd v2 and v3: the model and TLA+ take the same steps, and say the same of each state."""
 
 from __future__ import annotations
 
@@ -6,33 +6,22 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
+from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import HARDENING
-from rallypoint.model.etcd.system import Config as ModelConfig
-from rallypoint.model.etcd.system import State as ModelState
 from rallypoint.model.etcd.variants import machine
+from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.explorer import Explorer
-from rallypoint.spec import etcd as properties
-from rallypoint.spec.etcd import INVARIANTS
-from rallypoint.spec.etcd_reach import NEVER
+from rallypoint.spec import etcd3
+from rallypoint.spec.protocols import of_module
 from rallypoint.tla import tlc
 from rallypoint.tla import twin_etcd as twin
-from rallypoint.tla.graph import Graph, compare
+from rallypoint.tla.graph import compare
 from rallypoint.tla.manifest import Config, Constant, load_manifest
-from rallypoint.tla.twin import model_graph
-from rallypoint.tla.values import State, Value
+from rallypoint.tla.twin import numbered
 from side_by_side import apart, job
 
 LARGEST = 500  # states
-PREDICATES = {
-    **INVARIANTS,
-    **NEVER,
-    "EnoughTry": properties.enough_try,
-    "MinAreMembers": properties.min_are_members,
-    "SomebodyUntold": properties.somebody_untold,
-    "DeadEntry": properties.dead_entry,
-    "IsClosed": properties.CLOSED_ENDS.due,
-}
 STANDING = r"{<<i, S!Standing(w[i])>> : i \in S!Members}"
 """What each member is told: num_nodes_waiting."""
 ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
@@ -73,56 +62,81 @@ def small() -> dict[str, Config]:
     return chosen
 
 
+def small3() -> dict[str, Config]:
+    ours = (it for it in load_manifest() if it.module == "Rendezvous3" and it.specification == "Spec")
+    return {it.name: it for it in ours if it.expected.verdict == "holds" and (it.counts.states or 0) <= 1_500}
+
+
+def predicates(module):
+    stated = of_module(module).properties
+    formulas = (stated.enough_try, stated.min_are_members, stated.somebody_untold, stated.dead_entry)
+    named = {formula.__name__.title().replace("_", ""): formula for formula in formulas}
+    return {**stated.INVARIANTS, **stated.NEVER, **named, "IsClosed": stated.LIVENESS["ClosedEnds"].due}
+
+
 @pytest.fixture(scope="module")
-def sides(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[Graph, dict[State, Value]]]:
-    configs = small()
-    formulas = [*(f"S!{name}" for name in PREDICATES), STANDING]
-    result, graph = tlc.state_graph(job([*configs.values()], formulas, tmp_path_factory.mktemp("spaces")))
-    assert graph is not None, result
-    return dict(zip(configs, apart(graph, len(configs)), strict=True))
+def sides(tmp_path_factory):
+    """Of a module: TLC's graph of every small space, with what it says of each state; all in one JVM."""
+
+    @cache
+    def of(module):
+        configs = [replace(it, name=name) for name, it in (small() if module == twin.MODULE else small3()).items()]
+        formulas = [*(f"S!{name}" for name in predicates(module)), STANDING]
+        result, graph = tlc.state_graph(job(configs, formulas, tmp_path_factory.mktemp(module)))
+        assert graph is not None, result
+        return [(config, *side) for config, side in zip(configs, apart(graph, len(configs)), strict=True)]
+
+    return of
 
 
-def standing(space: ModelConfig, state: ModelState) -> Value:
-    text, keys = state.store.value(machine.active(space.rules)), tuple(key for key, _ in state.store.nodes)
-    return frozenset(
-        (slot, machine.standing(system.rules_of(space, worker), worker, text, keys).waiting)
-        for slot, worker in enumerate(state.workers)
-        if worker.pc == machine.MEMBER
+@pytest.mark.ci
+@pytest.mark.parametrize(("module", "least"), [("Rendezvous", 30), ("Rendezvous3", 6)])
+def test_both_sides_are_the_same_graph(module, least, sides):
+    assert len(sides(module)) >= least
+    for config, graph, _ in sides(module):
+        difference = compare(graph, spaces.graph(replace(config, specification="Spec")), "TLC", "model")
+        assert difference is None, f"{config.name}: {difference.text()}"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("rule", ["unchanged_only", "closed_checked", "tended"])
+def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
+    rules = [other for other in system3.machine.SWITCHES if other != rule]
+    planted = (
+        (graph, replace(it, constants={**it.constants, "Rules": rules})) for it, graph, _ in sides("Rendezvous3")
     )
+    assert any(compare(graph, spaces.graph(config), "TLC", "model") for graph, config in planted)
 
 
-def model_says(space: ModelConfig) -> dict[State, Value]:
-    said: dict[State, Value] = {}
-
-    def note(_: ModelConfig, state: ModelState) -> bool:
-        truths = (holds(space, state) for holds in PREDICATES.values())
-        said[twin.tla_state(space, state)] = (*truths, standing(space, state))
-        return True
-
-    Explorer(space).explore({"": note})
-    return said
-
-
-@pytest.mark.ci
-def test_both_sides_are_the_same_graph(sides: dict[str, tuple[Graph, dict[State, Value]]]) -> None:
-    assert len(sides) >= 30
-    for name, (graph, _) in sides.items():
-        difference = compare(graph, model_graph(twin.model_config(small()[name]), twin.tla_state), "TLC", "model")
-        assert difference is None, f"{name}: {difference.text()}"
+def agreed(module, sides, standing):
+    """Both sides say the same of each state. Returns each predicate with each value that it has somewhere."""
+    its, judged, seen = of_module(module).twin, predicates(module), set()
+    for config, _, said in sides(module):
+        space = its.model_config(config)
+        for state, _ in numbered(space, "Spec"):
+            ours = {name: holds(space, state) for name, holds in judged.items()}
+            seen |= ours.items()
+            members = ((slot, it) for slot, it in enumerate(state.workers) if it.pc == "member")
+            ours[STANDING] = {(slot, standing(space, state, it).waiting) for slot, it in members}
+            assert dict(zip(ours, said[its.tla_state(space, state)], strict=True)) == ours, (config.name, state)
+    return seen
 
 
 @pytest.mark.ci
-def test_both_sides_say_the_same_of_each_state(sides: dict[str, tuple[Graph, dict[State, Value]]]) -> None:
-    seen: dict[str, set[object]] = {name: set() for name in PREDICATES}
-    for name, (_, said) in sides.items():
-        of_model = model_says(twin.model_config(small()[name]))
-        assert of_model.keys() == said.keys()
-        for state, truths in said.items():
-            assert isinstance(truths, tuple)
-            theirs = dict(zip([*PREDICATES, STANDING], truths, strict=True))
-            ours = dict(zip([*PREDICATES, STANDING], of_model[state], strict=True))  # type: ignore[call-overload]
-            differ = [name for name in theirs if theirs[name] != ours[name]]
-            assert not differ, f"{name}: {differ} in {state}"
-            for predicate in PREDICATES:
-                seen[predicate].add(theirs[predicate])
-    assert {name for name, truths in seen.items() if truths != {True, False}} == ELSEWHERE
+def test_both_sides_say_the_same_of_each_state(sides):
+    def standing(space, state, worker):
+        text, keys = state.store.value(machine.active(space.rules)), tuple(key for key, _ in state.store.nodes)
+        return machine.standing(system.rules_of(space, worker), worker, text, keys)
+
+    seen = agreed("Rendezvous", sides, standing)
+    assert {name for name, truth in seen if (name, not truth) not in seen} == ELSEWHERE
+
+
+@pytest.mark.ci
+def test_both_sides_say_the_same_of_each_state_on_v3(sides):
+    def standing(space, state, worker):
+        return system3.machine.standing(system3.rules_of(space, worker), worker, state.store.keys.nodes)
+
+    seen = agreed("Rendezvous3", sides, standing)
+    of_lost_leases = {"NeverTwoVersions", "NeverOverruled"}
+    assert {name for name in etcd3.NEVER if (name, False) not in seen} <= of_lost_leases
