@@ -8,23 +8,13 @@
 (* the agent's, which no trace has.  Any node may have been paused, so a   *)
 (* view may call any other one lost.  A closing has a slot of its own.     *)
 (***************************************************************************)
-EXTENDS Dynamic, TLC
-
-CONSTANTS
-    Events,     \* all different events; a trace refers to them by number
-    Traces,     \* [parameters |-> a number of the generated module, events |-> numbers of Events]
-    Diagnose
+EXTENDS Dynamic, Recorded
 
 VARIABLES
-    trace,      \* which trace this behaviour explains
-    pos,        \* its next event
     life,       \* how often the store has begun anew
     changes,    \* of the document since then
     late,       \* writes that may take effect unseen
     said        \* what was written into the stores of the rounds in this life
-
-Here == Traces[trace].events
-Event == Events[Here[pos]]
 
 Me(e) == Addressed([w[e.slot] EXCEPT !.id = e.id])
 Answered(e) == e.kind \in {"meet", "tend", "look", "told"}
@@ -42,8 +32,6 @@ AsTimePasses(x) ==
 
 -----------------------------------------------------------------------------
 (* What is wrong with an event *)
-
-Unless(holds, name) == IF holds THEN {} ELSE {name}
 
 \* A value is read before the view: it may be missing though it is there by then, or be of a round that is gone.
 WrongValue(e) ==
@@ -83,11 +71,6 @@ Broken ==
     \cup Unless(FinalAllConfirmed, "FinalAllConfirmed") \cup Unless(OneLiveVersion, "OneLiveVersion")
     \cup Unless(ClosedIsFinal, "ClosedIsFinal") \cup Unless(FailureIsTold, "FailureIsTold")
 
-\* TRUE if nothing is wrong; says what is, if asked to.
-Right(wrong) ==
-    IF wrong = {} THEN TRUE
-    ELSE Diagnose /\ PrintT("wrong " \o ToString(<<trace, pos, w[Event.slot].pc, wrong>>)) /\ FALSE
-
 -----------------------------------------------------------------------------
 (* Steps *)
 
@@ -104,17 +87,16 @@ Afterwards(e) ==
       [] OTHER -> {Me(e)}
 
 Explain(e) ==
-    /\ Right(Wrong(e) \cup IF Answered(e) THEN WrongAnswer(e) ELSE {})
+    /\ Right(w, Wrong(e) \cup IF Answered(e) THEN WrongAnswer(e) ELSE {})
     /\ \E x \in Afterwards(e) :
-          /\ Right(Unless(e.after \in {"", x.pc}, "state after it"))
+          /\ Right(w, Unless(e.after \in {"", x.pc}, "state after it"))
           /\ Move(e.slot, IF Answered(e) THEN Apply(store, e.ask) ELSE store, x)
     /\ changes' = IF Answered(e) THEN e.changes ELSE changes
     /\ late' = IF e.kind = "lost" THEN late \cup {e.ask} ELSE late
     /\ said' = IF e.ask.what \in {"confirm", "publish"} THEN said \cup {e.ask} ELSE said
-    /\ pos' = pos + 1
     /\ UNCHANGED <<left, life>>
-    /\ Right(Broken')
-    /\ pos' > Len(Here) => PrintT("accepted " \o ToString(trace))
+    /\ Right(w, Broken')
+    /\ Explained
 
 \* What was written for a round in which somebody still waits may have reached the new store.
 Forget(e) ==

@@ -7,20 +7,10 @@
 (* A watch may tell late what has happened, so a worker may wake to any    *)
 (* earlier state of the store.  Writes and their answers are exact.        *)
 (***************************************************************************)
-EXTENDS Rendezvous3Variants, TLC
-
-CONSTANTS
-    Events,     \* all different events; a trace refers to them by number
-    Traces,     \* [parameters |-> a number of the generated module, events |-> numbers of Events]
-    Diagnose
+EXTENDS Rendezvous3Variants, Recorded
 
 VARIABLES
-    trace,      \* which trace this behaviour explains
-    pos,        \* its next event
     past        \* what a watch can have told until now
-
-Here == Traces[trace].events
-Event == Events[Here[pos]]
 
 \* The keys as a reply shows them: of the closed mark, what it says.
 Shown(s) ==
@@ -36,8 +26,6 @@ Followers == {"wait", "foreign", "close_read"}
 
 -----------------------------------------------------------------------------
 (* What is wrong with an event *)
-
-Unless(holds, name) == IF holds THEN {} ELSE {name}
 
 WrongAnswer(e) ==
     Unless(NoLease(store, e.ask) = e.unleased, "lease")
@@ -120,19 +108,12 @@ Broken ==
     \cup Unless((store.closed # None /\ store.closed[2] = Untold) \/ OneLiveVersion, "OneLiveVersion")
     \cup Unless(VersionNeverReused, "VersionNeverReused") \cup Unless(ClosedIsFinal, "ClosedIsFinal")
 
-\* TRUE if nothing is wrong; says what is, if asked to.
-Right(wrong) ==
-    IF wrong = {} THEN TRUE
-    ELSE Diagnose /\ PrintT("wrong " \o ToString(<<trace, pos, w[Event.slot].pc, wrong>>)) /\ FALSE
-
 Explain ==
     LET e == Event
-    IN  /\ Right(Wrong(e))
+    IN  /\ Right(w, Wrong(e))
         /\ Move(e)
-        /\ Right(Unless(e.after \in {"", w'[e.slot].pc}, "state after it") \cup Broken')
-        /\ pos' = pos + 1
-        /\ UNCHANGED trace
-        /\ pos' > Len(Here) => PrintT("accepted " \o ToString(trace))
+        /\ Right(w, Unless(e.after \in {"", w'[e.slot].pc}, "state after it") \cup Broken')
+        /\ Explained
 
 Hide ==
     /\ \/ /\ Wrong(Event) # {}

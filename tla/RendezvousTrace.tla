@@ -11,21 +11,12 @@
 (* if some behaviour gets to its end, which is printed.  With Diagnose,    *)
 (* every event that a state cannot explain is printed with what is wrong.  *)
 (***************************************************************************)
-EXTENDS RendezvousVariants, TLC
+EXTENDS RendezvousVariants, Recorded
 
-CONSTANTS
-    Events,     \* all different events; a trace refers to them by number
-    Traces,     \* [parameters |-> a number of the generated module, events |-> numbers of Events]
-    Strict,     \* the invariants must hold, too
-    Diagnose
+CONSTANT Strict     \* the invariants must hold, too
 
 VARIABLES
-    trace,      \* which trace this behaviour explains
-    pos,        \* its next event
     owed        \* by slot: TRUE if the reply to the request that it waits for was lost
-
-Here == Traces[trace].events
-Event == Events[Here[pos]]
 
 -----------------------------------------------------------------------------
 (* What a worker asks (model/etcd/worker.py: want) *)
@@ -42,8 +33,6 @@ Asks(x, ask) ==
 
 -----------------------------------------------------------------------------
 (* What an event says of the store before it, and of the worker *)
-
-Unless(holds, name) == IF holds THEN {} ELSE {name}
 
 Listed(v) == {key \in store.keys : key[2] = v}
 
@@ -147,21 +136,14 @@ Broken ==
     \cup Unless(OneSlotEach, "OneSlotEach") \cup Unless(NoFatalRace, "NoFatalRace")
     \cup Unless(FailureIsTold, "FailureIsTold")
 
-\* TRUE if nothing is wrong; says what is, if asked to.
-Right(wrong) ==
-    IF wrong = {} THEN TRUE
-    ELSE Diagnose /\ PrintT("wrong " \o ToString(<<trace, pos, w[Event.slot].pc, wrong>>)) /\ FALSE
-
 Explain ==
     LET e == Event
-    IN  /\ Right(Wrong(e))
+    IN  /\ Right(w, Wrong(e))
         /\ Move(e)
-        /\ Right(Unless(e.after \in {"", w'[e.slot].pc}, "state after it")
+        /\ Right(w, Unless(e.after \in {"", w'[e.slot].pc}, "state after it")
                  \cup IF Strict THEN Broken' ELSE {})
-        /\ pos' = pos + 1
         /\ owed' = [owed EXCEPT ![e.slot] = IF e.kind = "meet" THEN FALSE ELSE @ \/ e.kind = "lost"]
-        /\ UNCHANGED trace
-        /\ pos' > Len(Here) => PrintT("accepted " \o ToString(trace))
+        /\ Explained
 
 Expire(key) == Drop(key) /\ IF Held(key) THEN Pay("lost_leases") ELSE UNCHANGED left
 

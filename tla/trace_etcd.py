@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, replace
-from typing import Any
+from dataclasses import replace
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
@@ -18,7 +17,7 @@ from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.rules import active, counter
 from rallypoint.model.etcd.system import Budget
 from rallypoint.model.text import is_number
-from rallypoint.tla.trace import GENEROUS, Item, Specification, Tables, Trace
+from rallypoint.tla.trace import Item, Specification, Tables, Trace, bounds, generous
 from rallypoint.tla.twin_etcd import _document, _key, replaced
 from rallypoint.tla.values import Value, canonical, show
 
@@ -188,19 +187,11 @@ class _Translation:
         return True, False, nothing, 0, none
 
 
-def _own(trace: Trace) -> Mapping[str, Any]:
-    rules = trace.rules
-    return {"Min": rules.min_workers, "Max": rules.max_workers, "Strict": not rules.reread}
-
-
 ETCD = Specification(
     "Rendezvous",
     "store, w, left, hist, trace, pos, owed",
-    {
-        **{"Others": "{}", "OtherMin": 1, "OtherMax": 1, "Bootstrap": "FALSE", "Theirs": "{}"},
-        **{item.name.title().replace("_", ""): GENEROUS for item in fields(Budget)},
-    },
-    _own,
+    {"Others": "{}", "Bootstrap": "FALSE", "Theirs": "{}", **generous(Budget)},
+    lambda trace: {**bounds(trace), "Strict": not trace.rules.reread},
     lambda trace, tables: _Translation(trace, tables).events(),
     replaced,
 )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import Any
 
 from rallypoint.model.errors import BrokenDocumentError
@@ -15,7 +15,7 @@ from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Modified, Node, NoLease, Put, Revoke, Txn, View
 from rallypoint.model.etcd3.system import Budget
-from rallypoint.tla.trace import GENEROUS, Item, Specification, Trace
+from rallypoint.tla.trace import Item, Specification, Trace, bounds, generous
 from rallypoint.tla.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark, replaced
 from rallypoint.tla.values import canonical, show
 
@@ -121,23 +121,11 @@ class _Translation:
         return {name: show(value) for name, value in values.items()}
 
 
-def _own(trace: Trace) -> Mapping[str, Any]:
-    rules = trace.rules
-    other = next(iter(trace.others.values()), rules)
-    return {
-        "Min": rules.min_workers,
-        "Max": rules.max_workers,
-        "OtherMin": other.min_workers,
-        "OtherMax": other.max_workers,
-        "Others": frozenset(trace.others),
-    }
-
-
 ETCD3 = Specification(
     "Rendezvous3",
     "store, late, w, left, hist, trace, pos, past",
-    {field.name.title().replace("_", ""): GENEROUS for field in fields(Budget)},
-    _own,
+    generous(Budget),
+    lambda trace: {**bounds(trace), "Others": frozenset(trace.others)},
     lambda trace, _: _Translation(trace).events(),
     replaced,
 )

@@ -46,6 +46,7 @@ class _Past(Past):
         lost = dict.fromkeys(record.request for record in self.lost)
         self.store = Store()
         self._granted = {request.lease for request in lost if isinstance(request, Grant)}  # nobody knows when
+        self._made = {(node.key, node.created) for it in records for node in getattr(it.reply, "view", ())}
         self._writes = [request for request in lost if isinstance(request, Txn) and request.then]
         self._unclaimed = sorted(_unclaimed(records).items()) if self._writes else []
 
@@ -75,7 +76,10 @@ class _Past(Past):
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
         """What has an index of its own was carried out right after the one before. A lease that is granted has
-        ended, if it was there before."""
+        ended, if it was there before; where that reply was lost, it shows in a key that is made anew."""
+        for put in getattr(record.request, "otherwise", ()):
+            if (put.key, record.index) in self._made and put.lease in self._granted:
+                store = etcd.expire(store, put.lease)
         store = etcd.expire(store, record.request.lease) if isinstance(record.request, Grant) else store
         store = replace(store, leases=tuple({*store.leases, *self._granted}))
         before = store if _order(record) == LOOK else replace(store, revision=record.index - 1)

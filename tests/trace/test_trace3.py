@@ -224,3 +224,7 @@ def test_a_worker_without_a_trace_is_missed(recorded: Path, tmp_path: Path) -> N
     sorted((tmp_path / "copy").iterdir())[0].unlink()
     with pytest.raises(RejectedError, match="etcd index"):
         replayed(tmp_path / "copy")
+
+
+def test_a_lease_may_end_unseen_and_be_granted_again_without_a_reply() -> None:
+    assert replayed(Path(__file__).parent / "regranted").lost >= 1

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
+import upstream_scenes
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live import upstream_scenes
 from rallypoint.live.record import MEET, History, Met, Record
 from rallypoint.live.replay import RejectedError, replay
 from rallypoint.live.timeline import timeline

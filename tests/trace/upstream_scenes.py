@@ -14,8 +14,8 @@ from rallypoint.defects.stage import UPSTREAM, Attempt, Side, becomes, writes
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.proxy import Fault
 from rallypoint.live.record import History, Met
-from rallypoint.live.wiretap import Called, Tap, history
 from rallypoint.model.etcd.rules import Rules, upstream
+from wiretap import Called, Tap, history
 
 PATIENCE = 40.0  # seconds; PyTorch's class sleeps for a second after most failures
 TTLS: dict[str, Any] = {"setup_ttl": 4, "joinable_ttl": 4, "frozen_ttl": 3, "keep_alive_ttl": 2}  # seconds
