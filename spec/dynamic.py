@@ -114,7 +114,7 @@ def one_live_version(config: Config, state: State) -> bool:
 
 
 def closed_is_final(config: Config, state: State) -> bool:
-    """While the run is closed, no round is completed."""
+    """Nobody opens a closed run again, or completes a round in it."""
     return not state.history.reopened
 
 

@@ -286,10 +286,11 @@ Silenced(id) == [store EXCEPT !.silent = (@ \cup {id}) \cap store.document.beati
 
 Remember(s) ==
     LET d == store.document
+        completed == s.document.complete /\ (d.complete => d.round # s.document.round)
         published == {r \in s.rounds : r.address # OfRound(store, r.number).address}
         Lacks(r) == r.number = d.round /\ \E p \in d.participants : p[2] \notin r.confirmed \cup {0} /\ ~IsPlain(p[1])
     IN  [unconfirmed |-> hist.unconfirmed \/ \E r \in published : ~IsPlain(r.address[1]) /\ Lacks(r),
-         reopened |-> hist.reopened \/ (d.closed /\ s.document.complete /\ (d.complete => d.round # s.document.round)),
+         reopened |-> hist.reopened \/ (d.closed /\ s.document # Nothing /\ (completed \/ ~s.document.closed)),
          stray |-> hist.stray \/ \E r \in published : r.address[1] \notin d.beating]
 
 Pay(cost) == left[cost] > 0 /\ left' = [left EXCEPT ![cost] = @ - 1]
@@ -342,8 +343,8 @@ RoundOf(i) == OfRound(store, w[i].version)
 
 AllCame(i) ==
     /\ store.away = ""
-    /\ IF w[i].pc = "barrier" THEN RoundOf(i).done = 0 .. (w[i].world - 1)
-       ELSE IF w[i].rank = 0 THEN RoundOf(i).here = 0 .. (w[i].world - 1)
+    /\ IF w[i].pc = "barrier" THEN Cardinality(RoundOf(i).done) >= w[i].world
+       ELSE IF w[i].rank = 0 THEN 0 .. (w[i].world - 1) \subseteq RoundOf(i).here
        ELSE RoundOf(i).numbered
 
 StartWorkers(i) ==

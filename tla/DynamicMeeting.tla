@@ -9,27 +9,31 @@
 EXTENDS DynamicVariants
 
 VARIABLES
-    proposed,   \* the last round that was completed, as it was then
-    met         \* the last version that has had a member
+    proposed,   \* the last round that was completed, as a version: it is final once it has had a member
+    met         \* the number of the last final version
 
 Noting ==
     LET d == store'.document
-    IN  /\ proposed' = IF d.complete /\ d.round + 1 # proposed.number
-                       THEN [number |-> d.round + 1, participants |-> ByRank(d)] ELSE proposed
-        /\ met' = IF \E i \in AllMembers' : w'[i].version + 1 = proposed.number THEN proposed.number ELSE met
+        r == OfRound(store', proposed.number - 1)
+        said == r.confirmed \cup (IF r.address = None THEN {} ELSE {0})
+    IN  /\ proposed' =
+              IF d.complete /\ (store.document.complete => d.round # store.document.round)
+              THEN [number |-> d.round + 1, participants |-> ByRank(d), confirmed |-> {}, final |-> FALSE]
+              ELSE [proposed EXCEPT !.confirmed = @ \cup {proposed.participants[rank + 1] : rank \in said},
+                                    !.final = @ \/ AllMembers' \ AllMembers # {}]
+        /\ met' = IF proposed'.final THEN proposed'.number ELSE met
 
-Noted == Init /\ proposed = [number |-> 0, participants |-> None] /\ met = 0 /\ [][Next /\ Noting]_<<vars, proposed, met>>
+NoVersion == [number |-> 0, participants |-> None, confirmed |-> {}, final |-> FALSE]
+
+Noted == Init /\ proposed = NoVersion /\ met = 0 /\ [][Next /\ Noting]_<<vars, proposed, met>>
 
 -----------------------------------------------------------------------------
 Ids == Slots \X (0 .. Restarts)
 
-Said == LET r == OfRound(store, proposed.number - 1) IN r.confirmed \cup (IF r.address = None THEN {} ELSE {0})
-
 M == INSTANCE Meeting WITH
     Workers <- Ids,
     Sizes <- [id \in Ids |-> MinOf(id) .. MaxOf(id)],
-    version <- [number |-> proposed.number, participants |-> proposed.participants,
-                confirmed |-> {proposed.participants[rank + 1] : rank \in Said}, final |-> met > 0 /\ met = proposed.number],
+    version <- proposed,
     held <- [id \in Ids |-> IF w[id[1]].id = id /\ id[1] \in AllMembers
                             THEN LET x == w[id[1]] IN [version |-> x.version + 1, rank |-> x.rank, world |-> x.world]
                             ELSE [version |-> 0, rank |-> -1, world |-> 0]],

@@ -13,6 +13,7 @@ import json
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
@@ -61,7 +62,14 @@ class Walker:
         self._steps: Callable[[Any], dict[str, Any]] = lru_cache(4096)(self._steps_from)
 
     def _steps_from(self, state: Any) -> dict[str, Any]:
-        return {label(step): step for step in self.system.steps(self.config, state)}
+        """A request that may get several replies has a number for each but the first."""
+        found: dict[str, Any] = {}
+        times: Counter[str] = Counter()
+        for step in self.system.steps(self.config, state):
+            name = label(step)
+            times[name] += 1
+            found[name if times[name] == 1 else f"{name} ({times[name]})"] = step
+        return found
 
     def look(self, path: Sequence[str]) -> dict[str, Any]:
         """The state at the end of a path, as the page shows it. Raises ValueError for a path that there is not."""
@@ -127,7 +135,7 @@ class Walker:
 
     def _standing(self, worker: Any) -> str:
         """Where a worker stands, in the model's own words."""
-        said: str = self.system.machine.reason(self.system.rules_of(self.config, worker), worker)
+        said: str = self.system.reason(self.config, worker)
         if worker.pc == MEMBER:
             return f"{said} of version {worker.version}: rank {worker.rank} of {worker.world}"
         return said.replace("_", " ")

@@ -64,8 +64,8 @@ class Config:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What has happened: a round got its address without the confirmation of a node of ours that is in it; one was
-    completed after the run was closed; one got its address from a node that the shared state did not name."""
+    """What has happened: a round got its address without the confirmation of a node of ours that is in it; a closed run
+    was opened again, or got a complete round; a round got its address from a node that the document did not name."""
 
     unconfirmed: bool = False
     reopened: bool = False
@@ -218,7 +218,7 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
     return History(
         history.unconfirmed
         or any(not docs.is_plain(node_at(one.address)) and not _confirmed(old, one) for one in published),
-        history.reopened or (old.closed and completed),
+        history.reopened or (old.closed and new != docs.NOTHING and (completed or not new.closed)),
         history.stray or any(node_at(one.address) not in old.beating for one in published),
     )
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import asdict, replace
 
 import pytest
+from rallypoint.cli.explore.page import Walker
+from rallypoint.cli.shared import spaces
 from rallypoint.model.dynamic import agent, pytorch, system
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
@@ -15,8 +18,12 @@ from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import VARIANTS
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.model.explorer import Code, Explorer
+from rallypoint.model.walks import wander
 from rallypoint.spec import liveness
-from rallypoint.spec.dynamic import INVARIANTS, LIVENESS
+from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.manifest import load_manifest
+from rallypoint.tla.twin_dynamic import model_config
 
 FAULTS = {
     "none": Budget(),
@@ -40,12 +47,9 @@ def violated(config: Config, *, ttls: bool = True) -> set[str]:
     return {*found.violations, *(name for name, verdict in verdicts.items() if verdict.violation)}
 
 
-LARGE = ("restart", "pause", "finished, one dies")
-
-
 @pytest.mark.parametrize(
     "budget",
-    [pytest.param(budget, id=name, marks=[pytest.mark.ci] * (name in LARGE)) for name, budget in FAULTS.items()],
+    [pytest.param(budget, id=name, marks=[pytest.mark.ci] * (name != "none")) for name, budget in FAULTS.items()],
 )
 @pytest.mark.parametrize(("low", "high"), BOUNDS)
 def test_ours_holds_for_two_nodes(low: int, high: int, budget: Budget) -> None:
@@ -61,37 +65,68 @@ PLAIN = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("budget", "sharing", "broken"), PLAIN.values(), ids=PLAIN)
 def test_pytorchs_handler_does_not(budget: Budget, sharing: bool, broken: set[str]) -> None:
     assert violated(Config(Rules(1, 2), 2, budget, theirs=(0, 1), sharing=sharing)) >= broken
 
 
-NEEDED = {
-    "let_go": (2, Budget(hangs=1), "NobodyWaits"),
-    "roster": (2, Budget(pauses=1), "RanksDense"),
-    "confirmed": (2, Budget(), "FinalAllConfirmed"),
-    "address_per_round": (2, Budget(rejoins=1), "StoreIsFresh"),
-    "watch": (2, Budget(crashes=1), "NobodyWaits"),
-    "tell_loss": (2, Budget(crashes=1), "MembersWhole"),
-    "spares": (3, Budget(), "RestartsEnd"),
-    "leave": (2, Budget(deadlines=1), "OnlyMembersDecide"),
-}
+MANIFEST = load_manifest(SPEC_DIR / "manifest_dynamic.toml")
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("rule", NEEDED)
+@pytest.mark.parametrize("rule", VARIANTS)
 def test_each_rule_is_needed(rule: str) -> None:
-    nodes, budget, broken = NEEDED[rule]
-    assert broken in violated(Config(VARIANTS[rule](1, 2), nodes, budget))
-    assert violated(Config(Rules(1, 2), nodes, budget)) == set()
+    entry = next(it for it in MANIFEST if it.without == (rule,))
+    assert list(spaces.explore(entry).runs) == [entry.expected.property]
+    assert violated(model_config(replace(entry, without=())), ttls=entry.specification != "FairWithoutTtl") == set()
 
 
-def test_who_has_met_before_waits_for_no_last_call() -> None:
-    """But for that of the first round."""
-    budget = Budget(rejoins=1)
-    assert violated(Config(Rules(1, 3), 2, budget), ttls=False) == set()
-    assert violated(Config(VARIANTS["all_expected"](1, 3), 2, budget), ttls=False) == {"NobodyWaits"}
-    assert NEEDED.keys() | {"all_expected", "bounds_agreed"} == VARIANTS.keys()
+def test_each_rule_can_be_taken_away_and_all_that_must_be_violated_is_in_the_manifest() -> None:
+    assert {name for name, it in vars(Rules).items() if callable(it) and name[0] != "_"} == set(VARIANTS)
+    assert {*NEVER, *LIVENESS} <= {it.expected.property for it in MANIFEST}
+
+
+@pytest.mark.ci
+def test_three_nodes_with_all_faults_together_are_not_seen_to_fail() -> None:
+    budget = Budget(**dict.fromkeys(asdict(Budget()), 1) | {"rejoins": 3})
+    config = Config(Rules(1, 3), 3, budget, host=(1,))
+    found = wander(config, INVARIANTS, walks=200, length=120, seed=0)
+    assert found.violations == {}
+    assert wander(
+        replace(config, rules=VARIANTS["tell_loss"](1, 3)), INVARIANTS, walks=200, length=120, seed=0
+    ).violations
+
+
+def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = Config(Rules(1, 2), 2, Budget(failures=1, rejoins=1))
+    completed, tidied = docs.completed, machine._tidied
+
+    def all_first(document: Document, size: int) -> Document:
+        return completed(document, size)._replace(participants=document.participants)
+
+    for name, planted in {
+        "TypeOK": (docs, "asked", lambda document, node: document._replace(waiting=(node,))),
+        "RankUnique": (docs, "completed", all_first),
+        "ClosedIsFinal": (machine, "_tidied", lambda *arguments: tidied(*arguments)._replace(closed=False)),
+        "FailureIsTold": (machine, "standing", lambda *_: machine.Standing(0, False, "")),
+    }.items():
+        with monkeypatch.context() as patch:
+            patch.setattr(*planted)
+            hasty = replace(config, rules=VARIANTS["confirmed"](1, 2))
+            assert name in Explorer(hasty).explore({name: INVARIANTS[name]}, stop_at_first=True).violations
+
+
+def test_the_page_offers_each_step_of_ours_and_of_pytorchs() -> None:
+    """Node 1 may or may not know yet that node 0 is lost."""
+    walker = Walker(next(it for it in MANIFEST if it.name == "dynamic-mixed"), ())
+    shown = walker.look(["Sync 0", "Write 0", "Crash 0"])
+    assert [step["label"] for step in shown["steps"]] == ["Wait 1", "Wait 1 (2)"]
+    shown = walker.look(["Wait 1", "Enter 1", "Sync 0", "Write 0", "SetAddress 0"])
+    assert [(it["whose"], it["reason"]) for it in shown["workers"]] == [
+        ("PyTorch's", "exchanging the ranks of the workers"),
+        ("ours", "waiting for nodes: 1 of 1 to 2 are in"),
+    ]
 
 
 # --- the machines -------------------------------------------------------------------------------------------------
@@ -125,8 +160,7 @@ def test_every_state_has_words() -> None:
     told: set[str] = set()
 
     def note(state: State) -> None:
-        ours = [it for it in state.workers if not docs.is_plain(it.id) and it.pc not in agent.HERE]
-        told.update(machine.reason(Rules(1, 2), worker) for worker in ours)
+        told.update(system.reason(MIXED, worker) for worker in state.workers)
 
     for config in SMALL.values():
         every_state(config, note)
@@ -134,6 +168,7 @@ def test_every_state_has_words() -> None:
     assert any("TORCH_DISABLE_SHARE_RDZV_TCP_STORE" in text for text in told)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("config", SMALL.values(), ids=SMALL)
 def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
     explorer = Explorer(config)
