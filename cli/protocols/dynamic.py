@@ -20,7 +20,8 @@ from rallypoint.cli.status.report import WAITING, Member, Report, clock, span
 from rallypoint.impl.etcd_http import NO_V2, Access, Answer, EtcdHttp, Node, bracketed
 from rallypoint.impl.etcd_kv import KeyValue
 from rallypoint.impl.etcd_options import OPTIONS
-from rallypoint.impl.etcd_sure import HistoryLostError, OutOfTimeError, delete_once
+from rallypoint.impl.etcd_sure import HistoryLostError
+from rallypoint.impl.retry import OutOfTimeError
 from rallypoint.impl.trace import Told, view_of
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
@@ -144,21 +145,20 @@ class EtcdRuns(OnEtcd):
     def collect(self, *, remove: bool) -> list[Found]:
         """A state expires, but the stores of its rounds never do. What was written after the look at the states stays:
         it may be of a new run."""
-        states, index = self._states(STATES)
-        left: Counter[str] = Counter()
+        store = KeyValue(self.http, STORES)
         try:
-            for key, node in KeyValue(self.http, STORES).entries(self.deadline()):
-                run = ROUND.match(key.decode(errors="replace"))
-                if run and node.modified <= index and _is_over(run[1], states):
-                    left[run[1]] += 1
-                    if remove:
-                        delete_once(self.http, node.key, node.modified, self.deadline())
+            keys = store.keys(self.deadline())
+            states, index = self._states(STATES)
+            rounds = {key: ROUND.match(key.decode(errors="replace")) for key in keys}
+            over = {key: run[1] for key, run in rounds.items() if run and _is_over(run[1], states)}
+            if remove and over:
+                store.remove_older(over.__contains__, index, self.deadline() + PATIENCE + len(over) / 10)
         except (OutOfTimeError, HistoryLostError) as error:
             raise Unavailable(str(error)) from error
         kept = [
             Found(name, KEPT, f"its state stays for {span(node.ttl or 0)} or more") for name, node in states.items()
         ]
-        verdict = REMOVED if remove else CAN_GO
+        verdict, left = REMOVED if remove else CAN_GO, Counter(over.values())
         return sorted(kept + [Found(name, verdict, f"{count} keys outlived its state") for name, count in left.items()])
 
     def _states(self, key: str) -> tuple[dict[str, Node], int]:
@@ -260,7 +260,8 @@ def report_of(key: str, text: str, ttl: float) -> Report:
         ends = f", at {clock(int(state.deadline.timestamp()))}" if state.deadline else ""
     except (RendezvousStateError, ValueError, OverflowError) as error:
         return Report(key, key, "broken", text, text, (key,), 0, doubts=(str(error),), broken=str(error))
-    now, (low, high) = wire.document_of(state), wire.bounds_of(state) or (0, 0)
+    now = wire.document_of(state)
+    low, high = now.bounds or (0, 0)
     alive = any(age < ttl for age in ages.values())
     roles = {node: f"member {rank}" if now.complete else "participant" for node, rank in now.participants}
     roles |= dict.fromkeys((*now.waiting, *now.spares), WAITING)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
-from rallypoint.impl.etcd3 import below, lease_id, node_of
+from rallypoint.impl.etcd3_client import below, lease_id, node_of
 from rallypoint.impl.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
 from rallypoint.impl.etcd_http import Access, joined_key
 from rallypoint.impl.identity import Met, members_in

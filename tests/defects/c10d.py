@@ -94,7 +94,7 @@ def restart(stage: Stage) -> Observation:
 @of_c10d("C-C", "a spare node ends instead of stepping in", "one address per round", 8, same_as="D-A")
 def spare(stage: Stage) -> Observation:
     """One of two members is killed while a third node waits."""
-    agents = _running(_agents(stage, "2"), "AB")
+    agents = _running(_agents(stage, "2", keep_alive_interval=3, keep_alive_max_attempt=3), "AB")
     agents.start("C")
     _await_nodes(3)
     return _go_on(agents, "AC", agents.kill("B"))
@@ -202,13 +202,19 @@ def two_sizes(stage: Stage) -> Observation:
 
 @of_c10d("C-M", "beside spares, one failure restarts the workers again and again", "one round per failure", 10)
 def rounds(stage: Stage) -> Observation:
-    """A worker is killed while two spares wait. The workers keep their own store, or C-C would end the job."""
+    """A worker is killed while two spares wait, and these notice it before the other member does.
+
+    The workers keep their own store, or C-C would end the job.
+    """
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    agents = _running(_agents(stage, "2", keep_alive_max_attempt=60), "AB")
+    agents = _running(_agents(stage, "2", keep_alive_interval=5), "AB")
     for node in "CD":
         agents.start(node)
     _await_nodes(4)
+    agents.pause("A")
     failed = agents.kill_worker("B")
+    becomes(lambda: len(_document().waiting) == 3, 10)
+    agents.resume("A")
     becomes(lambda: len(agents.told(failed)) > 1 or _document().round > 1, PATIENCE)
     time.sleep(8)
     count, starts = _document().round, len(agents.told(failed))

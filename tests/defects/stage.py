@@ -192,10 +192,9 @@ class Stage(ExitStack):
 
     advertised = ""
 
-    def __init__(self, side: Side, *, participants: int = 0) -> None:
+    def __init__(self, side: Side) -> None:
         super().__init__()
         self.side = side
-        self.participants = [self.participant() for _ in range(participants)]
 
     def participant(self, make: Callable[..., Any] | None = None) -> Participant:
         """``make`` makes its handler; by default, that of ``etcd``."""

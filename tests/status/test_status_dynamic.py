@@ -46,8 +46,8 @@ def job(endpoint):
 
 
 def node(side, backend, endpoint, size=2, run_id="job"):
-    """It sends no heartbeat during a test."""
-    return Side(side).registered(backend, endpoint, size, size, run_id, keep_alive_interval=600)
+    """It never counts as lost, however busy the machine is."""
+    return Side(side).registered(backend, endpoint, size, size, run_id, keep_alive_max_attempt=30)
 
 
 @pytest.mark.ci
@@ -202,13 +202,10 @@ def test_gc_removes_the_rounds_of_runs_without_a_state(monkeypatch):
             handler.next_rendezvous()
         server.get_client().delete(f"{dynamic.STATES}/old")
         store.set("foreign", "1")
-        entries = KeyValue.entries
+        remove_older, anew = KeyValue.remove_older, b"torch.rendezvous.old.0/MASTER_ADDR"
 
         def keys():
-            return {
-                key
-                for key, _ in entries(KeyValue(EtcdHttp.of_client(store.client), dynamic.STORES), time.monotonic() + 20)
-            }
+            return set(KeyValue(EtcdHttp.of_client(store.client), dynamic.STORES).keys(time.monotonic() + 20))
 
         def going(*arguments):
             return {
@@ -216,11 +213,13 @@ def test_gc_removes_the_rounds_of_runs_without_a_state(monkeypatch):
             }
 
         def late(*arguments):
-            store.set("torch.rendezvous.new.0/MASTER_ADDR", "here")
-            return entries(*arguments)
+            store.set(anew, "here")
+            remove_older(*arguments)
 
         before = keys()
         assert (going(), keys()) == ({"old": "can go"}, before)
-        monkeypatch.setattr(KeyValue, "entries", late)
+        monkeypatch.setattr(KeyValue, "remove_older", late)
         assert going("--remove") == {"old": "removed"}
-        assert before - keys() == {key for key in before if key.startswith(b"torch.rendezvous.old.0/")} != set()
+        assert (
+            before - keys() == {key for key in before if key.startswith(b"torch.rendezvous.old.0/")} - {anew} != set()
+        )
