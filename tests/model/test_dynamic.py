@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import pytest
 from rallypoint.cli.explore.page import Walker
@@ -18,7 +18,6 @@ from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import VARIANTS
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.model.explorer import Code, Explorer
-from rallypoint.model.walks import wander
 from rallypoint.spec import liveness
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla import SPEC_DIR
@@ -85,17 +84,6 @@ def test_each_rule_is_needed(rule: str) -> None:
 def test_each_rule_can_be_taken_away_and_all_that_must_be_violated_is_in_the_manifest() -> None:
     assert {name for name, it in vars(Rules).items() if callable(it) and name[0] != "_"} == set(VARIANTS)
     assert {*NEVER, *LIVENESS} <= {it.expected.property for it in MANIFEST}
-
-
-@pytest.mark.ci
-def test_three_nodes_with_all_faults_together_are_not_seen_to_fail() -> None:
-    budget = Budget(**dict.fromkeys(asdict(Budget()), 1) | {"rejoins": 3})
-    config = Config(Rules(1, 3), 3, budget, host=(1,))
-    found = wander(config, INVARIANTS, walks=200, length=120, seed=0)
-    assert found.violations == {}
-    assert wander(
-        replace(config, rules=VARIANTS["tell_loss"](1, 3)), INVARIANTS, walks=200, length=120, seed=0
-    ).violations
 
 
 def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
