@@ -72,10 +72,10 @@ from rallypoint.model.etcd3.wants import (
 from rallypoint.model.job import FAILED, SUCCEEDED
 
 # What the drivers call, and the names of the files beside this one that they need.
-__all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "owns_last_call", "reason", "step", "want"]
+__all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
 __all__ += ["SWITCHES", "Rules", "closed_key", "confirmed_key", "everything", "run", "version_key", "worker_key"]
 __all__ += ["BETWEEN", "CLOSING", "ENDED", "MEMBER", "Worker", "candidates", "document", "is_closed", "mark", "number"]
-__all__ += ["CLOSED", "Lease", "horizon", "leases", "standing", "upkeep", "waits_in_vain"]
+__all__ += ["CLOSED", "Lease", "horizon", "leases", "owns_last_call", "standing", "upkeep", "waits_in_vain"]
 
 
 # --- decisions --------------------------------------------------------------------------------------------------
