@@ -10,8 +10,8 @@ from rallypoint.cli.shared.runs import Runs
 from rallypoint.impl.etcd_http import Access
 
 
-class Words(typing.Protocol):
-    """How a module tells the steps and states of its model."""
+class Protocol(typing.Protocol):
+    """What each of the modules has."""
 
     def request_text(self, request: Any) -> str:
         """A request of the model in words; "" for None, an event."""
@@ -24,10 +24,6 @@ class Words(typing.Protocol):
 
     def keys(self, state: Any) -> list[tuple[str, str, bool]]:
         """The keys of a state: name, value in short, and whether it may expire."""
-
-
-class Protocol(Words, typing.Protocol):
-    """What each of the modules has."""
 
     def live(self, access: Access, settings: Mapping[str, Any]) -> list[Runs]:
         """Its live runs, on each kind of server that these options can mean."""

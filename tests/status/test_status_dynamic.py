@@ -110,7 +110,7 @@ def test_a_clock_that_is_apart_loses_nobody(ages, missing):
     assert len(dynamic.report_of("key", written(*ages), 100).missing) == missing
 
 
-@pytest.mark.parametrize("port", [PORT, 12345])
+@pytest.mark.parametrize("port", [PORT, pytest.param(12345, marks=pytest.mark.ci)])
 @isolated(60)
 def test_a_store_on_any_port_is_only_read_and_no_pickle_is_run(port, tmp_path):
     class Marker:
