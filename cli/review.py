@@ -217,8 +217,8 @@ def review(
     """Look up all that a clause names. ``outcomes``, ``explored``: None if no tests, no searches were run."""
     places: dict[str, Place | None] = {}
     for name in clause.properties:
-        places[f"TLA+ {name}"] = clauses.in_tla(name)
-        places[f"predicate {name}"] = clauses.predicate(name)
+        places[f"TLA+ {name}"] = clauses.in_tla(name, clause.protocol)
+        places[f"predicate {name}"] = clauses.predicate(name, clause.protocol)
     places.update({name: clauses.code(name) for name in (*clause.code, *clause.tests)})
     places.update({f"defect {name}": None for name in clause.defects if name not in DEFECTS})
     return Reviewed(clause, places, _evidence(clause, manifest, outcomes, explored))

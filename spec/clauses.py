@@ -15,7 +15,7 @@ from pathlib import Path
 
 import rallypoint.model
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec.protocols import MODELLED
+from rallypoint.spec.protocols import MODELLED, Protocol, of_module
 from rallypoint.tla import SPEC_DIR
 
 if sys.version_info >= (3, 11):
@@ -42,6 +42,11 @@ class Clause:
     code: tuple[str, ...] = ()
     tests: tuple[str, ...] = ()
     defects: tuple[str, ...] = ()
+
+    @property
+    def protocol(self) -> Protocol:
+        """The first whose model it names. A property that several protocols state is looked up there."""
+        return min(MODELLED, key=lambda it: not any(name.startswith(f"model/{it.name}/") for name in self.code))
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +98,9 @@ def _clause(entry: dict[str, object]) -> Clause:
     return Clause(**{name: tuple(value) if isinstance(value, list) else value for name, value in entry.items()})  # type: ignore[arg-type]
 
 
-def predicate(name: str) -> Place | None:
+def predicate(name: str, first: Protocol = MODELLED[0]) -> Place | None:
     """Where ``spec/`` states this property; None: nowhere."""
-    for protocol in MODELLED:
+    for protocol in (first, *MODELLED):
         if name in {**protocol.properties.INVARIANTS, **protocol.properties.LIVENESS}:
             file = f"spec/{protocol.name}.py"
             text = (ROOT / file).read_text(encoding="utf-8")
@@ -104,9 +109,9 @@ def predicate(name: str) -> Place | None:
 
 
 @cache
-def in_tla(name: str) -> Place | None:
+def in_tla(name: str, first: Protocol = MODELLED[0]) -> Place | None:
     """Where TLA+ defines it."""
-    for module in sorted(SPEC_DIR.glob("*.tla")):
+    for module in sorted(SPEC_DIR.glob("*.tla"), key=lambda it: (of_module(it.stem) != first, it)):
         found = re.search(rf"^{re.escape(name)} ==", module.read_text(encoding="utf-8"), re.M)
         if found:
             return Place(f"tla/{module.name}", found.string[: found.start()].count("\n") + 1)
