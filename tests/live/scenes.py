@@ -100,7 +100,10 @@ class Scene:
             gate.set_mode(Mode.HOLD)
             other = self._begin(late.set_closed)
             gate.await_request().release()
-            write = gate.await_request()
+            try:
+                write = gate.await_request()
+            except TimeoutError:
+                raise WrongError("set_closed has read the run open, and writes nothing") from None
             self._do("set_closed", member.set_closed)
             write.release()
             gate.set_mode(Mode.PASS)
