@@ -46,7 +46,6 @@ def test_every_kind_of_fault_in_one_run(backend: str) -> None:
 PLANTED = {
     "rank_always_zero": ("RankUnique", TWO),
     "ranks_rotated": ("Model", TWO),
-    "compare_dropped": ("Model", "start ours, start ours, advance 0 end, advance 1 end, kill 0"),
     "never_told": ("Told", f"{TWO}, leave 1"),
     "always_closed": ("ClosedIsTold", TWO),
     "never_closed": ("ClosedIsTold", f"{TWO}, close 0"),
@@ -70,6 +69,15 @@ def test_a_job_has_not_healed_until_all_are_in_and_renew(backend: str, monkeypat
         "never_told": script(backend, 1, 2, "start ours, run, start ours", fault="never_told", last_call=1),
     }
     assert [one and one.judge for one in findings(Jobs(backend), scripts).values()] == ["EventuallyFinal"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", [ETCD3, C10D])
+def test_a_write_that_compares_nothing_is_found(backend: str) -> None:
+    """Which judge sees it first depends on who overwrites whom."""
+    steps = "start ours, advance 0 end, start ours, start ours, advance 1 end, advance 2 end, kill 1"
+    found = findings(Jobs(backend), {it: script(backend, 2, 2, steps, fault=it) for it in (None, "compare_dropped")})
+    assert [one and one.blame for one in found.values()] == [None, "ours"], found
 
 
 DEFECTS = {

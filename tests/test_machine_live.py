@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from rallypoint.cli.main import main
-from rallypoint.cli.shared.steps import recorded as events
 from rallypoint.live.machine import player
 from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.draw import Jobs
@@ -83,10 +82,10 @@ def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -
     play(script((1, 2), f"{MEET}, lose_reply 0 1, start K, kill 0".replace("K", OURS)))
     run = session.runs[-1]
     assert scripts.loads(run.schedule).steps[-1] == scripts.Step("kill", 0)
-    told = [(event.worker, event.action) for event in events(run) if event.worker == "worker 0"]
+    told = [(event.worker, event.action) for event in run.events() if event.worker == "worker 0"]
     assert told[:2] == [("worker 0", "Read"), ("worker 0", "Create")]
     assert told.index(("worker 0", "returns")) < told.index(("worker 0", "kill")) == len(told) - 1
-    assert not [event for event in events(run) if socket.gethostname() + "-" in "".join(map(str, event))]
+    assert not [event for event in run.events() if socket.gethostname() + "-" in "".join(map(str, event))]
 
 
 def test_the_same_script_is_the_same_failure_each_time(play: Play) -> None:

@@ -13,11 +13,15 @@ from typing import Any
 from rallypoint.spec.clauses import ROOT
 
 MATRIX = ROOT / "benchmarks" / "results" / "mutation.json"  # in a checkout
+PLANTED_INTO = (
+    *("model/fair.py", "model/relation.py", "model/etcd/*.py"),
+    *("tla/Rendezvous.tla", "tla/RendezvousPyTorch.tla", "tla/RendezvousVariants.tla"),
+)
 
 
 def fingerprint() -> str:
     """Of the sources that mistakes are planted into."""
-    files = sorted([*(ROOT / "model").rglob("*.py"), *(ROOT / "tla").glob("*.tla")])
+    files = sorted(file for pattern in PLANTED_INTO for file in ROOT.glob(pattern))
     return sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:16]
 
 

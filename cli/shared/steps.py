@@ -34,7 +34,3 @@ def run_rows(rules: Any, run: Sequence[Any], protocol: Protocol = etcd) -> list[
             }
         )
     return rows
-
-
-def recorded(run: Any) -> Any:
-    return run.events()

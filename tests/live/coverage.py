@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import NamedTuple
 
 from rallypoint.live.record import MEET, Attempt, History, Record
 from rallypoint.live.replay import asking
@@ -166,34 +165,17 @@ def _lost_replies(graph: Graph, code: Code) -> Iterator[str]:
             yield kind(step.action, state.workers[step.slot], state.workers[step.slot])
 
 
-class Told(NamedTuple):
-    """What one record of a worker's machine was. ``place``: in its history. ``before``: the worker that it found,
-    ``event``: what made of it the one that asked, None if nothing did; ``after``: None if no reply came."""
-
-    place: int
-    before: Worker
-    event: str | None
-    asking: Worker
-    after: Worker | None
-
-
-def told(rules: Rules, history: History) -> Iterator[Told]:
-    """The steps that one worker's record shows, told by the model."""
+def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
+    """The kinds of steps that one worker's record shows; a request without a reply shows none."""
     worker: Worker | None = None
-    for place, item in enumerate(history):
+    for item in history:
         if isinstance(item, Attempt):
             worker = item.worker
         elif isinstance(item, Record) and item.kind == MEET and worker is not None and worker.pc in system.LINES:
             event, ready = asking(rules, worker, item.request) or (None, worker)
-            after = None if item.reply is None else machine.step(rules, ready, item.reply)
-            yield Told(place, worker, event, ready, after)
-            worker = after or ready
-
-
-def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
-    """The kinds of steps that one worker's record shows; a request without a reply shows none."""
-    for one in told(rules, history):
-        if one.event is not None:
-            yield kind(one.event, one.before, one.asking)
-        if one.after is not None:
-            yield kind(system.LINES[one.asking.pc].action, one.asking, one.after)
+            if event is not None:
+                yield kind(event, worker, ready)
+            worker = ready
+            if item.reply is not None:
+                worker = machine.step(rules, ready, item.reply)
+                yield kind(system.LINES[ready.pc].action, ready, worker)

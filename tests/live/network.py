@@ -27,6 +27,8 @@ from typing import NoReturn, ParamSpec, TypeVar
 from rallypoint.model.errors import UnusableError
 
 NEW_USER, NEW_PIDS, NEW_NET = 0x10000000, 0x20000000, 0x40000000  # flags of unshare(2)
+NEW_MOUNTS = 0x20000
+ALL_PRIVATE, NO_PROGRAMS = 0x44000, 0xE  # MS_REC | MS_PRIVATE, and MS_NOSUID | MS_NODEV | MS_NOEXEC of mount(2)
 DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of prctl(2)
 GET_FLAGS, SET_FLAGS, UP = 0x8913, 0x8914, 1  # SIOCGIFFLAGS, SIOCSIFFLAGS and IFF_UP of netdevice(7)
 Result = TypeVar("Result")
@@ -127,6 +129,8 @@ def _keep(call: Callable[[], object], report: int, place: str) -> NoReturn:
         pid = os.fork()
         if pid == 0:
             libc.prctl(DIE_WITH_PARENT, signal.SIGKILL)
+            if not libc.unshare(NEW_MOUNTS) and not libc.mount(None, b"/", None, ALL_PRIVATE, None):
+                libc.mount(b"proc", b"/proc", b"proc", NO_PROGRAMS, None)  # so that /proc/PID means our PID
             _run(call, report, place)
         signal.signal(signal.SIGTERM, lambda *_: os.kill(pid, signal.SIGKILL))
         os.close(report)

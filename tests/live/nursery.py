@@ -17,7 +17,9 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+import traceback
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -137,8 +139,6 @@ class Nursery:
 def _threads() -> int:
     with contextlib.suppress(OSError):
         return len(os.listdir("/proc/self/task"))
-    import threading
-
     return threading.active_count()
 
 
@@ -150,8 +150,6 @@ def _child(job: dict[str, Any], sock: socket.socket) -> NoReturn:
         pkgutil.resolve_name(job["main"])(job["job"], sock)
         code = 0
     except BaseException:
-        import traceback
-
         traceback.print_exc()
     finally:
         sys.stdout.flush()

@@ -154,7 +154,7 @@ class StoreDoor(Door, StoreProxy):
 class OnStore(Dynamic):
     name = "rallypoint-c10d"
     key = "torch.rendezvous."
-    pytorch = on_c10d
+    pytorch: ClassVar[Any] = on_c10d
     options: ClassVar[dict[str, Any]] = {**Dynamic.options, "is_host": False}
     rare = ("wait", "restart", "restart")
     uncounted = ("kinds of steps", "reuses", "cleared")
@@ -176,7 +176,7 @@ class OnStore(Dynamic):
 class OnEtcd(Dynamic):
     name = "rallypoint-etcd-v2"
     key = STATE_PREFIX + "/"
-    pytorch = on_etcd
+    pytorch: ClassVar[Any] = on_etcd
     rare = ("wait", "restart", "clear_history", "kill_leader")
     uncounted = ("kinds of steps", "reuses")
     server_type = LiveEtcd

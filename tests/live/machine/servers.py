@@ -9,12 +9,12 @@ import socket
 import time
 from typing import Any
 
-from rallypoint.impl.course import answered
 from rallypoint.impl.etcd3_client import put
 from rallypoint.impl.etcd3_http import Etcd3Http
 from rallypoint.impl.etcd_cluster import EtcdCluster
 from rallypoint.impl.etcd_http import Access, Answer, EtcdHttp, Node
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.retry import answered
 from rallypoint.impl.tcpstore import TcpStore, serve
 from rallypoint.live.nursery import Nursery
 from rallypoint.model.etcd3.store import Put
@@ -28,11 +28,12 @@ class LiveEtcd:
     """With its v2 API. ``members``: 1 or 3."""
 
     client: Any = EtcdHttp
+    _etcd: Any
 
     def __init__(self, members: int, _: Nursery) -> None:
         self.members = members
         v2 = self.client is EtcdHttp
-        self._etcd: Any = EtcdServer(enable_v2=v2) if members == 1 else EtcdCluster(members, enable_v2=v2)
+        self._etcd = EtcdServer(enable_v2=v2) if members == 1 else EtcdCluster(members, enable_v2=v2)
         self._etcd.start()
         self._endpoints = (("127.0.0.1", self._etcd.get_port()),) if members == 1 else self._etcd.endpoints
         self.address = self._endpoints[0]
