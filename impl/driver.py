@@ -1,5 +1,0 @@
-"""Moved."""
-
-from rallypoint.impl.etcd_run import Driver
-
-__all__ = ["Driver"]

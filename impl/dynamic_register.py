@@ -1,3 +1,0 @@
-"""Moved."""
-
-from rallypoint.impl.dynamic_client import *  # noqa: F403

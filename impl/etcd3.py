@@ -1,3 +1,0 @@
-"""Moved."""
-
-from rallypoint.impl.etcd3_client import *  # noqa: F403
