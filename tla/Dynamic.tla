@@ -505,7 +505,19 @@ TooManyRounds == store.document.round > MostRounds
 MeetAgain(i) ==
     w[i].pc = "member" /\ Reaches(i) /\ Told(w[i]) /\ ~TooManyRounds /\ Free /\ Move(i, store, Reenter(w[i]))
 
-Quiet == store.away # "hung" /\ \A i \in Slots : ~IsOff(i) => ~ENABLED (Progress(i) \/ MeetAgain(i))
+\* Progress(i) or MeetAgain(i) can be taken.  (With ENABLED, TLC's count of actions does not get started.)
+Awake(i) ==
+    LET x == w[i]
+        ours == i \notin Theirs
+    IN  IF x.pc \in Ended THEN ours /\ Leaves(x) # x
+        ELSE IF ~Runs(i) THEN TRUE
+        ELSE IF store.away # "" THEN ours /\ x.pc \in {"exchange", "barrier"}
+        ELSE IF x.pc \notin Returned THEN \E r \in {Want(x)}, v \in Views(store, x) : CanAnswer(store, r, v)
+        ELSE \/ Upkeep(x, FullView(x)) # store.document
+             \/ IF x.pc = "member" THEN (ours /\ MayFinish(x, store.document)) \/ (Told(x) /\ ~TooManyRounds)
+                ELSE AllCame(i) \/ (ours /\ WaitsInVain(x, FullView(x)))
+
+Quiet == store.away # "hung" /\ \A i \in Slots : ~IsOff(i) => ~Awake(i)
 
 \* Without ttls, time passes in the first round only: later nobody is to wait for a last call.
 TimePasses(ttls) == (store.document.round > 0 => ttls) /\ Quiet

@@ -112,7 +112,8 @@ MixedPlainRequest(i) == Sync(i) \/ Write(i) \/ GetAddress(i) \/ SetAddress(i)
 \* Where nothing else happens any more, the wait of a plain node times out.  A spare waits for ever.
 TimesOut(i, ttls) ==
     /\ i \in Theirs /\ ~IsOff(i) /\ w[i].id \notin store.document.spares
-    /\ Quiet /\ \A j \in Slots : ~ENABLED (LastCallEnds(j, ttls) \/ OthersHaveStayed(j, ttls))
+    /\ Quiet
+    /\ (store.document.round > 0 => ttls) => ~\E j \in Slots : OwnsLastCall(w[j]) \/ (j \notin Theirs /\ AwaitsOthers(w[j]))
     /\ Free /\ GiveUp(i)
 
 MixedCalm(i, ttls) ==
