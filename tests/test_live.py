@@ -136,7 +136,7 @@ def test_a_reply_that_only_etcd_knows_to_be_wrong_is_rejected(played: RecordedRu
 def test_writes_in_another_order_are_rejected(played: RecordedRun) -> None:
     slot, record = _find(played, "frozen")
     message = _rejected(played, _changed(played, slot, record, replace(record, index=1)))
-    assert re.match(rf"worker {slot}, record {record.number}: expected an etcd index from", message)
+    assert re.match(rf"worker {slot}, record {record.number}: expected an index from", message)
 
 
 def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:

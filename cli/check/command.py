@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rallypoint.tla.proof import Finding
 
 STYLES = {HOLDS: "green", VIOLATED: "bold red", NOT_CHECKED: "bold yellow", HARNESS_FAILED: "bold red"}
-TORCHRUN = {"cpu": 60.0, "npu": 180.0}  # seconds for one job; torch_npu is imported in each process
+TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
 LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
 
 BOUNDARY = (

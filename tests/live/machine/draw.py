@@ -135,6 +135,7 @@ class JobMachine(RuleBasedStateMachine):
     def lose_reply(self, worker: int, nth: str, at_once: bool) -> None:
         self.take("lose_reply", worker, nth)
         if at_once:
+            self.take("meet", worker)  # a member writes little
             self.take("advance", worker, "end")
 
     @rule(worker=WORKER, do=st.sampled_from(("look", "meet")))
