@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import importlib
+import inspect
 import logging
 import os
 import signal
@@ -195,6 +197,8 @@ class Crowd:
     """``count`` workers of one place, ready to meet. ``threads``: all of them in one process."""
 
     def __init__(self, place: Place, count: int, *, threads: bool = False) -> None:
+        inspect.stack()  # torch's handler calls it; the first call looks at every module
+        gc.freeze()  # else a collection in a fork copies all of torch
         self._place = place
         self._processes: list[tuple[Any, Connection]] = []
         groups = [range(count)] if threads else [range(number, number + 1) for number in range(count)]

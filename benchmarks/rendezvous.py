@@ -229,7 +229,7 @@ class Row(NamedTuple):
 
 
 JOBS = (*(Row(event, ON_TCPSTORE, (2,), 1) for event in EVENTS), Row("waiting", ON_TCPSTORE, (16,), 1))
-SHORT = (*JOBS, Row("processes", ALL, (16, 64), 3))
+SHORT = (*JOBS, Row("processes", ALL, (16, 64), 1), Row("processes", OURS, (64,), 3))
 PLAN = (
     *JOBS,
     Row("processes", ALL, (1, 2, 4, 8, 16, 32, 64), 3),
@@ -382,7 +382,7 @@ def parsed() -> argparse.Namespace:
 def main() -> int:
     given = parsed()
     file = given.out or (None if given.quick else RESULTS)
-    plan = keys(chosen(given))
+    plan = list(dict.fromkeys(keys(chosen(given))))
     try:
         known = Results.load(RESULTS) if RESULTS.exists() else None
         results = begun(file, plan, resume=given.resume)

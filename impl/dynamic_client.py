@@ -18,6 +18,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple, Protocol
 
 from rallypoint.impl import dynamic_wire as wire
+from rallypoint.impl.trace import LIFE
 from rallypoint.model.dynamic import store as requests
 from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
@@ -90,6 +91,7 @@ class Register:
         self._token: Any = None
         self._beats: dict[str, Beat] = {}
         self._refusals = 0
+        self._unanswered: tuple[dict[str, str], int] | None = None
         self.looked = 0.0
         self._shown = threading.local()
 
@@ -108,11 +110,9 @@ class Register:
             key = round_key(self._run_id, request.round)
             address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
             if isinstance(request, requests.Confirm):
-                self._store.set(f"{key}/rallypoint/confirmed/{request.rank}", "1")
-                return Done()
+                return self._set({f"{key}/rallypoint/confirmed/{request.rank}": "1"})
             if isinstance(request, requests.Publish):
-                self._store.multi_set(address, request.address.rsplit(":", 1))
-                return Done()
+                return self._set(dict(zip(address, request.address.rsplit(":", 1), strict=True)))
             if isinstance(request, requests.Gather):
                 awaited, told = [f"{key}/rallypoint/confirmed/{rank}" for rank in request.ranks], []
             else:
@@ -124,12 +124,15 @@ class Register:
                     return found
         return None
 
-    def look(self) -> View:
-        """The view now. Sends a heartbeat if one is due. How a run has ended stays known when its store is gone."""
+    def look(self, *, anew: bool = False) -> View:
+        """The view now. Sends a heartbeat if one is due. How a run has ended stays known when its store is gone.
+
+        A failed job is final, and is read again only ``anew``.
+        """
         with self._lock:
             try:
                 with _reached():
-                    if self._document.outcome != FAILED and not self._beat():
+                    if (anew or self._document.outcome != FAILED) and not self._beat():
                         self._take(self._backend.get_state())
             except Unavailable:
                 if not self._document.closed:
@@ -145,6 +148,18 @@ class Register:
         """A heartbeat, if one is due. False: the state names this node no more."""
         self.recent()
         return self.node in self._beats
+
+    def _set(self, values: dict[str, str]) -> Done:
+        """A write is not repeated into a store that has come back empty: it counts as lost with the old one."""
+        life = now = self.last_index // LIFE
+        if self._unanswered == (values, life):
+            found = self._backend.get_state()
+            now = wire.index_of(wire.read(found[0] if found else None)) // LIFE
+        self._unanswered = values, life
+        if now == life:
+            self._store.multi_set(list(values), list(values.values()))
+        self._unanswered = None
+        return Done()
 
     def _view(self) -> View:
         self._shown.state = self._state

@@ -5,18 +5,21 @@ May live here: options and endpoints. Must not live here: the run itself (``dyna
 
 from __future__ import annotations
 
+import contextlib
+import sys
 import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
 from functools import partial
 
 from rallypoint.impl.dynamic_client import Place, Register
-from rallypoint.impl.dynamic_run import DynamicRendezvous
-from rallypoint.impl.etcd_options import duration, duration_or_none
+from rallypoint.impl.dynamic_run import LINGER, DynamicRendezvous
+from rallypoint.impl.dynamic_wire import read
+from rallypoint.impl.etcd_options import NO_ID, duration, duration_or_none
 from rallypoint.impl.etcd_rendezvous import Handler, failure_recorded
 from rallypoint.impl.etcd_rendezvous_backend import create_backend
 from rallypoint.impl.outage import POLL
-from rallypoint.impl.retry import answered
+from rallypoint.impl.retry import PAUSE, answered
 from rallypoint.impl.run import rendezvous_errors
 from rallypoint.impl.tcpstore import NotAStoreError, TcpStore, is_here, serve
 from rallypoint.model.dynamic.worker import Rules
@@ -33,6 +36,17 @@ PLAIN_TTL = 12  # seconds: PyTorch's handler sends one every 5 s
 
 class DynamicRendezvousHandler(Handler[DynamicRendezvous]):
     """In the place of torch's handler of this name."""
+
+    def shutdown(self) -> bool:
+        """Raises RendezvousStateError in the place of a success of workers whose ranks were guessed."""
+        store = self._rdzv_impl._round_store
+        if store is None or not store.let_go or sys.exc_info()[1] is not self._handled:
+            return super().shutdown()
+        self._rdzv_impl.leave()
+        raise RendezvousStateError(
+            f"run {self.get_run_id()!r}: a node was lost as the workers started, and they have ended before the others "
+            "could meet again. Not all ranks have run: start the job again"
+        )
 
 
 class Host:
@@ -79,6 +93,13 @@ class Host:
         except DistNetworkError:
             pass  # the host may come later
 
+    def outwait(self) -> None:
+        """A closed run is that of the job before, whose host is about to end: give it the time."""
+        deadline = time.monotonic() + 2 * LINGER
+        with contextlib.suppress(DistNetworkError):
+            while time.monotonic() < deadline and (found := self.get_state()) and read(found[0]).closed:
+                time.sleep(PAUSE)
+
     def _serve(self) -> None:
         if self._is_host and self._server is None and (server := serve(self._state.port)) is not None:
             self._server = server
@@ -96,8 +117,13 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         host, port = parse_rendezvous_endpoint(params.endpoint, DEFAULT_PORT)
         is_host, timeout = params.get_as_bool("is_host"), duration("read_timeout", params.get("read_timeout", 60))
         with rendezvous_errors(f"run {params.run_id!r}"):
-            store = Host(host, port, params.run_id, timeout, is_host=is_here(host) if is_host is None else is_host)
+            is_host = is_here(host) if is_host is None else is_host
+            store = Host(host, port, params.run_id, timeout, is_host=is_host)
+            if is_host and not store.serves() and params.max_nodes == 1 and params.run_id.startswith(f"{NO_ID}-"):
+                store = Host("127.0.0.1", 0, params.run_id, timeout, is_host=True)  # it needs no other job's store
             answered(store.greet, time.monotonic() + min(timeout, _join_timeout(params)))
+            if params.run_id == NO_ID:
+                store.outwait()
         name = f"the store at {host}:{port}"
         todo = "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port"
         place = Place(store, store.rounds, store.rounds, (host, port), name, todo, store.serves)

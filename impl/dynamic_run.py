@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import os
 import socket
 import time
@@ -22,7 +23,7 @@ from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
-from rallypoint.model.job import Standing
+from rallypoint.model.job import SUCCEEDED, Standing
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
     RendezvousError,
@@ -36,7 +37,7 @@ SPARE = (
     "run %r has all its nodes: this one is a spare, until one of them is lost. "
     "If it belongs to another job, give that an --rdzv-id of its own"
 )
-LINGER = 3 * LONGEST  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
+LINGER = 5 * LONGEST  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
 
 _numbers = itertools.count(OURS)
 
@@ -189,14 +190,26 @@ class DynamicRendezvous(Run[Worker]):
     def _closer(self, outcome: str) -> Worker:
         return machine.start_closing(self._worker, outcome)
 
+    def set_closed(self, outcome: str = "") -> None:
+        """If the job goes on without a host whose own work is done, that keeps the store while others are alive."""
+        super().set_closed(outcome)
+        if outcome == SUCCEEDED and self._asking.worker.pc == "overruled" and self._place.is_kept_here():
+            logger.warning("run %r: this node keeps the store until the others have ended", self._run_id)
+            self._driver.resign()
+            self._keep_store(closed=False, seconds=math.inf)
+
     def leave(self) -> None:
         if self._pid != os.getpid() or not self._ending.alive:
             return
         self._ending()
-        deadline = time.monotonic() + LINGER
+        self._keep_store(closed=True, seconds=LINGER)
+
+    def _keep_store(self, *, closed: bool, seconds: float) -> None:
+        """While the run is closed, or open, and has living nodes."""
+        deadline = time.monotonic() + seconds
         with contextlib.suppress(Unavailable, RendezvousError):
             while self._place.is_kept_here() and time.monotonic() < deadline:
-                now = self._driver.client.look().document
-                if not (now.closed and now.beating):
+                now, lost = self._driver.client.look(anew=True)
+                if now.closed != closed or set(now.beating) <= set(lost):
                     break
                 time.sleep(PAUSE)

@@ -12,9 +12,13 @@ from dynamic_stage import BACKENDS, STEADY, die, meet, stage
 from rallypoint.impl import dynamic_client
 from rallypoint.impl.dynamic_rendezvous import Host
 from rallypoint.impl.dynamic_wire import document_of, read
+from rallypoint.impl.retry import answered
+from rallypoint.impl.tcpstore import serve
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, Agents, becomes
-from torch.distributed.elastic.rendezvous import RendezvousParameters
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.store import Publish, Swap
+from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousStateError
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 pytestmark = pytest.mark.ci
@@ -45,7 +49,7 @@ def with_spare(job):
 
 def error_of(job, node):
     """The last words of an agent that fails."""
-    assert becomes(lambda: node in job.ended(), LONG), job.log(node)
+    assert becomes(lambda: node in job.ended(), LONG), (node, job.ended(), job.log("A"), job.log(node))
     assert job.ended()[node] == 1
     return job.log(node).splitlines()[-1]
 
@@ -146,6 +150,66 @@ def test_nodes_meet_by_bells_without_waiting_for_their_next_look(backend):
         nodes = [run.make(nodes=(8, 8), keep_alive_interval=100, **STEADY) for _ in range(8)]
         for _ in range(2):
             assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(8))
+
+
+@isolated(100)
+def test_a_host_whose_work_is_done_keeps_the_store_for_those_that_go_on():
+    with stage(C10D) as run, ThreadPoolExecutor() as pool:
+        host, other = run.make(**STEADY), run.make(is_host=False, **STEADY)
+        meet(host, other)
+        again = pool.submit(meet, other)
+        assert becomes(host.num_nodes_waiting, LONG)
+        ending = pool.submit(host.shutdown)
+        assert again.result(LONG)[0].world_size == 1
+        assert not becomes(ending.done, 1)
+        assert other.shutdown()
+        assert ending.result(LONG)
+
+
+@isolated(100)
+def test_an_address_is_not_repeated_into_a_store_that_has_come_back_empty():
+    server = serve(PORT)
+    with stage(C10D) as run:
+        client = run.make(is_host=False)._rdzv_impl._driver.client
+        deadline = time.monotonic() + LONG
+        client.perform(Swap(Document(), Document(complete=True)), deadline)
+        del server
+        server = serve(PORT)
+        answered(lambda: client.perform(Publish(0, "old:1"), deadline), deadline)
+        assert not server.check(["torch.rendezvous.job.0/MASTER_PORT"])
+
+
+@isolated(100)
+def test_workers_with_guessed_ranks_are_no_success():
+    with stage(C10D) as run:
+        gone, other = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
+        store = meet(gone, other)[1].store
+        gone._rdzv_impl.leave()
+        store.get("torchelastic/assigned_ranks/1")
+        with pytest.raises(RendezvousStateError, match="Not all ranks have run"):
+            other.shutdown()
+
+
+@isolated(200)
+def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
+    first, second = running(), started("A", "1", options=("--rdzv-id=none",))
+    assert second.met("A", LONG)
+    first.kill("A")
+    assert not becomes(lambda: len(second.told()) > 1, 4)
+    assert second.let_go(LONG) == {"A": 0}
+
+
+@isolated(200)
+def test_the_next_job_without_an_id_is_not_taken_for_the_last():
+    last = running(options=("--rdzv-id=none",))
+    last.kill("B")
+    last.kill_worker("A")
+    host = Host("127.0.0.1", PORT, "none", LONG, is_host=False)
+    assert becomes(lambda: read(host.get_state()[0]).closed, LONG)
+    job = started("B", options=("--rdzv-id=none",))
+    assert becomes(lambda: "A" in last.ended(), LONG)
+    job.start("A")
+    assert job.met("AB", LONG)
 
 
 def test_a_file_store_is_refused():
