@@ -38,6 +38,7 @@ BROKEN = {
     "owner that is no part of a key": "{" + FINAL + ',"owners":{"0":"a/../b"}}',
     "waiter that is no part of a key": "{" + FINAL + ',"waiters":[""]}',
     "waiter is a number": "{" + FINAL + ',"waiters":[1]}',
+    "address without a port": "{" + FINAL + ',"address":"host"}',
     "creator is a number": '{"status":"setup","creator":1}',
     "version beyond int's reach": '{"status":"joinable","version":"' + "9" * 5000 + '","participants":[]}',
     "nested beyond any reader": '{"status":"setup","x":' + "[" * 100_000 + "]" * 100_000 + "}",

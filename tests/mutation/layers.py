@@ -18,13 +18,14 @@ from typing import Any
 
 from mutate import Mutant, TlaMutant, planted
 from rallypoint.cli.check.mutants import MATRIX
+from rallypoint.model.rules import HARDENING
 from rallypoint.spec.etcd import LIVENESS
 from rallypoint.tla import manifest, tlc, twin_etcd
 from rallypoint.tla.graph import Graph
 from rallypoint.tla.twin import TTLS_RUN_OUT
 
 LAYERS = ("graph", "counts", "invariants", "contracts", "hypothesis")
-CONTRACT_EXAMPLES = 30
+CONTRACT_EXAMPLES = 40  # enough for each of the broken texts
 JOBS = 60
 UPSTREAM_RULES = ["reread"]
 UPSTREAM_HOLDS = ("TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds")
@@ -54,6 +55,7 @@ HARDENED: tuple[Constants, ...] = (
     {"Min": 1, "Others": [1], "OtherMin": 2, "OtherMax": 2, "Crashes": 1},
     {"Theirs": [1], "Rejoins": 1},
     {"Bootstrap": True, "Crashes": 1},
+    {"Rules": [rule for rule in HARDENING if rule != "idempotent_confirm"]},  # nobody leads, and nothing fails
 )
 UPSTREAM: tuple[Constants, ...] = (
     {"Min": 1, "Closes": 1},
