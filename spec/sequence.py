@@ -1,4 +1,4 @@
-"""A run as a sequence diagram in SVG: workers and etcd as lifelines, the document beside them, time downwards.
+"""A run as a sequence diagram in SVG: workers and store as lifelines, the document beside them, time downwards.
 
 May live here: drawing. Must not live here: where a run comes from (the model, a trace), or words for its parts.
 
@@ -55,7 +55,7 @@ Lost: TypeAlias = Literal["", "request", "reply"]
 class Event(NamedTuple):
     """One step of a run, in words.
 
-    ``worker``: whose lifeline, "" for what happens to etcd by itself. ``request`` "": nothing was sent. ``document``:
+    ``worker``: whose lifeline, "" for what the store does by itself. ``request`` "": nothing was sent. ``document``:
     what stands after the step. ``fault``: told by its colour. ``lost``: what of the exchange did not arrive.
     """
 
@@ -90,8 +90,8 @@ class _Drawing:
         lane = LANES[len(workers) > 3]
         self._at = {worker: LEFT + lane // 2 + lane * place for place, worker in enumerate(workers)}
         self._last = LEFT + lane * max(len(workers), 1) - lane // 2
-        self._etcd = self._last + BAND
-        self._width = self._etcd + 40 + DOCUMENT
+        self._store = self._last + BAND
+        self._width = self._store + 40 + DOCUMENT
         self._y = TOP
         self._document = ""
         self._parts: list[str] = []
@@ -109,23 +109,23 @@ class _Drawing:
         self._y += PAD
 
     def _exchange(self, event: Event) -> None:
-        """A request to etcd and what became of its reply."""
-        worker, before_etcd = self._at[event.worker], self._last + 24
+        """A request to the store and what became of its reply."""
+        worker, before_store = self._at[event.worker], self._last + 24
         self._action(event)
         self._lines(_wrapped(event.request, BAND - 30))
         if event.lost == "request":
-            self._arrow(worker, before_etcd, "fault")
+            self._arrow(worker, before_store, "fault")
             return
-        self._arrow(worker, self._etcd, "")
+        self._arrow(worker, self._store, "")
         self._lines(_wrapped(event.reply, BAND - 30))
         if event.lost == "reply":
-            self._arrow(self._etcd, before_etcd, "reply fault")
+            self._arrow(self._store, before_store, "reply fault")
         else:
-            self._arrow(self._etcd, worker, "reply")
+            self._arrow(self._store, worker, "reply")
 
     def _happening(self, event: Event) -> None:
-        """Something without a request: an event of a worker, or of etcd."""
-        x = self._at.get(event.worker, self._etcd)
+        """Something without a request: an event of a worker, or of the store."""
+        x = self._at.get(event.worker, self._store)
         self._parts.append(
             f'<circle class="{"box fault" if event.fault else "box"}" cx="{x}" cy="{self._y + LINE - 4}" r="5"/>'
         )
@@ -155,10 +155,10 @@ class _Drawing:
             self._parts.append(f'<path class="head" d="M{end} {y}l{-8 * ahead} -4v8z"/>')
 
     def _note(self, top: int, document: str) -> int:
-        """The document in a box beside etcd; returns its height."""
+        """The document in a box beside the store; returns its height."""
         lines = _wrapped(document, DOCUMENT - 20)
         height = LINE * len(lines) + 10
-        x = self._etcd + 24
+        x = self._store + 24
         self._parts.append(f'<rect class="box" x="{x}" y="{top + 3}" width="{DOCUMENT}" height="{height}" rx="4"/>')
         for place, line in enumerate(lines, start=1):
             self._text(x + 8, top + LINE * place + 3, line)
@@ -170,7 +170,7 @@ class _Drawing:
 
     def svg(self, title: str, *, alone: bool) -> str:
         """``alone``: with its own style, background and heading."""
-        lanes = [*((x, worker) for worker, x in self._at.items()), (self._etcd, "etcd")]
+        lanes = [*((x, worker) for worker, x in self._at.items()), (self._store, "store")]
         lifelines = [f'<path class="life" d="M{x} {TOP - 10}V{self._y}"/>' for x, _ in lanes]
         heads = [f'<text class="lane" x="{x}" y="{TOP - 20}">{escape(name)}</text>' for x, name in lanes]
         above = 0 if alone else TOP - 40  # where the heading would be
@@ -187,7 +187,7 @@ class _Drawing:
                 f"<title>{escape(title)}</title>",
                 *(own if alone else ()),
                 *heads,
-                f'<text class="lane" x="{self._etcd + 24 + DOCUMENT // 2}" y="{TOP - 20}">the document</text>',
+                f'<text class="lane" x="{self._store + 24 + DOCUMENT // 2}" y="{TOP - 20}">the document</text>',
                 *lifelines,
                 *self._parts,
                 "</svg>",

@@ -132,7 +132,7 @@ def test_search_filter_and_links_open_what_is_folded(shown: Callable[[str], Brow
     link = clause.find_element(By.PARTIAL_LINK_TEXT, "document.py:join")
     browser.execute_script("arguments[0].scrollIntoView({block: 'center'})", link)  # the new width has moved it
     link.click()
-    code = browser.find_element(By.ID, "code-model-document.py-join")
+    code = browser.find_element(By.ID, "code-model-etcd-document.py-join")
     soon(lambda _: "def join(" in code.text)
     code.find_element(By.LINK_TEXT, "H-RANKS").click()
     soon(lambda _: browser.current_url.endswith("#clause-H-RANKS"))
@@ -209,7 +209,7 @@ def test_the_plots_of_a_page_are_in_it(tmp_path: Path) -> None:
 def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command itself, with little to check: the parts that take minutes are left out."""
     monkeypatch.setattr(check, "load_manifest", lambda: select(load_manifest(), NAMES))
-    for part in ("_tla", "_torchrun", "_live", "_faults"):
+    for part in ("_tla", "_torchrun", "_live"):
         monkeypatch.setattr(check, part, lambda *_: iter(()))
     assert main(["check", "--html", str(tmp_path / "report.html")]) == 0
     text = (tmp_path / "report.html").read_text(encoding="utf-8")

@@ -27,7 +27,7 @@ def test_every_step_is_told_in_order() -> None:
     crash = Event("worker 1", "Crash", "", "", "joinable, version 1", fault=True)
     expiry = Event("", "ExpireKey", "/v_1/rank_0", "", "(absent)", fault=True)
     picture = drawn(JOIN, crash, expiry)
-    assert texts(picture, "lane") == ["worker 0", "worker 1", "etcd", "the document"]
+    assert texts(picture, "lane") == ["worker 0", "worker 1", "store", "the document"]
     assert texts(picture, "number") == ["1", "2", "3"]
     assert texts(picture, "action") == ["worker 0: Join"]
     assert texts(picture, "action fault") == ["worker 1: Crash", "ExpireKey"]
@@ -61,4 +61,4 @@ def test_any_words_are_well_formed_and_long_ones_are_wrapped() -> None:
 
 
 def test_nothing_happened_is_a_picture_too() -> None:
-    assert texts(drawn(), "lane") == ["etcd", "the document"]
+    assert texts(drawn(), "lane") == ["store", "the document"]
