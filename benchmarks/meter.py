@@ -67,12 +67,6 @@ class Load:
         return Load(self.requests - before.requests, self.cpu - before.cpu)
 
 
-def _outer(pid: int) -> str:
-    """What /proc calls a process: in a network of their own, processes have numbers of their own."""
-    with open(os.pidfd_open(pid)) as process:
-        return Path(f"/proc/self/fdinfo/{process.fileno()}").read_text().partition("Pid:")[2].split()[0]
-
-
 def messages_sent() -> int:
     """How many packets with data this process has sent on its open connections, as the kernel counts them.
 
@@ -95,7 +89,7 @@ def _load(server: EtcdServer) -> Load:
         "grpc_server_msg_received_total{",
     )
     requests = sum(int(float(line.rpartition(" ")[2])) for line in lines if line.startswith(counters))
-    fields = Path(f"/proc/{_outer(server.pid)}/stat").read_text().rpartition(")")[2].split()
+    fields = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()
     return Load(requests, (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"))
 
 

@@ -438,7 +438,11 @@ def main() -> int:
     except (OSError, ValueError) as error:
         print(f"report.py: {error}: run rendezvous.py and scale.py first", file=sys.stderr)
         return 2
-    draw(results, scale)
+    try:
+        draw(results, scale)
+    except ModuleNotFoundError as error:
+        print(f"report.py: {error}: pip install matplotlib", file=sys.stderr)
+        return 2
     PAGE.write_text(page(results, scale), encoding="utf-8")
     for readme, say in READMES.items():
         text = BLOCK.sub(rf"\g<1>{summary(results, say)}\g<2>", readme.read_text(encoding="utf-8"))

@@ -7,6 +7,8 @@ May live here: what torch's launcher and its agent make of exceptions. Must not 
 from __future__ import annotations
 
 import contextlib
+import sys
+import traceback
 import weakref
 from collections.abc import Callable
 
@@ -41,7 +43,9 @@ class Doubt:
 def outcome_by(error: BaseException | None) -> str:
     """The outcome of the job of an agent that ends with ``error``; "": that is the agent's own trouble."""
     if error is None:
-        return SUCCEEDED
+        # The agent of torch 2.7 shuts its handler down as it stops failed workers, before there is any exception.
+        stopping = any(frame.f_code.co_name == "_stop_workers" for frame, _ in traceback.walk_stack(sys._getframe()))
+        return FAILED if stopping else SUCCEEDED
     return FAILED if isinstance(error, ChildFailedError) else ""
 
 

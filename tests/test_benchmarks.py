@@ -86,7 +86,7 @@ def test_a_run_goes_on_where_it_was_interrupted(quick: tuple[Path, str], tmp_pat
     missing = data["records"].pop()
     file = tmp_path / "interrupted.json"
     file.write_text(json.dumps(data))
-    plan = rendezvous.keys(rendezvous.QUICK)
+    plan = [key for key in rendezvous.keys(rendezvous.QUICK) if rendezvous.available(key[1])]
     there = {record.key for record in rendezvous.begun(file, plan, resume=True).records}
     assert set(plan) - there == {tuple(missing[name] for name in ("part", "backend", "size", "repetition"))}
     assert not rendezvous.begun(file, plan, resume=False).records

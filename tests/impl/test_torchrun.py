@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from rallypoint.impl.ends import outcome_by
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.torchrun import BACKEND_OPTIONS, HANDLER_OPTIONS, OTHER_NAMES, with_known_options
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -124,3 +125,12 @@ def test_the_agent_of_rank_0_serves_the_store_of_its_workers(
 
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     assert not get_rendezvous_handler(asked).use_agent_store
+
+
+def test_a_shutdown_while_failed_workers_are_stopped_is_no_success() -> None:
+    """As the agent of torch 2.7 does it."""
+
+    def _stop_workers() -> str:
+        return outcome_by(None)
+
+    assert (_stop_workers(), outcome_by(None)) == ("failed", "succeeded")
