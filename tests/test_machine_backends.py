@@ -43,6 +43,16 @@ def test_every_kind_of_fault_in_one_run(backend: str) -> None:
     assert result.counts["events validated"] >= 40
 
 
+@pytest.mark.ci
+def test_a_node_meets_after_leaving_and_takes_no_old_address_into_a_new_store() -> None:
+    turns = "advance 0 end, advance 1 end"
+    scripts = {
+        "left": script(C10D, 1, 1, "start ours, run, leave 0"),
+        "address": script(C10D, 2, 2, f"start ours, start ours, {turns}, restart, {turns}, advance 0 end"),
+    }
+    assert findings(Jobs(C10D), scripts) == dict.fromkeys(scripts)
+
+
 PLANTED = {
     "rank_always_zero": ("RankUnique", TWO),
     "ranks_rotated": ("Model", TWO),

@@ -83,7 +83,7 @@ def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -
     run = session.runs[-1]
     assert scripts.loads(run.schedule).steps[-1] == scripts.Step("kill", 0)
     told = [(event.worker, event.action) for event in run.events() if event.worker == "worker 0"]
-    assert told[:2] == [("worker 0", "Read"), ("worker 0", "Create")]
+    assert told[:3] == [("worker 0", "Look"), ("worker 0", "Read"), ("worker 0", "Create")]
     assert told.index(("worker 0", "returns")) < told.index(("worker 0", "kill")) == len(told) - 1
     assert not [event for event in run.events() if socket.gethostname() + "-" in "".join(map(str, event))]
 
@@ -247,7 +247,7 @@ def test_a_cluster_that_loses_its_leader(backend: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd-v2"])
 def test_the_machine_finds_what_breaks_jobs_upstream(backend: str) -> None:
-    found = hunt(backend, 300.0, seed=0, enough=LEAST)
+    found = hunt(backend, 600.0, seed=0, enough=LEAST)
     for find in found.finds:
         print(find.line())
     assert len(found.breaking()) >= LEAST

@@ -32,6 +32,7 @@ class Backend(ABC):
     rare: ClassVar[tuple[str, ...]]  # steps that take seconds, or leave little of a run
     uncounted: ClassVar[tuple[str, ...]] = ()  # what has no floor here
     kinds: ClassVar[tuple[str, ...]] = KINDS  # of workers
+    fails_later: ClassVar[bool] = False  # PyTorch's defects show when its workers meet again, not amid a meeting
     listens: ClassVar[bool] = False  # something listens on every address: it needs a network of its own
     server_type: ClassVar[Any]  # of ``servers.py``
     door_type: ClassVar[type[Door]] = Door

@@ -88,8 +88,8 @@ class JobMachine(RuleBasedStateMachine):
             self.take("run")
 
     def take(self, do: str, worker: int | None = None, word: str = "") -> None:
-        """One more step."""
-        if self.mood != "race":
+        """One more step. A hunt for PyTorch's defects has no "run" that it can do without: its finds are to repeat."""
+        if self.mood != "race" and (do != "run" or OURS in self.jobs.kinds or self.jobs.on.fails_later):
             self.script = self.script.then(Step(do, None if worker is None else worker % self.started, word))
 
     def teardown(self) -> None:

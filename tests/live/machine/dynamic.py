@@ -64,6 +64,7 @@ class Dynamic(Backend):
     ttl = 3
     options: ClassVar[dict[str, Any]] = {"keep_alive_interval": 1, "keep_alive_max_attempt": ttl}
     lag = 2.0  # a handler answers by what it has read a second ago
+    fails_later = True
     listens = True
     judge_type = DynamicJudge
 
