@@ -1,0 +1,75 @@
+"""The dynamic rendezvous: TLA+ and the model are the same labelled graph, and say the same of each state."""
+
+from dataclasses import replace
+
+import pytest
+from rallypoint.cli.shared import spaces
+from rallypoint.model.dynamic import system
+from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
+from rallypoint.tla import SPEC_DIR, twin, twin_dynamic
+from rallypoint.tla.graph import compare
+from rallypoint.tla.manifest import load_manifest
+from rallypoint.tla.tlc import state_graph
+from side_by_side import actions, apart, job
+
+CONFIGS = {it.name.removeprefix("dynamic-"): it for it in load_manifest(SPEC_DIR / "manifest_dynamic.toml")}
+SMALL = ("lost-reply", "closing", "other-bounds", "host-hangs", "host-returns", "pause", "lost-run", "reach-spare")
+SMALL += ("without-leave", "mixed-ours-first", "meeting-again-upstream")
+FAIR = ("meeting-again-live", "mixed-sharing")
+"""Both formulas about fair runs."""
+
+DUE = {it.due.__name__.title().replace("_", ""): it.due for it in LIVENESS.values() if it.name != "NobodyFails"}
+PREDICATES = {**INVARIANTS, **NEVER, **DUE}
+TOLD = r"{i \in S!AllMembers : S!Told(w[i])}"
+
+
+@pytest.fixture(scope="module")
+def sides(tmp_path_factory):
+    """TLC's graph of each small space, with what it says of each state; all in one JVM."""
+    configs, formulas = [CONFIGS[name] for name in SMALL], [*(f"S!{name}" for name in PREDICATES), TOLD]
+    result, graph = state_graph(job(configs, formulas, tmp_path_factory.mktemp("dynamic")))
+    assert graph is not None, result
+    return [(config, *side) for config, side in zip(configs, apart(graph, len(configs)), strict=True)]
+
+
+@pytest.mark.ci
+def test_both_sides_are_the_same_graph_with_every_action(sides):
+    for config, graph, _ in sides:
+        difference = compare(graph, spaces.graph(config), "TLC", "model")
+        assert difference is None, f"{config.name}: {difference.text()}"
+    listed = {action.removesuffix("(i)") for action in actions(CONFIGS["pause"].source())}
+    assert listed - {action for _, graph, _ in sides for _, action, _ in graph.edges} == {"PlainRequest"}
+
+
+@pytest.mark.ci
+def test_both_sides_say_the_same_of_each_state(sides):
+    for config, _, said in sides:
+        space = twin_dynamic.model_config(config)
+        for state, _ in twin.numbered(space, "Spec"):
+            here = [(slot, it) for slot, it in enumerate(state.workers) if it.pc in system.agent.HERE]
+            ours = {name: holds(space, state) for name, holds in PREDICATES.items()}
+            ours[TOLD] = {slot for slot, it in here if system.told(space, state, it)}
+            assert dict(zip(ours, said[twin_dynamic.tla_state(space, state)], strict=True)) == ours, state
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("rule", ["confirmed", "bounds_agreed", "let_go"])
+def test_a_planted_difference_is_found(rule, sides):
+    """A rule is off on the model's side alone."""
+    planted = ((graph, replace(config, without=(*config.without, rule))) for config, graph, _ in sides)
+    assert any(compare(graph, spaces.graph(config), "TLC", "model") for graph, config in planted)
+
+
+SPACES = {
+    it.cfg(checking=False): pytest.param(it, id=name, marks=pytest.mark.ci if name in FAIR else pytest.mark.slow)
+    for name, it in CONFIGS.items()
+    if it.time != "long" and not spaces.left_to_tlc(it) and name not in SMALL
+}
+
+
+@pytest.mark.parametrize("config", SPACES.values())
+def test_tlc_and_the_model_have_the_same_graph_everywhere(config):
+    result, graph = state_graph(config.job(checking=False))
+    assert graph is not None, result
+    difference = compare(graph, spaces.graph(config), "TLC", "model")
+    assert difference is None, difference.text()
