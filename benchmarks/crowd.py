@@ -183,6 +183,8 @@ def _live(orders: Connection, place: Place, numbers: range) -> None:
         while True:
             if (order := orders.recv()) not in CALLS:
                 earlier.extend(handlers)  # one may keep the store
+                for handler in () if place.bare else handlers:
+                    handler._rdzv_impl._driver.release()  # no heartbeats in the old run
                 handlers = [place.handler(number, order) for number in numbers]
                 orders.send("ready")
                 continue
