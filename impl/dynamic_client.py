@@ -31,6 +31,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousS
 
 LONGEST = 1.0  # seconds between two looks
 SLOT = 0.004  # seconds that one node takes to read the state and write it
+CROWD = 24  # nodes up to which the times of heartbeats are as given
 ALERT = 3  # pauses after a change in which a node listens for the bell, which costs requests
 
 
@@ -191,9 +192,13 @@ class Register:
     def _pause(self, deadline: float) -> float:
         return max(0.0, min(self._period, deadline - time.monotonic()))
 
+    def _crowding(self) -> float:
+        """All heartbeats go into one value: of many nodes they come less often, and take longer to get through."""
+        return max(1.0, len(self._beats) / CROWD)
+
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_plain(name) else self._ttl
-        return name != self.node and time.monotonic() - self._beats[name].new > limit
+        return name != self.node and time.monotonic() - self._beats[name].new > limit * self._crowding()
 
     def _is_doubtful(self, name: str) -> bool:
         """Its heartbeat is old by our clock, and there was none since: it is dead, or the clocks are apart. Who comes
@@ -217,7 +222,7 @@ class Register:
     def _beat(self) -> bool:
         """A heartbeat was due; so the state is known now."""
         mine, began = self._beats.get(self.node), time.monotonic()
-        if mine is None or began - mine.new < self._ttl / 3:
+        if mine is None or began - mine.new < self._ttl / 3 * min(2, self._crowding()):
             return False
         while self.node in self._beats and not self._write(wire.beaten(self._state, self.node)):
             if time.monotonic() - began > self._period:

@@ -215,3 +215,14 @@ def test_the_next_job_without_an_id_is_not_taken_for_the_last():
 def test_a_file_store_is_refused():
     with pytest.raises(ValueError, match="store_type must be tcp"):
         get_rendezvous_handler(RendezvousParameters(C10D, "/a/file", "job", 1, 2, store_type="file"))
+
+
+@pytest.mark.parametrize(("count", "lost"), [(24, 24), (240, 0)])
+@isolated(100)
+def test_the_heartbeats_of_many_nodes_are_given_longer(count, lost):
+    with stage(C10D) as run:
+        client = run.make()._rdzv_impl._driver.client
+        client._beats = {
+            f"node{number}": dynamic_client.Beat(None, time.monotonic() - 5, True) for number in range(count)
+        }
+        assert len(client._view().lost) == lost
