@@ -93,9 +93,8 @@ def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | No
             rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
             if coverage is not None:
                 seen.save(coverage)
-    click.echo("seen of the model:")
-    for line in seen.report(UNPLAYABLE):
-        click.echo(line)
+    if seen.possible:
+        click.echo("\n".join(["seen of the model:", *seen.report(UNPLAYABLE)]))
     wide_console().print(table("", ("part", "what was played", "seconds", "verdict"), rows))
     click.echo(f"{verdicts.count(HOLDS)} of {len(rows)} parts hold, {time.monotonic() - started:.0f} s")
     return int(any(verdict != HOLDS for verdict in verdicts))

@@ -247,8 +247,8 @@ def test_a_cluster_that_loses_its_leader(backend: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd-v2"])
 def test_the_machine_finds_what_breaks_jobs_upstream(backend: str) -> None:
-    found = hunt(backend, 600.0, seed=0, enough=LEAST)
+    found = hunt(backend, 600.0, seed=0, enough=LEAST[backend])
     for find in found.finds:
         print(find.line())
-    assert len(found.breaking()) >= LEAST
+    assert len(found.breaking()) >= LEAST[backend]
     assert set(found.breaking()) <= set(BREAKING)

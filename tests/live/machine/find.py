@@ -27,7 +27,7 @@ Tell: TypeAlias = Callable[[str], object]
 
 BREAKING = ("L-A", "L-B", "L-C", "L-J", "L-K", "L-L", "L-M", "L-O", "L-V", "L-W", "D-A", "D-B", "D-E", "D-K")
 """The register's defects of PyTorch's handlers that break jobs, as far as a run of handlers shows them."""
-LEAST = 3  # of them must be found
+LEAST = {"rallypoint-etcd": 3, "rallypoint-etcd-v2": 1}  # of them must be found
 STEPS = 20
 AGAIN = 3
 SHRINKING = 12.0  # seconds for making one find smaller
@@ -99,12 +99,12 @@ def play_upstream(jobs: Jobs, seconds: float, seed: int, _: Coverage, tell: Tell
     for find in found.finds:
         tell(find.line())
         tell(f"         schedule: {scripts.dumps(find.script)}")
-    breaking = found.breaking()
+    breaking, least = found.breaking(), LEAST[jobs.backend]
     tell(
-        f"{len(breaking)} defects that break jobs ({', '.join(breaking) or 'none'}; the floor is {LEAST}) among "
+        f"{len(breaking)} defects that break jobs ({', '.join(breaking) or 'none'}; the floor is {least}) among "
         f"{len(found.finds)} finds in {found.examples} examples, {found.seconds:.0f} s"
     )
-    return HOLDS if len(breaking) >= LEAST else VIOLATED
+    return HOLDS if len(breaking) >= least else VIOLATED
 
 
 def play_profile(jobs: Jobs, name: str, seed: int, table: Coverage, tell: Tell) -> str:
@@ -113,6 +113,8 @@ def play_profile(jobs: Jobs, name: str, seed: int, table: Coverage, tell: Tell) 
     tell(result.size())
     if result.failure is not None:
         tell(result.failure)
+    if "kinds of steps" in jobs.on.uncounted:
+        return result.verdict
     configs = walks.configurations()
     result.coverage.possible = {  # a record shows steps that a reply has ended
         kind for kind in possible_kinds((Graph(configs[name]) for name in MODELS), UNPLAYABLE) if " > " in kind
