@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from rallypoint.impl import dynamic_wire as wire
 from rallypoint.impl.trace import LIFE
 from rallypoint.model.dynamic import store as requests
-from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
+from rallypoint.model.dynamic.document import NOTHING, Document, is_plain, members
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
@@ -110,14 +110,18 @@ class Register:
                 return self._swap(request, deadline)
             key = round_key(self._run_id, request.round)
             address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
+            ours = f"{key}/rallypoint/{self.last_index // LIFE}"  # a late write for a state that is lost reaches nobody
             if isinstance(request, requests.Confirm):
-                return self._set({f"{key}/rallypoint/confirmed/{request.rank}": "1"})
+                return self._set({f"{ours}/confirmed/{request.rank}": "1"})
             if isinstance(request, requests.Publish):
-                return self._set(dict(zip(address, request.address.rsplit(":", 1), strict=True)))
+                plain = dict(zip(address, request.address.rsplit(":", 1), strict=True))
+                return self._set({**plain, f"{ours}/address": request.address})
             if isinstance(request, requests.Gather):
-                awaited, told = [f"{key}/rallypoint/confirmed/{rank}" for rank in request.ranks], []
-            else:
+                awaited, told = [f"{ours}/confirmed/{rank}" for rank in request.ranks], []
+            elif request.seen is None or any(map(is_plain, members(request.seen.document)[:1])):
                 awaited, told = address[1:], address
+            else:
+                awaited = told = [f"{ours}/address"]
             while time.monotonic() < deadline:
                 there = not awaited or self._come(awaited, deadline)
                 found = Found(b":".join(self._store.multi_get(told)).decode() if there else None, self.look())

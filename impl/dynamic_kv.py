@@ -2,8 +2,9 @@
 
 After the handler has returned, the agent exchanges the ranks of its workers over this store, and at the end of the job
 it waits there for the others. torch has no way out of either but a timeout, and the first one ends the agent. Here both
-go on as soon as ``in_vain`` says that the round is over. After a broken exchange the agent starts its workers with the
-ranks that they would have if all nodes had as many; they wait for the lost peer until the agent is told to meet again.
+go on as soon as ``in_vain`` says that the round is over. The agent starts its workers all the same, until it is told to
+meet again. Their ranks are unique: for a peer that has not said how many workers it has, the first node that gives up
+on it says so, and all count by that. Only without a store each node must assume that all have as many as itself.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class RoundStore(PrefixStore):
         self._rank = rank
         self._world = world
         self._workers = b"{}"
+        self._answers = True
         self.let_go = False
         """The exchange of ranks was broken off: this node's workers are to meet again."""
 
@@ -91,6 +93,18 @@ class RoundStore(PrefixStore):
 
     def _instead(self, key: str) -> bytes:
         if key.startswith(WORKERS):
-            return self._workers
-        count = json.loads(self._workers).get("local_world_size", 1)
-        return json.dumps([self._rank * count, self._world * count] * 2).encode()
+            return self._agreed(key)
+        nodes = [json.loads(self._agreed(f"{WORKERS}{rank}")) for rank in range(self._world)]
+        counts = [node.get("local_world_size", 1) for node in nodes]
+        role = nodes[self._rank].get("role")
+        alike = [count * (node.get("role") == role) for count, node in zip(counts, nodes, strict=True)]
+        return json.dumps([sum(counts[: self._rank]), sum(counts), sum(alike[: self._rank]), sum(alike)]).encode()
+
+    def _agreed(self, key: str) -> bytes:
+        """The workers of a node; if nobody has named them yet, as many as here."""
+        if self._answers:
+            try:
+                return bytes(self._store.compare_set(self._name(key), b"", self._workers))
+            except DistError:
+                self._answers = False
+        return self._workers

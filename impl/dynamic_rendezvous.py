@@ -38,7 +38,7 @@ class DynamicRendezvousHandler(Handler[DynamicRendezvous]):
     """In the place of torch's handler of this name."""
 
     def shutdown(self) -> bool:
-        """Raises RendezvousStateError in the place of a success of workers whose ranks were guessed."""
+        """Raises RendezvousStateError in the place of a success of workers whose peers have never started."""
         store = self._rdzv_impl._round_store
         if store is None or not store.let_go or sys.exc_info()[1] is not self._handled:
             return super().shutdown()
@@ -115,6 +115,10 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         if str(params.get("store_type", "tcp")).strip().lower() != "tcp":
             raise ValueError("store_type must be tcp: name HOST:PORT in --rdzv-endpoint")
         host, port = parse_rendezvous_endpoint(params.endpoint, DEFAULT_PORT)
+        try:
+            host.encode("idna")
+        except UnicodeError:
+            raise ValueError(f"{host!r} is no name of a host: correct --rdzv-endpoint") from None
         is_host, timeout = params.get_as_bool("is_host"), duration("read_timeout", params.get("read_timeout", 60))
         with rendezvous_errors(f"run {params.run_id!r}"):
             is_host = is_here(host) if is_host is None else is_host

@@ -155,6 +155,8 @@ class DynamicRendezvous(Run[Worker]):
         if away := self._driver.cut_off:
             return RendezvousConnectionError(f"{message}: {away}; {self._place.todo}")
         todo = "all nodes need the same --rdzv-id, --rdzv-endpoint and --nnodes"
+        if self._timeout <= self._last_call_timeout and self.rules.min_workers < self.rules.max_workers:
+            todo += ", and a join_timeout above last_call_timeout"
         if self._place.is_kept_here():
             todo += f". This node keeps {self.where} itself: on all nodes, that name must lead to this machine"
         return RendezvousTimeoutError(f"{message}, last seen {self._waited_for}: {todo}")

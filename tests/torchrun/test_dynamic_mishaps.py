@@ -1,5 +1,6 @@
 """Bad input and bad luck under unmodified torchrun with ``rallypoint-c10d``, and what becomes of the store's host."""
 
+import json
 import socket
 import sys
 import threading
@@ -17,7 +18,7 @@ from rallypoint.impl.tcpstore import serve
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, Agents, becomes
 from rallypoint.model.dynamic.document import Document
-from rallypoint.model.dynamic.store import Publish, Swap
+from rallypoint.model.dynamic.store import Find, Publish, Swap
 from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousStateError
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
@@ -180,7 +181,35 @@ def test_an_address_is_not_repeated_into_a_store_that_has_come_back_empty():
 
 
 @isolated(100)
-def test_workers_with_guessed_ranks_are_no_success():
+def test_a_late_address_for_a_lost_state_reaches_nobody():
+    server = serve(PORT)
+    with stage(C10D) as run:
+        old, new = (run.make(is_host=False)._rdzv_impl._driver.client for _ in range(2))
+        deadline = time.monotonic() + LONG
+        old.perform(Swap(Document(), Document(complete=True)), deadline)
+        server.delete_key("torch.rendezvous.job")
+        time.sleep(0.01)  # states are told apart by the millisecond in which they began
+        seen = new.perform(Swap(new.look().document, Document(complete=True)), deadline)
+        new.perform(Publish(0, "new:1"), deadline)
+        old.perform(Publish(0, "old:1"), deadline)
+        assert new.perform(Find(0, seen), deadline).value == "new:1"
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@isolated(100)
+def test_ranks_are_unique_after_a_broken_exchange(backend):
+    with stage(backend) as run:
+        nodes = [run.make(f"127.0.0.{number}", nodes=(3, 3), **STEADY) for number in (1, 2, 3)]
+        stores = [met.store for met in meet(*nodes)]
+        for rank, workers in ((1, 3), (2, 1)):
+            stores[rank].set(f"torchelastic/role_info/{rank}", json.dumps({"local_world_size": workers}))
+        nodes[0]._rdzv_impl.leave()
+        got = [json.loads(stores[rank].get(f"torchelastic/assigned_ranks/{rank}")) for rank in (1, 2)]
+        assert got == [[3, 7, 3, 7], [6, 7, 6, 7]]
+
+
+@isolated(100)
+def test_workers_whose_peers_never_started_are_no_success():
     with stage(C10D) as run:
         gone, other = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
         store = meet(gone, other)[1].store
@@ -226,3 +255,8 @@ def test_the_heartbeats_of_many_nodes_are_given_longer(count, lost):
             f"node{number}": dynamic_client.Beat(None, time.monotonic() - 5, True) for number in range(count)
         }
         assert len(client._view().lost) == lost
+
+
+def test_what_is_no_name_of_a_host_is_refused():
+    with pytest.raises(ValueError, match="correct --rdzv-endpoint"):
+        get_rendezvous_handler(RendezvousParameters(C10D, "a..b:29400", "job", 1, 2))
