@@ -35,6 +35,10 @@ class ViolationError(Exception):
     """Has hypothesis look for a smaller job."""
 
 
+class Over(BaseException):
+    """Gets past hypothesis, which would go on for minutes drawing smaller jobs that nobody plays."""
+
+
 @dataclass
 class Session:
     """Findings count against our workers if ``jobs`` have any.
@@ -120,7 +124,9 @@ class Session:
 
         def check(script: Script) -> None:
             late = time.monotonic() - self.failed_at > self.shrinking if self.failures else enough()
-            if script not in played and not late and not broken:
+            if late or broken:
+                raise Over
+            if script not in played:
                 played.add(script)
                 try:
                     self.check(script)
@@ -130,7 +136,7 @@ class Session:
                 raise ViolationError
 
         while not (enough() or self.failures):
-            with contextlib.suppress(ViolationError):
+            with contextlib.suppress(ViolationError, Over):
                 explore(self.jobs, check, seed, ROUND, steps)
             if broken:
                 raise broken[0]
