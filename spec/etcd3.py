@@ -1,5 +1,5 @@
 """What must hold of the rendezvous on etcd v3, what must come to pass, and what must be violated, under the names that
-TLA+, tests and reports use for both protocols.
+TLA+, tests and reports use for all protocols.
 
 Each is judged on one state; the statement is its docstring.
 """

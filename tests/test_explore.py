@@ -123,7 +123,7 @@ def test_what_is_to_be_violated_is_shown_and_survives_other_numbers(
     name: str, violated: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     shown = explore(capsys, name, "--svg", tmp_path / "run.svg")
-    assert f"{violated} says: " in shown
+    assert f"How {violated} is violated: " in shown
     assert (tmp_path / "run.svg").is_file()
     assert f"{violated} violated in" in explore(capsys, name, "--set", "N=2", code=1)
 
@@ -133,3 +133,8 @@ def test_a_fair_graph_is_drawn_with_fair_steps(capsys: pytest.CaptureFixture[str
     explore(capsys, "dead-participant", "--dot", graph, "--json", report)
     (found,) = json.loads(report.read_text())["configurations"]
     assert graph.read_text().count(" -> ") == found["edges"]
+
+
+def test_walks_that_miss_a_known_violation_say_so(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "missed the known violation" in explore(capsys, REGISTER, "--random", "1", "--depth", "1")
+    assert "OwnWriteIsSuccess says: " in explore(capsys, REGISTER, "--random", "100")

@@ -7,7 +7,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
 
     name = "two-workers-lost-reply-upstream"
     about = "One paragraph: what happens here, and why it is worth a run."
-    module = "MCRendezvous"            # the file MCRendezvous.tla
+    module = "Rendezvous"              # the file Rendezvous.tla
     time = "quick"                     # or "full", or "long"
     without = ["early_lease"]          # optional: names of [variants], or members of the set constant Rules
     replace = { Step = "OtherStep" }   # optional: operators that others stand in for, or names of [variants]

@@ -105,6 +105,9 @@ def command(
         _print_runs(console, results)
     if good_is := _boundary(walks, results):
         console.print(good_is)
+    for config, found in results:
+        if walks and not free and not found.runs and config.expected.property:
+            console.print(f"{config.name}: these walks missed the known violation of {config.expected.property}")
     if left:
         console.print(f"left out: {', '.join(left)}")
     bad, good = (
@@ -176,7 +179,7 @@ def _print_runs(console: Console, results: Results) -> None:
     for config, found in results:
         for name, rows in found.runs.items():
             console.print(run_table(f"{config.name}: {name} is violated", rows))
-            console.print(f"{name} says: {spaces.meaning(config, name)}")
+            console.print(spaces.meaning(config, name))
 
 
 def _draw(file: Path, config: Config, found: Found) -> None:

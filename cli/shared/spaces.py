@@ -202,7 +202,8 @@ def drawn(space: Any, run: Sequence[Any], rows: Rows) -> list[Event]:
 def meaning(config: Config, name: str) -> str:
     """The statement of a property, in words: an invariant's own, else what the configuration says of itself."""
     stated = of_module(config.module).properties.INVARIANTS.get(name)
-    return " ".join(((stated and stated.__doc__) or config.about).split())
+    said = " ".join((stated.__doc__ or "").split()) if stated else ""
+    return f"{name} says: {said}" if said else f"How {name} is violated: {config.about}"
 
 
 def graph(config: Config) -> Graph:

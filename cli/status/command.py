@@ -97,7 +97,7 @@ def _show_all(reports: Mapping[str, Report], sight: Sight) -> None:
     for line in columns(rows) if reports else ():
         click.echo(line)
     shows = "; --run-id shows one" if reports else ""
-    click.echo(f"{len(reports)} runs{shows}{printable(sight.unseen)}")
+    click.echo(f"{len(reports)} run{'s' * (len(reports) != 1)}{shows}{printable(sight.unseen)}")
 
 
 # --- how it is shown --------------------------------------------------------------------------------------------------
