@@ -283,6 +283,7 @@ def doctor(shell: Shell, *arguments: str, **more: str) -> tuple[int, Mapping[str
     return ran.returncode, conditions
 
 
+@pytest.mark.ci
 def test_doctor_finds_all_that_check_needs(shell: Shell) -> None:
     code, found = doctor(shell)
     assert {name for name, condition in found.items() if condition["verdict"] not in {"ok", "absent"}} == set()
@@ -291,6 +292,7 @@ def test_doctor_finds_all_that_check_needs(shell: Shell) -> None:
     assert find_etcd().version in found["etcd binary"]["found"]
 
 
+@pytest.mark.ci
 def test_doctor_on_a_server_asks_for_what_jobs_need(shell: Shell, etcd_server: EtcdServer) -> None:
     code, found = doctor(shell, "--endpoint", f"127.0.0.1:{etcd_server.get_port()}")
     assert code == 0
@@ -298,6 +300,7 @@ def test_doctor_on_a_server_asks_for_what_jobs_need(shell: Shell, etcd_server: E
     assert found["endpoint"]["found"] == f"etcd {find_etcd().version} answers, and is healthy"
 
 
+@pytest.mark.ci
 def test_doctor_tells_a_server_with_tls_and_one_that_hangs(
     shell: Shell, tls_etcd: EtcdServer, own_etcd: EtcdServer
 ) -> None:
@@ -319,6 +322,7 @@ def test_doctor_reports_an_unreachable_server_as_missing(shell: Shell, dead_port
     assert found["endpoint API"]["verdict"] == "not checked"
 
 
+@pytest.mark.ci
 def test_doctor_says_which_apis_a_server_has(shell: Shell) -> None:
     for enable_v2, more, told in (
         (True, (), "v2 and v3: all backends work"),
@@ -332,6 +336,7 @@ def test_doctor_says_which_apis_a_server_has(shell: Shell) -> None:
         assert code == (1 if "v3:" in told or "v3," in told else 2), "torch is missing, or no API"
 
 
+@pytest.mark.ci
 def test_doctor_says_what_is_wrong_with_each_thing_that_the_user_named(shell: Shell) -> None:
     (shell.folder / "other.jar").write_bytes(b"not the pinned one")
     named = {
@@ -352,6 +357,7 @@ def test_doctor_says_what_is_wrong_with_each_thing_that_the_user_named(shell: Sh
     assert found["python-etcd"]["verdict"] == "ok"
 
 
+@pytest.mark.ci
 def test_doctor_reports_an_embedded_etcd_that_has_no_v2_api(shell: Shell) -> None:
     drop = 'for a; do shift; [ "$a" = --enable-v2 ] || set -- "$@" "$a"; done'
     named = script(shell.folder / "etcd", f'{drop}; exec "{find_etcd().path}" "$@"')

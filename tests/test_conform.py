@@ -340,6 +340,7 @@ def test_what_was_patched_is_told_by_identity() -> None:
     assert told == ["added m.d", "removed m.c", "replaced m.b"]
 
 
+@pytest.mark.ci
 def test_a_new_patch_is_a_finding(tmp_path: Path) -> None:
     """The real comparison, of the real torch, with an extension that replaces one method more."""
     (tmp_path / "torch_npu.py").write_text(

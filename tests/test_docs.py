@@ -221,6 +221,7 @@ def looking() -> list[list[str]]:
     return [list(words) for words in dict.fromkeys(map(tuple, names)) if "$(" not in " ".join(words)]
 
 
+@pytest.mark.ci
 def test_commands_that_only_look_run(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
     """On a run "job" with one member, before a page closes it."""
     handler = create_rdzv_handler(f"etcd://{endpoint}/job?min_workers=1")
@@ -250,6 +251,7 @@ def own_ports() -> dict[str, str]:
     return {"etcd --enable-v2": f"etcd --enable-v2 {told}", HERE: urls[0].removeprefix("http://")}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("script", [one for one in in_language("sh") if one.values[0].runs])
 def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], tmp_path: Path) -> None:
     """In an empty folder, with the files that its page has one save."""

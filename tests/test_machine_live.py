@@ -67,6 +67,7 @@ DEFECTS = {
 QUICK = ("L-L", "L-J", "L-K", "L-M", "L-W", "L-A")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("defect", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("L-B", "L-E"))])
 def test_upstream_shows_it_and_ours_does_not(play: Play, defect: str) -> None:
     size, steps = DEFECTS[defect]
@@ -201,6 +202,7 @@ def test_L_A_ours_uses_no_number_again_after_upstream_has_set_the_counter_back(p
     assert finding is None, finding
 
 
+@pytest.mark.ci
 def test_who_closes_a_run_and_meets_again_is_the_same_worker_to_the_judges(session: Session, play: Play) -> None:
     finding, _ = play(script((1, 1), f"{MEET}, close 0, meet 0, advance 0 end".replace("K", OURS)))
     assert finding is None, finding

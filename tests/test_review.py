@@ -52,6 +52,7 @@ def test_each_property_of_the_manifest_is_asked_for_by_a_clause() -> None:
     assert {name for name in checked - asked if not name.startswith("Never")} == {"TypeOK", "ImplementsMeeting"}
 
 
+@pytest.mark.ci
 def test_a_name_that_leads_nowhere_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "clauses.toml"
     text = clauses.CLAUSES.read_text(encoding="utf-8")
@@ -84,6 +85,7 @@ def test_a_clause_whose_tests_did_not_run_is_a_gap(tmp_path: Path) -> None:
     assert "1 gaps" in shown
 
 
+@pytest.mark.ci
 def test_the_last_searches_are_evidence(tmp_path: Path) -> None:
     file = tmp_path / "explored.json"
     assert main(["explore", "lost-reply", "lost-reply-upstream", "--json", str(file)]) == 0

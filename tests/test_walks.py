@@ -61,7 +61,7 @@ def test_all_configurations_of_two_workers_of_ours_are_there() -> None:
     assert "crash-restart" not in walks.configurations(large=False)
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.ci
 def test_the_ci_profile() -> None:
     profile = walks.PROFILES["ci"]
     goal = profile.transitions, profile.kinds
@@ -148,6 +148,7 @@ def test_without_an_etcd_nothing_is_checked(monkeypatch: pytest.MonkeyPatch) -> 
     assert "/no/such/etcd" in str(result.failure)
 
 
+@pytest.mark.ci
 def test_a_difference_is_played_again_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file, report = tmp_path / "walk.json", tmp_path / "report.json"
     with faults.ranks_rotated():

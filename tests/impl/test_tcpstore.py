@@ -111,6 +111,7 @@ def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None
             TcpStore("127.0.0.1", PORT).get("k")
 
 
+@pytest.mark.ci
 @isolated(60)
 def test_a_host_that_hangs_dies_or_comes_back() -> None:
     tcpstore.ANSWER = 1.0

@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.text import is_number
 
 STATUS_ROWS = {(row.source, row.name, row.target) for row in docs.TRANSITIONS}
 
@@ -403,10 +402,10 @@ _text = (
 
 def numbers_are_short_decimal_texts(number: int, sign: int) -> None:
     """is_number: what int() reads back unchanged, and nothing signed, empty or longer than a count."""
-    assert is_number(str(number))
-    assert not is_number(("-", "+", " ")[sign] + str(number))
-    assert not is_number("")
-    assert not is_number("1" * 19)
+    assert docs.is_number(str(number))
+    assert not docs.is_number(("-", "+", " ")[sign] + str(number))
+    assert not docs.is_number("")
+    assert not docs.is_number("1" * 19)
 
 
 CONTRACTS = (

@@ -53,6 +53,7 @@ def lines_reached(config: Config) -> set[str]:
     return seen
 
 
+@pytest.mark.ci
 def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
     # Under PyTorch's rules and with a world of one, two workers can take turns for ever: that space has no end.
     more = (
@@ -65,6 +66,7 @@ def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
     assert reached == {*system.LINES, *machine.ENDED}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("config", SMALL.values(), ids=SMALL)
 def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
     explorer = Explorer(config)

@@ -137,6 +137,7 @@ def test_every_state_has_words() -> None:
     assert "version 1 is for 1 to 2 workers, this one asks for 2 to 2" in told
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("config", SMALL.values(), ids=SMALL)
 def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
     explorer = Explorer(config)
@@ -163,6 +164,7 @@ def long(states: int) -> list[pytest.MarkDecorator]:
 SPACES = tuple(pytest.param(config, id=config.name, marks=long(config.counts.states or 0)) for config in ALL)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("config", SPACES)
 def test_the_model_has_the_manifests_verdict_and_counts(config: manifest.Config) -> None:
     assert spaces.explore(config).surprises(config) == []

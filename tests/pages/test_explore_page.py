@@ -66,6 +66,7 @@ def press(browser: Browser, label: str, steps: int) -> None:
     settled(browser, steps)
 
 
+@pytest.mark.ci
 def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Server) -> None:
     (entry,) = select(load_manifest(), [CONFIG])
     browser.look(1280)

@@ -130,6 +130,7 @@ FITTING = tuple(
 )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("config", FITTING)
 def test_HARDENED_is_live_on_the_quick_configurations(config: manifest.Config) -> None:
     for name, verdict in liveness.check(twin.model_config(config), LIVENESS.values()).items():
@@ -148,6 +149,7 @@ def test_where_nobody_is_lost_nobody_waits_for_a_TTL(name: str) -> None:
 # --- fair steps ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_time_passes_only_while_nobody_has_anything_to_do() -> None:
     config = Config(Rules(1, 2), 2, Budget(crashes=1, expiries=1))
     explorer = Explorer(config)

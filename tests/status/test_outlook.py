@@ -13,6 +13,7 @@ from rallypoint.spec.etcd_shape import doubts
 from staged import ELASTIC, FINAL, FIXED, stored
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "config",
     [

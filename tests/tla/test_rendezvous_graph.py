@@ -52,11 +52,13 @@ def judge(config: Config, result: TlcResult, graph: Graph) -> None:
         assert (pinned.states, pinned.edges, pinned.depth) == (result.states, result.edges, result.depth)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", SAMPLE)
 def test_tlc_and_the_model_have_the_same_graph(name: str, sampled: Mapping[str, tuple[TlcResult, Graph]]) -> None:
     judge(CONFIGS[name], *sampled[name])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "planted", "specification"),
     [

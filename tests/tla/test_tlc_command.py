@@ -63,6 +63,7 @@ def test_surprises_and_failures_are_explained(manifest: Path, capsys: pytest.Cap
     assert "harness failed" in printed
 
 
+@pytest.mark.ci
 def test_a_named_configuration_shows_its_counterexample(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["tlc", "two-is-reached", "bigger"]) == 0
     printed = capsys.readouterr().out

@@ -89,6 +89,7 @@ def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(ba
         assert not after.store.check(["of round 0"])  # each round has a store of its own
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_D_F_R24_foreign_text_does_not_end_the_heartbeats(backend: str) -> None:
@@ -194,6 +195,7 @@ def test_D_H_nobody_meets_who_was_lost_long_ago(backend: str) -> None:
         assert [info.world_size for info in meet(new)] == [1]
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_S_C_a_new_run_of_the_same_id_reads_nothing_of_the_old(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,6 +232,7 @@ def test_a_forgotten_handler_leaves(backend: str) -> None:
         assert becomes(lambda: other.num_nodes_waiting() == 1, 5)
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None:
@@ -243,6 +246,7 @@ def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None
         assert [info.world_size for info in meet(run.make(nodes=(2, 2)), run.make(nodes=(2, 2)))] == [2, 2]
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend: str) -> None:
@@ -258,6 +262,7 @@ def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend:
         assert not becomes(lambda: any(member.num_nodes_waiting() or member.is_closed() for member in members), 2)
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
@@ -281,6 +286,7 @@ def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
         assert not isinstance(failed.value, SystemExit)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("error", [None, WORKERS_FAILED])
 @both
 @isolated(60)
@@ -306,6 +312,7 @@ def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_
             plain.next_rendezvous()
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend: str) -> None:
@@ -333,6 +340,7 @@ def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
         assert member.num_nodes_waiting() == 0
 
 
+@pytest.mark.ci
 @both
 @isolated(60)
 def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> None:

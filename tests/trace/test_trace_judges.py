@@ -64,6 +64,7 @@ def test_random_runs_of_the_model_are_accepted() -> None:
     assert validated.states > 1_500
 
 
+@pytest.mark.ci
 def test_who_has_left_may_still_look() -> None:
     [one] = traces(1, 10, seed=7)
     look = Item(7, "look", etcd.Get(active(one.rules)), etcd.Failed(etcd.NOT_FOUND))
@@ -82,6 +83,7 @@ def test_a_thousand_runs_in_one_jvm(capsys: pytest.CaptureFixture[str]) -> None:
     assert validated.refusals == (None,) * 1_000
 
 
+@pytest.mark.ci
 def test_faults_of_the_implementation_are_refused(etcd_server: EtcdServer, tmp_path: Path) -> None:
     found, _ = kills.implementation_kills(etcd_server, tmp_path, CHEAP)
     assert [kill.name for kill in found if not kill.killed] == []
@@ -95,6 +97,7 @@ def test_the_kill_table() -> None:
     assert re.search(r"^(\d+) of \1 mutants killed$", out.getvalue(), re.M)
 
 
+@pytest.mark.ci
 def test_the_command_tells_a_rejected_run_from_one_that_holds(
     folder: Path, job: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -202,6 +205,7 @@ def test_a_run_in_which_nothing_happened_is_no_pass(job: Run) -> None:
     assert validate([], ETCD).failure == "no trace to validate"
 
 
+@pytest.mark.ci
 def test_a_run_of_many_workers(etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, str(tmp_path))
     endpoint, options = etcd_server.get_endpoint(), {"timeout": 60, "etcd_prefix": f"/{tmp_path.name}"}

@@ -47,12 +47,14 @@ def test_no_operation_gives_made_up_data(name: str, beyond: Any, cann: Cann) -> 
     assert beyond[name] in {"refused", "same"} if cann.emulated else {"same"}
 
 
+@pytest.mark.ci
 def test_what_is_not_emulated_is_refused(beyond: Any, cann: Cann) -> None:
     if cann.emulated:
         for name in ("matmul", "exp", "sort", "after a refusal", "behind a refusal"):
             assert beyond[name] == "refused"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", collectives.COLLECTIVES)
 def test_a_collective_gives_what_gloo_gives(name: str, collected: Any) -> None:
     expected = [rank[name] for rank in collected["gloo"]]
@@ -60,6 +62,7 @@ def test_a_collective_gives_what_gloo_gives(name: str, collected: Any) -> None:
     assert [rank[name] for rank in collected["hccl"]] == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", collectives.TROUBLE)
 def test_no_rank_gets_data_from_a_collective_that_failed(name: str, collected: Any) -> None:
     ranks = collected["trouble"][name]
@@ -70,6 +73,7 @@ def test_no_rank_gets_data_from_a_collective_that_failed(name: str, collected: A
     assert ranks.count(None) == (1 if name in lost else 0)
 
 
+@pytest.mark.ci
 def test_a_death_is_noticed_long_before_the_time_limit(collected: Any, cann: Cann) -> None:
     if cann.emulated:
         assert max(rank["seconds"] for rank in collected["trouble"]["a rank is killed"] if rank) < 2
