@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from rallypoint.impl import dynamic_wire as wire
 from rallypoint.impl.trace import LIFE
 from rallypoint.model.dynamic import store as requests
-from rallypoint.model.dynamic.document import NOTHING, Document, is_plain, members
+from rallypoint.model.dynamic.document import NOTHING, Document, inside, is_plain, members
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
@@ -168,7 +168,9 @@ class Register:
 
     def _view(self) -> View:
         self._shown.state = self._state
-        return View(self._document, tuple(sorted(filter(self._is_lost, self._beats))))
+        since = time.monotonic() - min(self._ttl, self._plain_ttl)
+        silent = [name for name, beat in self._beats.items() if beat.new < since]
+        return View(self._document, tuple(sorted(filter(self._is_lost, silent))))
 
     def _await(self, seen: View | None, deadline: float) -> View | None:
         view, pauses = self.look() if seen is None else self.recent(), 0
@@ -249,6 +251,8 @@ class Register:
             return False
         self._refusals += 1
         crowd = max(*wire.bounds_of(state) or (1,), len(self._beats))
+        if not self._document.complete and self.node not in inside(self._document):
+            crowd = max(1, crowd - len(self._document.participants))  # those who are in race no more
         time.sleep(random.uniform(0, min(self._period, SLOT * crowd * self._refusals)))
         self._take(self._backend.get_state())
         return False

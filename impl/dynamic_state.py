@@ -70,8 +70,8 @@ class _Reader(pickle.Unpickler):
 
 
 def _node(fields: dict[str, Any]) -> _NodeDesc:
-    kinds = {name: type(value) for name, value in fields.items()}
-    if kinds != {"addr": str, "pid": int, "local_id": int}:
+    kinds = type(fields.get("addr")), type(fields.get("pid")), type(fields.get("local_id"))
+    if kinds != (str, int, int) or len(fields) != len(kinds):
         raise ValueError("a node is not an address with two numbers")
     return _NodeDesc(**fields)
 
