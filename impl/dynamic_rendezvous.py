@@ -94,7 +94,7 @@ class Host:
             pass  # the host may come later
 
     def outwait(self) -> None:
-        """A closed run is that of the job before, whose host is about to end: give it the time."""
+        """A job that has ended is the one before, whose host is about to end, too: give it the time."""
         deadline = time.monotonic() + 2 * LINGER
         with contextlib.suppress(DistNetworkError):
             while time.monotonic() < deadline and (found := self.get_state()) and read(found[0]).closed:
@@ -126,7 +126,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             if is_host and not store.serves() and params.max_nodes == 1 and params.run_id.startswith(f"{NO_ID}-"):
                 store = Host("127.0.0.1", 0, params.run_id, timeout, is_host=True)  # it needs no other job's store
             answered(store.greet, time.monotonic() + min(timeout, _join_timeout(params)))
-            if params.run_id == NO_ID:
+            if not store.serves():
                 store.outwait()
         name = f"the store at {host}:{port}"
         todo = "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port"

@@ -228,14 +228,15 @@ def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
     assert second.let_go(LONG) == {"A": 0}
 
 
+@pytest.mark.parametrize("run_id", ["none", "job"])
 @isolated(200)
-def test_the_next_job_without_an_id_is_not_taken_for_the_last():
-    last = running(options=("--rdzv-id=none",))
+def test_the_next_job_is_not_taken_for_the_last(run_id):
+    last = running(options=(f"--rdzv-id={run_id}",))
     last.kill("B")
     last.kill_worker("A")
-    host = Host("127.0.0.1", PORT, "none", LONG, is_host=False)
+    host = Host("127.0.0.1", PORT, run_id, LONG, is_host=False)
     assert becomes(lambda: read(host.get_state()[0]).closed, LONG)
-    job = started("B", options=("--rdzv-id=none",))
+    job = started("B", options=(f"--rdzv-id={run_id}",))
     assert becomes(lambda: "A" in last.ended(), LONG)
     job.start("A")
     assert job.met("AB", LONG)

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+from rallypoint.impl import torchrun
 from rallypoint.live.coverage import Coverage
 from rallypoint.live.machine.judge import Judge, Sight
 from rallypoint.live.machine.script import KINDS, Script
@@ -42,6 +43,11 @@ class Backend(ABC):
         self.server = server
         self.run_id = run_id
         self.judge = self.judge_type(script.min_workers, script.max_workers, self.closed_ttl)
+
+    @classmethod
+    def ours(cls, parameters: RendezvousParameters) -> Any:
+        """Our handler, in a worker's process."""
+        return getattr(torchrun, cls.name.replace("-", "_"))()(parameters)
 
     @classmethod
     def theirs(cls, parameters: RendezvousParameters, on_version: Any) -> Any:

@@ -8,8 +8,10 @@ from abc import abstractmethod
 from base64 import b64decode
 from datetime import timedelta
 from typing import Any, ClassVar
+from unittest import mock
 
 from rallypoint.impl import dynamic_wire as wire
+from rallypoint.impl.dynamic_rendezvous import Host
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.live.machine.backend import Backend
 from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, Sight
@@ -161,6 +163,12 @@ class OnStore(Dynamic):
     uncounted = ("kinds of steps", "reuses", "cleared")
     server_type = LiveStore
     door_type = StoreDoor
+
+    @classmethod
+    def ours(cls, parameters: RendezvousParameters) -> Any:
+        """This store outlasts its jobs, so who finds a run closed need not wait for the next store."""
+        with mock.patch.object(Host, "outwait"):
+            return super().ours(parameters)
 
     def _text(self) -> str | None:
         return str((self.server.client.read(self._key) or b"").decode())

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from rallypoint.impl import torchrun, trace
+from rallypoint.impl import trace
 from rallypoint.impl.course import Course
 from rallypoint.live import faults
 from rallypoint.live.machine.backend import backends
@@ -98,7 +98,7 @@ class Obedient:
         parameters = RendezvousParameters(local_addr="127.0.0.1", **self.job["parameters"])
         if self.job["kind"] == UPSTREAM:
             return BACKENDS[parameters.backend].theirs(parameters, self._note)
-        return getattr(torchrun, parameters.backend.replace("-", "_"))()(parameters)
+        return BACKENDS[parameters.backend].ours(parameters)
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
