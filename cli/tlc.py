@@ -16,7 +16,9 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.tla.editor import files, module_name
 from rallypoint.tla.manifest import Config, Counts, changed, load_manifest, select
 from rallypoint.tla.modules import sources
-from rallypoint.tla.tlc import UNNAMED, Progress, Simulation, TlcResult, find_jar, find_java, run_all
+from rallypoint.tla.output import UNNAMED, Progress, TlcResult
+from rallypoint.tla.tlc import Simulation, run_all
+from rallypoint.tla.toolchain import find_jar, find_java
 from rallypoint.tla.values import State, changes, in_order, show
 from rich.console import Console
 from rich.progress import Progress as Bars

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import ast
 import re
-import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
@@ -17,11 +16,7 @@ import rallypoint.model
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.protocols import MODELLED, Protocol, of_module
 from rallypoint.tla import SPEC_DIR
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from rallypoint.tla.tables import read, typed
 
 CLAUSES = Path(__file__).with_name("clauses.toml")
 ROOT = Path(rallypoint.model.__path__[0]).parent
@@ -64,10 +59,9 @@ def load_clauses(file: Path = CLAUSES) -> list[Clause]:
     """The clauses in their order. Raises UnusableError for a file that is none, and for an id that comes twice."""
     todo = "see spec/clauses.py for what a clause has"
     try:
-        entries = tomllib.loads(file.read_text(encoding="utf-8"))["clause"]
-        clauses = [_clause(entry) for entry in entries]
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, KeyError, TypeError, ValueError) as error:
-        raise UnusableError("no clauses", f"{file}: {error}", todo) from error
+        clauses = list(typed("clause", read(file).get("clause"), tuple[Clause, ...], file.name))
+    except UnusableError as error:
+        raise UnusableError("no clauses", f"{file}: {error.what}", todo) from error
     ids = [clause.id for clause in clauses]
     if twice := {name for name in ids if ids.count(name) > 1}:
         raise UnusableError("a clause comes twice", f"{file}: {', '.join(sorted(twice))}", todo)
@@ -77,7 +71,7 @@ def load_clauses(file: Path = CLAUSES) -> list[Clause]:
 @cache
 def source(name: str) -> str:
     """What a clause's source says, as far as the file of the clauses tells it: a sentence, or a public report."""
-    told = tomllib.loads(CLAUSES.read_text(encoding="utf-8"))["sources"].get(name)
+    told = read(CLAUSES)["sources"].get(name)
     return name if told is None else f"{name}: {told}"
 
 
@@ -85,17 +79,6 @@ def spelled(reference: str) -> str:
     """FILE:NAME as the comments of the TLA+ modules have it: "worker.reenter" for "model/etcd/worker.py:reenter"."""
     file, _, name = reference.partition(":")
     return f"{Path(file).stem}.{name.lstrip(':')}"
-
-
-def _clause(entry: dict[str, object]) -> Clause:
-    known = {field.name: field.type for field in fields(Clause)}
-    for name, value in entry.items():
-        if name not in known:
-            raise ValueError(f"unknown field {name!r}")
-        wanted = str if known[name] == "str" else list
-        if not isinstance(value, wanted) or (wanted is list and not all(isinstance(item, str) for item in value)):
-            raise ValueError(f"{name} is {value!r}")
-    return Clause(**{name: tuple(value) if isinstance(value, list) else value for name, value in entry.items()})  # type: ignore[arg-type]
 
 
 def predicate(name: str, first: Protocol = MODELLED[0]) -> Place | None:

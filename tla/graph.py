@@ -20,11 +20,10 @@ What TLC 2.15 writes with ``-dump dot,actionlabels`` (tried):
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import pairwise
 from pathlib import Path
 from typing import TypeAlias
 
@@ -61,11 +60,11 @@ class Graph:
         return cls(starts | states, starts, counted)
 
     def moves(self) -> dict[State, Moves]:
-        """state -> what can be done in it; a state without moves is missing."""
+        """state -> what can be done in it."""
         moves: dict[State, Moves] = defaultdict(Counter)
         for (source, action, target), count in self.edges.items():
             moves[source][action, target] += count
-        return dict(moves)
+        return moves
 
 
 # ------------------------------------------------------------------------------------------------------ TLC's dump
@@ -116,64 +115,34 @@ def _assignment(chunk: str) -> tuple[str, Value]:
 # ------------------------------------------------------------------------------------------------------- comparison
 
 
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """The first difference of two graphs on a shortest path, and how much differs in all.
+def compare(tlc: Graph, model: Graph) -> str:
+    """How the graphs differ in states, initial states, or edges with their numbers; "" if they do not.
 
-    ``path`` leads from an initial state to the last common state, as (action, state) with an empty first action; it is
-    empty if the initial states differ already, or if the difference is in a part that no initial state leads to.
-    ``left_moves`` and ``right_moves`` are what each side can do there.
+    It tells the first difference, how much differs in all, a shortest path there, and what each side can do there.
     """
-
-    left_name: str
-    right_name: str
-    headline: str
-    path: tuple[tuple[str, State], ...]
-    left_moves: Moves
-    right_moves: Moves
-    totals: str
-
-    def text(self) -> str:
-        """The explanation as plain lines."""
-        lines = [self.headline, self.totals]
-        if self.path:
-            lines += ["", "Path to the last common state:"]
-            lines += _path_lines(self.path)
-            here = self.path[-1][1]
-            for name, moves, others in (
-                (self.left_name, self.left_moves, self.right_moves),
-                (self.right_name, self.right_moves, self.left_moves),
-            ):
-                lines += ["", f"Enabled there in {name}:", *_moves_lines(here, moves, others)]
-        return "\n".join(lines)
-
-
-def compare(left: Graph, right: Graph, left_name: str, right_name: str) -> Difference | None:
-    """None if the graphs are equal (states, initial states, edges with their numbers), else the first difference."""
-    right = _sharing(left, right)
-    if left == right:
-        return None
-    one, other = _Side(left_name, left, left.moves()), _Side(right_name, right, right.moves())
-    totals = _totals(one, other)
-    nothing: Moves = Counter()
-    if left.initial != right.initial:
-        odd = min(left.initial ^ right.initial, key=show)
-        headline = f"Only {left_name if odd in left.initial else right_name} starts in: {show(odd)}"
-        return Difference(left_name, right_name, headline, (), nothing, nothing, totals)
-    came_from: dict[State, tuple[str, State] | None] = dict.fromkeys(sorted(left.initial, key=show))
-    queue = deque(came_from)
-    while queue:
-        state = queue.popleft()
-        mine, theirs = one.moves.get(state, nothing), other.moves.get(state, nothing)
-        if mine != theirs:
-            headline = _headline(state, one, other)
-            return Difference(left_name, right_name, headline, _path(state, came_from), mine, theirs, totals)
-        for action, target in mine:
+    model = _sharing(tlc, model)
+    if tlc == model:
+        return ""
+    totals = f"Only in TLC: {_only(tlc, model)}. Only in model: {_only(model, tlc)}."
+    if tlc.initial != model.initial:
+        odd = min(tlc.initial ^ model.initial, key=show)
+        return f"Only {'TLC' if odd in tlc.initial else 'model'} starts in: {show(odd)}\n{totals}"
+    of_tlc, of_model = tlc.moves(), model.moves()
+    queue = sorted(tlc.initial, key=show)
+    came_from: dict[State, tuple[str, State] | None] = dict.fromkeys(queue)
+    for state in queue:
+        theirs, ours = of_tlc[state], of_model[state]
+        if theirs != ours:
+            lines = [_headline(state, theirs, ours, tlc.states & model.states), totals]
+            lines += ["", "Path to the last common state:", *_path_lines(state, came_from)]
+            lines += ["", "Enabled there in TLC:", *_moves_lines(state, theirs, ours)]
+            lines += ["", "Enabled there in model:", *_moves_lines(state, ours, theirs)]
+            return "\n".join(lines)
+        for action, target in theirs:
             if target not in came_from:
                 came_from[target] = (action, state)
                 queue.append(target)
-    headline = "The graphs agree wherever an initial state leads, and differ elsewhere"
-    return Difference(left_name, right_name, headline, (), nothing, nothing, totals)
+    return f"The graphs agree wherever an initial state leads, and differ elsewhere\n{totals}"
 
 
 def _sharing(left: Graph, right: Graph) -> Graph:
@@ -184,49 +153,29 @@ def _sharing(left: Graph, right: Graph) -> Graph:
     return Graph(frozenset(same.values()), frozenset(same[state] for state in right.initial), Counter(edges))
 
 
-@dataclass(frozen=True, slots=True)
-class _Side:
-    name: str
-    graph: Graph
-    moves: dict[State, Moves]
-
-
-def _headline(state: State, one: _Side, other: _Side) -> str:
+def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State]) -> str:
     """Names one move that the sides do not share, preferring one that leads to a state of one side only."""
-    nothing: Moves = Counter()
-    mine, theirs = one.moves.get(state, nothing), other.moves.get(state, nothing)
-    shared = one.graph.states & other.graph.states
-    odd = [move for move in mine.keys() | theirs.keys() if mine[move] != theirs[move]]
-    move = min(odd, key=lambda move: (move[1] in shared, move[0], show(move[1])))
-    more, fewer = (one, other) if mine[move] > theirs[move] else (other, one)
-    most, least = max(mine[move], theirs[move]), min(mine[move], theirs[move])
+    move = min((tlc - model) + (model - tlc), key=lambda move: (move[1] in shared, move[0], show(move[1])))
+    (least, fewer), (most, more) = sorted([(tlc[move], "TLC"), (model[move], "model")])
     action, to = move[0], _effect(state, move[1])
     if least:
-        return f"{more.name} has {action} {most} times and {fewer.name} {least} times, to: {to}"
-    unknown = "" if move[1] in shared else f" (a state that {fewer.name} never reaches)"
-    return f"Only {more.name} has {action}, to: {to}{unknown}"
+        return f"{more} has {action} {most} times and {fewer} {least} times, to: {to}"
+    unknown = "" if move[1] in shared else f" (a state that {fewer} never reaches)"
+    return f"Only {more} has {action}, to: {to}{unknown}"
 
 
 def _effect(before: State, after: State) -> str:
     return ", ".join(changes(before, after)) or "the same state"
 
 
-def _path(state: State, came_from: Mapping[State, tuple[str, State] | None]) -> tuple[tuple[str, State], ...]:
-    path = []
-    here: State | None = state
-    while here is not None:
-        step = came_from[here]
-        path.append((step[0] if step else "", here))
-        here = step[1] if step else None
-    return tuple(reversed(path))
-
-
-def _path_lines(path: tuple[tuple[str, State], ...]) -> list[str]:
-    start = path[0][1]
-    lines = ["  0. start:", *(f"       {name} = {show(start[name])}" for name in in_order(start))]
-    for number, ((_, before), (action, after)) in enumerate(pairwise(path), start=1):
-        lines.append(f"  {number}. {action}: {_effect(before, after)}")
-    return lines
+def _path_lines(state: State, came_from: Mapping[State, tuple[str, State] | None]) -> list[str]:
+    steps = []
+    while step := came_from[state]:
+        action, before = step
+        steps.append(f"{action}: {_effect(before, state)}")
+        state = before
+    start = ["  0. start:", *(f"       {name} = {show(state[name])}" for name in in_order(state))]
+    return start + [f"  {number}. {line}" for number, line in enumerate(reversed(steps), start=1)]
 
 
 def _moves_lines(here: State, moves: Moves, others: Moves) -> list[str]:
@@ -238,8 +187,5 @@ def _moves_lines(here: State, moves: Moves, others: Moves) -> list[str]:
     return lines or ["    nothing"]
 
 
-def _totals(one: _Side, other: _Side) -> str:
-    def only(this: Graph, that: Graph) -> str:
-        return f"{len(this.states - that.states)} states and {(this.edges - that.edges).total()} edges"
-
-    return f"Only in {one.name}: {only(one.graph, other.graph)}. Only in {other.name}: {only(other.graph, one.graph)}."
+def _only(this: Graph, that: Graph) -> str:
+    return f"{len(this.states - that.states)} states and {(this.edges - that.edges).total()} edges"

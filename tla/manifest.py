@@ -12,10 +12,9 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     without = ["early_lease"]          # optional: names of [variants], or members of the set constant Rules
     replace = { Step = "OtherStep" }   # optional: operators that others stand in for, or names of [variants]
     constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
-    model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }                 # optional
     invariants = ["TypeOK", "RankUnique"]
     properties = ["EventuallyFinal"]   # optional; to learn *which* one failed, list a liveness property alone
-    specification = "Spec"             # optional, as are symmetry, view, constraint (names) and deadlock = true
+    specification = "Spec"             # optional
     expected = { verdict = "violated", property = "RankUnique", steps = 17 }     # or { verdict = "holds" }
     counts = { states = 1201, edges = 4096, depth = 23 }                         # each optional
 
@@ -26,22 +25,18 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, cast
+from typing import Any, Literal, TypeAlias
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.modules import declared, sources, uncommented
-from rallypoint.tla.tlc import DEADLOCK, TEMPORAL, Job, TlcResult
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from rallypoint.tla.output import TEMPORAL, TlcResult
+from rallypoint.tla.tables import filled, read, typed, wrong
+from rallypoint.tla.tlc import Job
 
 Constant: TypeAlias = "int | str | bool | list[Any]"
 TimeClass: TypeAlias = Literal["quick", "full", "long"]
@@ -81,16 +76,11 @@ class Config:
     module: str
     time: TimeClass
     constants: Mapping[str, Any]
-    model_values: Mapping[str, str | list[str]]
-    invariants: tuple[str, ...]
-    properties: tuple[str, ...]
     expected: Expected
-    counts: Counts
+    invariants: tuple[str, ...] = ()
+    properties: tuple[str, ...] = ()
+    counts: Counts = Counts()
     specification: str = "Spec"
-    symmetry: str = ""
-    view: str = ""
-    constraint: str = ""
-    deadlock: bool = False
     without: tuple[str, ...] = ()
     replaced: Mapping[str, str] = field(default_factory=dict)
 
@@ -102,13 +92,10 @@ class Config:
         """The text of TLC's cfg file; without ``checking``, no property is in it (to get the whole state graph)."""
         lines = [f"SPECIFICATION {self.specification}"]
         lines += [f"CONSTANT {name} = {_constant(value)}" for name, value in self.constants.items()]
-        lines += [f"CONSTANT {name} = {_model_value(value)}" for name, value in self.model_values.items()]
         lines += [f"CONSTANT {name} <- {other}" for name, other in self.replaced.items()]
         if checking:
             lines += [f"INVARIANT {name}" for name in self.invariants]
             lines += [f"PROPERTY {name}" for name in self.properties]
-        named = {"SYMMETRY": self.symmetry, "VIEW": self.view, "CONSTRAINT": self.constraint}
-        lines += [f"{keyword} {name}" for keyword, name in named.items() if name]
         return "\n".join(lines) + "\n"
 
     def job(self, *, workers: int = 1, checking: bool = True) -> Job:
@@ -118,7 +105,6 @@ class Config:
             self.module,
             self.cfg(checking=checking),
             workers=workers,
-            deadlock=self.deadlock and checking,
             timeout_s=TIMEOUT_S[self.time],
             large=self.time == "long" or (self.counts.states or 0) > LARGE,
         )
@@ -163,26 +149,24 @@ def load_manifest(*paths: Path) -> tuple[Config, ...]:
     return configs
 
 
+@dataclass(frozen=True, slots=True)
+class _File:
+    config: tuple[dict[str, Any], ...] = ()
+    defaults: dict[str, Any] = field(default_factory=dict)
+    variants: dict[str, Any] = field(default_factory=dict)
+
+
 def _load(path: Path) -> tuple[Config, ...]:
-    try:
-        document = tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise UnusableError(f"manifest cannot be read: {error.strerror}", str(path), "reinstall the package") from error
-    except ValueError as error:
-        raise UnusableError(f"manifest is not TOML: {error}", str(path), "correct it") from error
-    top = _Table(document, path.name)
-    defaults, variants = top.table("defaults"), top.table("variants")
-    configs = tuple(_config(entry, defaults, variants, path) for entry in top.tables("config"))
-    top.close()
-    if not configs:
+    file = filled(_File, read(path), path.name)
+    if not file.config:
         raise UnusableError("no configuration", path.name, "give each [[config]] a name of its own")
-    return configs
+    return tuple(_config(entry, file, path) for entry in file.config)
 
 
 @cache
 def replacements(file: str, *names: str) -> Mapping[str, str]:
     """What these ``[variants]`` of one of the project's own manifests replace; of two for one operator, the later."""
-    variants = tomllib.loads((SPEC_DIR / file).read_text(encoding="utf-8"))["variants"]
+    variants = read(SPEC_DIR / file)["variants"]
     return {old: new for name in names for old, new in variants[name].items()}
 
 
@@ -222,86 +206,50 @@ def select(configs: Sequence[Config], names: Sequence[str]) -> list[Config]:
     return [config for config in configs if config.name in names]
 
 
-def _config(entry: Mapping[str, Any], defaults: Mapping[str, Any], variants: Mapping[str, Any], path: Path) -> Config:
-    place = f"{path.name}: config {entry.get('name', '?')!r}"
-    constants = {**_Table(defaults, place).table("constants"), **_Table(entry, place).table("constants")}
-    table = _Table({**defaults, **entry, "constants": constants}, place)
-    without = table.texts("without")
-    named = table.texts("replace") if isinstance(entry.get("replace"), list) else ()
-    replaced = table.table("replace")
+def _config(entry: dict[str, Any], file: _File, path: Path) -> Config:
+    where = f"{path.name}: config {entry.get('name', '?')!r}"
+    usual, own = (typed("constants", table.get("constants", {}), dict, where) for table in (file.defaults, entry))
+    table, constants = file.defaults | entry, usual | own
+    table.pop("constants", None)
+    instead = table.pop("replace", {})
+    named = typed("replace", instead, tuple[str, ...], where) if isinstance(instead, list) else ()
+    replaced = {} if isinstance(instead, list) else dict(typed("replace", instead, dict, where))
+    without = typed("without", table.get("without", []), tuple[str, ...], where)
     for name in named:
-        if name not in variants:
-            raise table.wrong(f"replace {name!r}, which is none of the [variants]")
-        replaced |= _Table(variants, place).table(name)
+        if name not in file.variants:
+            raise wrong(f"replace {name!r}, which is none of the [variants]", where)
     for name in without:
-        replaced |= _Table(variants, place).table(name)
         rules = constants.get("Rules")
         if isinstance(rules, list) and name in rules:
             constants["Rules"] = [rule for rule in rules if rule != name]
-        elif name not in variants:
-            raise table.wrong(f"without {name!r}, which Rules does not have, and which is none of the [variants]")
-    config = Config(
-        spec_dir=path.parent,
-        name=table.text("name"),
-        about=" ".join(table.text("about").split()),
-        module=table.text("module"),
-        time=cast(TimeClass, table.text("time", one_of=tuple(TIMEOUT_S))),
-        constants=table.table("constants"),
-        model_values=table.table("model_values"),
-        invariants=table.texts("invariants"),
-        properties=table.texts("properties"),
-        expected=_expected(table.inner("expected")),
-        counts=_counts(table.inner("counts")),
-        specification=table.text("specification", "Spec"),
-        symmetry=table.text("symmetry", ""),
-        view=table.text("view", ""),
-        constraint=table.text("constraint", ""),
-        deadlock=table.flag("deadlock"),
-        without=without,
-        replaced=replaced,
-    )
-    table.close()
-    _refuse_nonsense(config, table)
-    _refuse_unknown(config, {*_Table(entry, place).table("constants"), *config.model_values}, variants, table)
-    return config
+        elif name not in file.variants:
+            raise wrong(f"without {name!r}, which Rules does not have, and which is none of the [variants]", where)
+    for name in (*named, *without):
+        replaced |= typed(name, file.variants.get(name, {}), dict, where)
+    config: Config = filled(Config, table, where, spec_dir=path.parent, constants=constants, replaced=replaced)
+    for fault in (*_nonsense(config), *_unknown(config, set(own), file.variants)):
+        raise wrong(fault, where)
+    return replace(config, about=" ".join(config.about.split()))
 
 
-def _expected(table: _Table) -> Expected:
-    verdict = cast(Literal["holds", "violated"], table.text("verdict", one_of=("holds", "violated")))
-    expected = Expected(verdict, table.text("property", "") or None, table.number("steps"))
-    table.close()
-    return expected
-
-
-def _counts(table: _Table) -> Counts:
-    counts = Counts(table.number("states"), table.number("edges"), table.number("depth"))
-    table.close()
-    return counts
-
-
-def _refuse_nonsense(config: Config, table: _Table) -> None:
+def _nonsense(config: Config) -> Iterator[str]:
     """Combinations that TLC would run, and whose verdict would then mean nothing."""
-    checked = [*config.invariants, *config.properties, *([DEADLOCK] if config.deadlock else [])]
+    checked = [*config.invariants, *config.properties]
     want = config.expected
     if not checked:
-        raise table.wrong("nothing to check: no invariant, no property, no deadlock")
+        yield "nothing to check: no invariant, no property"
     if want.verdict == "violated" and want.property not in [*checked, TEMPORAL]:
-        raise table.wrong(f"expected to violate {want.property!r}, which it does not check")
+        yield f"expected to violate {want.property!r}, which it does not check"
     if want.verdict == "holds" and (want.property is not None or want.steps is not None):
-        raise table.wrong("expected to hold, yet with a property or steps of a violation")
-    if config.symmetry and config.properties:
-        raise table.wrong("symmetry together with properties: TLC's liveness check is unsound then")
+        yield "expected to hold, yet with a property or steps of a violation"
     for name, value in config.constants.items():
         try:
             _constant(value)
         except TypeError:
-            raise table.wrong(f"constant {name} = {value!r} is no number, text, truth value or list of these") from None
-    for name, named in config.model_values.items():
-        if not all(isinstance(value, str) for value in (named if isinstance(named, list) else [named])):
-            raise table.wrong(f"model value {name} = {named!r} is neither a name nor a list of names")
+            yield f"constant {name} = {value!r} is no number, text, truth value or list of these"
 
 
-def _refuse_unknown(config: Config, own: set[str], variants: Mapping[str, Any], table: _Table) -> None:
+def _unknown(config: Config, own: set[str], variants: Mapping[str, Any]) -> Iterator[str]:
     """TLC takes a constant that its module does not declare, and a text that occurs nowhere in it, without a word.
 
     ``own``: the constants that this entry names itself; the defaults are for several modules. ``Rules`` is for the
@@ -312,11 +260,11 @@ def _refuse_unknown(config: Config, own: set[str], variants: Mapping[str, Any], 
         return
     known = {*declared(source), "Rules"}
     for name in sorted(own - known):
-        raise table.wrong(f"constant {name!r}, which {config.module} does not declare")
+        yield f"constant {name!r}, which {config.module} does not declare"
     for name, value in config.constants.items():
         for text in value if isinstance(value, list) and name in known else ():
             if isinstance(text, str) and text not in variants and f'"{text}"' not in source:
-                raise table.wrong(f"{name} has {text!r}, of which {config.module} knows nothing")
+                yield f"{name} has {text!r}, of which {config.module} knows nothing"
 
 
 def _constant(value: Constant) -> str:
@@ -331,62 +279,5 @@ def _constant(value: Constant) -> str:
     raise TypeError(value)
 
 
-def _model_value(value: str | list[str]) -> str:
-    return value if isinstance(value, str) else "{" + ", ".join(value) + "}"
-
-
 def _phrase(verdict: str, named: str | None) -> str:
     return f"{named} {verdict}" if named else verdict
-
-
-class _Table:
-    """A TOML table that is read key by key with the types checked, and then must have no key left."""
-
-    def __init__(self, items: Mapping[str, Any], where: str) -> None:
-        self._items = dict(items)
-        self._where = where
-
-    def wrong(self, what: str) -> UnusableError:
-        return UnusableError(what, self._where, "correct the manifest")
-
-    def _take(self, key: str, kind: type, default: Any) -> Any:
-        value = self._items.pop(key, default)
-        if value is None:
-            raise self.wrong(f"no {key!r}")
-        if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-            raise self.wrong(f"{key} = {value!r} is not of type {kind.__name__}")
-        return value
-
-    def text(self, key: str, default: str | None = None, one_of: Sequence[str] = ()) -> str:
-        value: str = self._take(key, str, default)
-        if one_of and value not in one_of:
-            raise self.wrong(f"{key} = {value!r} is not one of {', '.join(one_of)}")
-        return value
-
-    def texts(self, key: str) -> tuple[str, ...]:
-        values: list[Any] = self._take(key, list, [])
-        if not all(isinstance(value, str) for value in values):
-            raise self.wrong(f"{key} = {values!r} is not a list of texts")
-        return tuple(values)
-
-    def number(self, key: str) -> int | None:
-        return self._take(key, int, None) if key in self._items else None
-
-    def flag(self, key: str) -> bool:
-        return bool(self._take(key, bool, False))
-
-    def table(self, key: str) -> dict[str, Any]:
-        return dict(self._take(key, dict, {}))
-
-    def inner(self, key: str) -> _Table:
-        return _Table(self.table(key), f"{self._where}, {key}")
-
-    def tables(self, key: str) -> list[dict[str, Any]]:
-        values: list[Any] = self._take(key, list, [])
-        if not all(isinstance(value, dict) for value in values):
-            raise self.wrong(f"{key} is not a list of tables")
-        return values
-
-    def close(self) -> None:
-        if self._items:
-            raise self.wrong(f"unknown keys: {', '.join(sorted(self._items))}")

@@ -20,9 +20,8 @@ from rallypoint.tla.values import State, UnreadableError, parse_state
 
 Verdict: TypeAlias = Literal["holds", "violated", "harness failed"]
 
-DEADLOCK = "deadlock"
 TEMPORAL = "temporal"
-"""Stand-ins for a property's name. TLC does not say *which* liveness property failed: check one per run to know it."""
+"""Stands in for a property's name. TLC does not say *which* liveness property failed: check one per run to know it."""
 UNNAMED = "something"
 """The same for TLC's distributed server, which shows the end of a counterexample and never says to what."""
 
@@ -46,7 +45,6 @@ _VIOLATIONS = {
     2110: (12, r"Invariant (\S+) is violated"),
     _INITIAL_PROPERTY: (13, rf"Property {_NAMED} is violated by the initial state"),
     2112: (13, rf"Action property {_NAMED} is violated"),
-    2114: (11, r"(Deadlock) reached"),
     2116: (13, r"(Temporal) properties were violated"),
 }
 
@@ -84,7 +82,7 @@ class TlcResult:
     verdict: Verdict
     seconds: float
     violates: str | None = None
-    """The invariant or property that fails, by name; DEADLOCK and TEMPORAL where there is none."""
+    """The invariant or property that fails, by name; TEMPORAL where there is none."""
     trace: tuple[Step, ...] = ()
     ending: str = ""
     """How an infinite counterexample goes on: ``stutters for ever``, or ``Wrap, back to step 1`` (the first is 0)."""
@@ -260,7 +258,7 @@ class Output:
                 if named is None:
                     raise UnreadableError(f"violation without a name: {message.text!r}")
                 name = named[1].partition(" ")[0]
-                return exit_code, {"Deadlock": DEADLOCK, "Temporal": TEMPORAL, "line": TEMPORAL}.get(name, name)
+                return exit_code, TEMPORAL if name in ("Temporal", "line") else name
         return (0, UNNAMED) if self._distributed and self._last(_BEHAVIOUR) else None
 
     def _doubt(self, facts: TlcResult, exit_code: int) -> str:

@@ -22,39 +22,9 @@ from typing import TypeAlias
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.graph import Graph, read_dot
-from rallypoint.tla.output import (
-    DEADLOCK,
-    TEMPORAL,
-    UNNAMED,
-    Output,
-    Progress,
-    Step,
-    TlcResult,
-    Verdict,
-    computed,
-    with_transitions,
-)
+from rallypoint.tla.output import Output, Progress, TlcResult, computed, with_transitions
 from rallypoint.tla.toolchain import Jar, Java, find_jar, find_java
 from rallypoint.tla.values import UnreadableError
-
-__all__ = [
-    "DEADLOCK",
-    "TEMPORAL",
-    "UNNAMED",
-    "Jar",
-    "Java",
-    "Job",
-    "Progress",
-    "Simulation",
-    "Step",
-    "TlcResult",
-    "Verdict",
-    "find_jar",
-    "find_java",
-    "run",
-    "run_all",
-    "state_graph",
-]
 
 _FINGERPRINT_POLYNOMIAL = "7"  # fixed, so that two runs give the same node ids and the same order
 _SMALL = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g")
@@ -78,8 +48,8 @@ class Job:
     """One run of TLC.
 
     ``cfg`` is the text of the configuration file. ``dump`` names the dot file to write (it must end in ``.dot``).
-    ``deadlock`` asks for deadlocks to be reported. ``large`` gives the JVM half of the memory and its optimising
-    compiler, which pays from about a minute on. Traces are shortest, and depth exact, with one worker only.
+    ``large`` gives the JVM half of the memory and its optimising compiler, which pays from about a minute on.
+    Traces are shortest, and depth exact, with one worker only.
     ``coverage`` counts how often each action is taken; without it, short runs take a third less time.
     ``processes``, if any, replace the ``workers`` threads: TLC's distributed server and so many of its worker
     processes, on this machine. It knows no dump, simulation, coverage or temporal property, and it shows only the end
@@ -91,7 +61,6 @@ class Job:
     cfg: str
     workers: int = 1
     dump: Path | None = None
-    deadlock: bool = False
     simulation: Simulation | None = None
     timeout_s: float = 120.0
     large: bool = False
@@ -144,15 +113,13 @@ def run_all(
             unfinished.kill()
 
 
-def state_graph(job: Job, on_progress: OnProgress | None = None) -> tuple[TlcResult, Graph | None]:
+def state_graph(job: Job) -> tuple[TlcResult, Graph | None]:
     """Run one job and read its whole state graph, as ``state_graphs`` does."""
-    _, result, graph = next(state_graphs([job], 1, on_progress))
+    _, result, graph = next(state_graphs([job], 1))
     return result, graph
 
 
-def state_graphs(
-    jobs: Sequence[Job], parallel: int, on_progress: OnProgress | None = None
-) -> Iterator[tuple[int, TlcResult, Graph | None]]:
+def state_graphs(jobs: Sequence[Job], parallel: int) -> Iterator[tuple[int, TlcResult, Graph | None]]:
     """``run_all``, with the whole state graph of each job; None unless the verdict is ``holds``.
 
     TLC stops at the first violation and the dump with it: leave the properties out of the cfg to get the whole graph.
@@ -162,7 +129,7 @@ def state_graphs(
     with tempfile.TemporaryDirectory(prefix="rallypoint-graph-") as place:
         dumps = [Path(place) / f"{index}.dot" for index in range(len(jobs))]
         dumping = [replace(job, dump=dump, coverage=False) for job, dump in zip(jobs, dumps, strict=True)]
-        for index, result in run_all(dumping, parallel, on_progress):
+        for index, result in run_all(dumping, parallel):
             yield index, *_with_graph(result, dumps[index])
             dumps[index].unlink(missing_ok=True)
 
@@ -194,37 +161,30 @@ class _Run:
         self._place = Path(tempfile.mkdtemp(prefix="rallypoint-tlc-"))
         self._java, self._jar = java, jar
         try:
-            self._process = subprocess.Popen(
-                self._command(),
-                cwd=_working_copy(job, self._place),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C goes to us, and we end the JVM
-            )
+            self._work = _working_copy(job, self._place)
+            arguments = [*self._main(), *_options(job, self._place), f"{job.module}.tla"]
+            self._process = self._start("tmp", arguments, subprocess.PIPE)
         except BaseException:
             shutil.rmtree(self._place, ignore_errors=True)
             raise
 
-    def _command(self) -> list[str]:
-        return [*self._jvm("tmp", "tlc2.TLC"), *_options(self._job, self._place), f"{self._job.module}.tla"]
+    def _main(self) -> list[str]:
+        """The main class, after the properties that it needs."""
+        return ["tlc2.TLC"]
 
-    def _jvm(self, temporary: str, main: str, *properties: str) -> list[str]:
-        """The command line of a JVM up to its main class; ``temporary``: where its files go, below our place."""
+    def _start(self, temporary: str, arguments: list[str], output: int) -> subprocess.Popen[bytes]:
+        """A JVM. ``temporary``: where its files go, below our place."""
         (self._place / temporary).mkdir()
-        return [
-            *_dies_with_us(),
-            str(self._java.path),
-            *(_LARGE if self._job.large else _SMALL),
-            _STACK,
-            *_NO_FILES,
-            *_SPEAK_ENGLISH,
-            f"-Djava.io.tmpdir={self._place / temporary}",
-            *properties,
-            "-cp",
-            str(self._jar.path),
-            main,
-        ]
+        settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, *_SPEAK_ENGLISH]
+        places = [f"-Djava.io.tmpdir={self._place / temporary}", "-cp", str(self._jar.path)]
+        return subprocess.Popen(
+            [*_dies_with_us(), str(self._java.path), *settings, *places, *arguments],
+            cwd=self._work,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,  # Ctrl-C goes to us, and we end the JVM
+        )
 
     def fileno(self) -> int:
         assert self._process.stdout is not None
@@ -266,33 +226,22 @@ class _Run:
 class _DistributedRun(_Run):
     """TLC's distributed server, and its worker processes as soon as it is ready for them."""
 
-    def _command(self) -> list[str]:
+    def _main(self) -> list[str]:
         self._network = (
             f"-Dtlc2.tool.distributed.TLCServer.port={_free_port()}",
             "-Dtlc2.tool.distributed.TLCWorker.threadCount=1",
             "-Djava.rmi.server.hostname=127.0.0.1",
         )
         self._workers: list[subprocess.Popen[bytes]] = []
-        server = self._jvm("tmp", "tlc2.tool.distributed.TLCServer", *self._network)
-        return [*server, *_options(self._job, self._place), f"{self._job.module}.tla"]
+        return [*self._network, "tlc2.tool.distributed.TLCServer"]
 
     def read(self, on_progress: OnProgress | None) -> None:
         super().read(on_progress)
         if self._output.serving and not self._workers:
-            for number in range(self._job.processes):
-                self._workers.append(self._start(number))  # one by one: ``kill`` ends those that are started
-
-    def _start(self, number: int) -> subprocess.Popen[bytes]:
-        command = self._jvm(f"worker-{number}", "tlc2.tool.distributed.TLCWorker", *self._network)
-        with self._said(number).open("wb") as said:
-            return subprocess.Popen(
-                [*command, "127.0.0.1"],
-                cwd=self._place,
-                stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+            arguments = [*self._network, "tlc2.tool.distributed.TLCWorker", "127.0.0.1"]
+            for number in range(self._job.processes):  # one by one: ``kill`` ends those that are started
+                with self._said(number).open("wb") as said:
+                    self._workers.append(self._start(f"worker-{number}", arguments, said.fileno()))
 
     def _said(self, number: int) -> Path:
         return self._place / f"worker-{number}.out"
@@ -348,9 +297,7 @@ def _working_copy(job: Job, place: Path) -> Path:
 
 def _options(job: Job, place: Path) -> list[str]:
     options = ["-tool", "-fp", _FINGERPRINT_POLYNOMIAL, "-checkpoint", "0", "-metadir", str(place / "meta")]
-    options += ["-config", f"{job.module}.cfg"]
-    if not job.deadlock:
-        options.append("-deadlock")  # the flag switches the check off
+    options += ["-config", f"{job.module}.cfg", "-deadlock"]  # the flag switches the check off: each run has an end
     if job.processes:
         return options
     options += ["-lncheck", "final"]  # temporal properties once, at the end, not again and again on the way

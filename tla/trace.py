@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rallypoint.tla.modules import flattened
-from rallypoint.tla.tlc import Job, TlcResult, run
+from rallypoint.tla.output import TlcResult
+from rallypoint.tla.tlc import Job, run
 from rallypoint.tla.values import Value, parse, show
 
 MODULE = "MCTrace"

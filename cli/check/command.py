@@ -27,7 +27,8 @@ from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATE
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.tlc import find_jar, find_java, state_graphs
+from rallypoint.tla.tlc import state_graphs
+from rallypoint.tla.toolchain import find_jar, find_java
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.text import Text
@@ -249,11 +250,9 @@ def _compared(config: Config, graph: Graph | None) -> Row:
     what = f"{config.name}: the same graph as the model"
     if graph is None:
         return Row("TLC = model", what, "", NOT_CHECKED, detail="TLC gave no complete graph")
-    difference = compare(graph, spaces.graph(config), "TLC", "model")
+    difference = compare(graph, spaces.graph(config))
     found = f"{len(graph.states):,} states, {graph.edges.total():,} edges"
-    return Row(
-        "TLC = model", what, found, VIOLATED if difference else HOLDS, detail=difference.text() if difference else ""
-    )
+    return Row("TLC = model", what, found, VIOLATED if difference else HOLDS, detail=difference)
 
 
 def _devices(kind: str, nproc: int | None) -> Devices:

@@ -101,8 +101,7 @@ def left_to_tlc(config: Config) -> str:
         config.properties and config.specification == "Spec"
     ):
         return f"specification {config.specification}"
-    others = [name for name in (config.symmetry, config.view, config.constraint) if name]
-    return f"the model knows no {', '.join(others)}" if others else ""
+    return ""
 
 
 def _refuse_if_left(config: Config) -> None:

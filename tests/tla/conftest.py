@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 
 import pytest
 from rallypoint.tla.graph import Graph
-from rallypoint.tla.tlc import Job, Simulation, TlcResult, run_all, state_graph
+from rallypoint.tla.output import TlcResult
+from rallypoint.tla.tlc import Job, Simulation, run_all, state_graph
 from toys import job
 
 
@@ -15,15 +16,13 @@ def _jobs() -> dict[str, Job]:
         it = job(checked=checked)
         return Job(it.spec_dir, it.module, it.cfg, simulation=Simulation(behaviours=5, depth=10, seed=1))
 
-    no_wrap = job(checked="INVARIANT InRange", wraps=False)
     return {
         "holds": job(checked="INVARIANTS InRange NamedRight"),
         "invariant": job(checked="INVARIANTS InRange BelowTwo"),
         "initial state": job(checked="INVARIANT StartsAtOne"),
         "initial property": job(checked="PROPERTY StartsAtOne"),
         "action property": job(checked="PROPERTY NeverDown"),
-        "deadlock": Job(no_wrap.spec_dir, no_wrap.module, no_wrap.cfg, deadlock=True),
-        "dead end": no_wrap,
+        "dead end": job(checked="INVARIANT InRange", wraps=False),
         "lasso": job("FairSpec", "PROPERTIES ReachesMax StaysAtMax"),
         "stuttering": job("Spec", "PROPERTY ReachesMax"),
         "cut": job(checked="CONSTRAINT Small\nINVARIANT InRange"),

@@ -35,8 +35,8 @@ def sides(tmp_path_factory):
 @pytest.mark.ci
 def test_both_sides_are_the_same_graph_with_every_action(sides):
     for config, graph, _ in sides:
-        difference = compare(graph, spaces.graph(config), "TLC", "model")
-        assert difference is None, f"{config.name}: {difference.text()}"
+        difference = compare(graph, spaces.graph(config))
+        assert not difference, f"{config.name}: {difference}"
     listed = {action.removesuffix("(i)") for action in actions(CONFIGS["pause"].source())}
     assert listed - {action for _, graph, _ in sides for _, action, _ in graph.edges} == {"PlainRequest"}
 
@@ -57,7 +57,7 @@ def test_both_sides_say_the_same_of_each_state(sides):
 def test_a_planted_difference_is_found(rule, sides):
     """A rule is off on the model's side alone."""
     planted = ((graph, replace(config, without=(*config.without, rule))) for config, graph, _ in sides)
-    assert any(compare(graph, spaces.graph(config), "TLC", "model") for graph, config in planted)
+    assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 
 SPACES = {
@@ -71,5 +71,5 @@ SPACES = {
 def test_tlc_and_the_model_have_the_same_graph_everywhere(config):
     result, graph = state_graph(config.job(checking=False))
     assert graph is not None, result
-    difference = compare(graph, spaces.graph(config), "TLC", "model")
-    assert difference is None, difference.text()
+    difference = compare(graph, spaces.graph(config))
+    assert not difference, difference

@@ -51,7 +51,7 @@ def twin(moves: Moves = moves, start: tuple[int, int] = START) -> Graph:
 def test_the_dump_is_the_graph(dumped: Callable[[str], Graph]) -> None:
     tlc, python = dumped(""), twin()
     assert (len(tlc.states), tlc.edges.total(), len(tlc.initial)) == (9, 27, 1)
-    assert compare(tlc, python, "TLC", "model") is None
+    assert compare(tlc, python) == ""
     assert tlc == python
 
 
@@ -76,27 +76,25 @@ def test_a_state_too_many_is_found_and_explained() -> None:
     def off_by_one(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
         yield from moves(count, by, 4)
 
-    difference = compare(twin(), twin(off_by_one), "TLC", "model")
-    assert difference is not None
-    assert len(difference.path) == 4
-    text = difference.text()
-    assert text.splitlines()[0] == "Only model has Tick, to: count = 4 (a state that TLC never reaches)"
-    assert "Only in TLC: 0 states and 2 edges. Only in model: 2 states and 8 edges." in text
-    assert "  3. Up: count = 3" in text
-    assert "Enabled there in TLC:\n  * Wrap: count = 0\n" in text
-    assert "Enabled there in model:\n  * Tick: count = 4\n  * Up: count = 4\n  * Up: count = 4, last.by = 2" in text
+    difference = compare(twin(), twin(off_by_one))
+    assert "  4. " not in difference
+    assert difference.splitlines()[0] == "Only model has Tick, to: count = 4 (a state that TLC never reaches)"
+    assert "Only in TLC: 0 states and 2 edges. Only in model: 2 states and 8 edges." in difference
+    assert "  3. Up: count = 3" in difference
+    assert "Enabled there in TLC:\n  * Wrap: count = 0\n" in difference
+    assert (
+        "Enabled there in model:\n  * Tick: count = 4\n  * Up: count = 4\n  * Up: count = 4, last.by = 2" in difference
+    )
 
 
 def test_a_missing_edge_is_found_and_explained() -> None:
     def never_idle(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
         return (move for move in moves(count, by) if move[0] != "Idle" or by == 1)
 
-    difference = compare(twin(), twin(never_idle), "TLC", "model")
-    assert difference is not None
-    assert difference.text().splitlines()[0] == "Only TLC has Idle, to: the same state"
-    assert [action for action, _ in difference.path] == ["", "Up", "Up"]
-    assert difference.path[-1][1] == state(2, 2)
-    assert difference.left_moves - difference.right_moves == Counter({("Idle", state(2, 2)): 2})
+    difference = compare(twin(), twin(never_idle))
+    assert difference.splitlines()[0] == "Only TLC has Idle, to: the same state"
+    assert "  1. Up: count = 1, last.by = 1\n  2. Up: count = 2, last.by = 2\n\n" in difference
+    assert [line for line in difference.splitlines() if "*" in line] == ["  * Idle (2 times): the same state"]
 
 
 def test_an_edge_counted_differently_is_found() -> None:
@@ -105,37 +103,34 @@ def test_an_edge_counted_differently_is_found() -> None:
         if count == 3:
             yield "Wrap", (0, by)
 
-    difference = compare(twin(), twin(twice), "TLC", "model")
-    assert difference is not None
-    assert difference.headline == "model has Wrap 2 times and TLC 1 times, to: count = 0"
-    assert "* Wrap (2 times): count = 0" in difference.text()
+    difference = compare(twin(), twin(twice))
+    assert difference.splitlines()[0] == "model has Wrap 2 times and TLC 1 times, to: count = 0"
+    assert "* Wrap (2 times): count = 0" in difference
 
 
 def test_a_renamed_action_is_found_on_the_shortest_path() -> None:
     def renamed(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
         return (("Tock" if action == "Tick" and count == 1 else action, there) for action, there in moves(count, by))
 
-    difference = compare(twin(), twin(renamed), "TLC", "model")
-    assert difference is not None
-    assert len(difference.path) == 2
-    assert difference.headline == "Only TLC has Tick, to: count = 2"
+    difference = compare(twin(), twin(renamed))
+    assert "  1. " in difference
+    assert "  2. " not in difference
+    assert difference.splitlines()[0] == "Only TLC has Tick, to: count = 2"
 
 
 def test_another_initial_state_is_found() -> None:
-    difference = compare(twin(), twin(start=(0, 1)), "TLC", "model")
-    assert difference is not None
-    assert difference.headline.startswith("Only ")
-    assert "starts in: [count |-> 0, last |-> [by |-> " in difference.headline
-    assert difference.path == ()
+    difference = compare(twin(), twin(start=(0, 1)))
+    assert difference.splitlines()[0].startswith("Only ")
+    assert "starts in: [count |-> 0, last |-> [by |-> " in difference.splitlines()[0]
+    assert "Path" not in difference
 
 
 def test_a_difference_that_nothing_leads_to_is_no_equality() -> None:
     island = (state(7, 7), "Swim", state(7, 8))
     graph = twin()
-    difference = compare(graph, Graph.from_edges(graph.initial, graph.edges + Counter([island])), "TLC", "model")
-    assert difference is not None
-    assert "differ elsewhere" in difference.headline
-    assert "Only in model: 2 states and 1 edges." in difference.text()
+    difference = compare(graph, Graph.from_edges(graph.initial, graph.edges + Counter([island])))
+    assert "differ elsewhere" in difference.splitlines()[0]
+    assert "Only in model: 2 states and 1 edges." in difference
 
 
 # ------------------------------------------------------------------------------------------------- unreadable dumps

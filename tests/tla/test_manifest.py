@@ -10,7 +10,7 @@ import pytest
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.manifest import Config, Counts, Expected, load_manifest, select
-from rallypoint.tla.tlc import DEADLOCK, TEMPORAL, Step, TlcResult
+from rallypoint.tla.output import TEMPORAL, Step, TlcResult
 from rallypoint.tla.values import Fn
 from toys import SPECS
 
@@ -49,28 +49,22 @@ def test_the_cfg_text(tmp_path: Path) -> None:
         + """
 properties = ["Live"]
 constants = { N = -1, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1], Names = [["a"], []] }
-model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }
 specification = "FairSpec"
-view = "V"
-constraint = "C"
-deadlock = true
 """,
     )
     constants = (
         'CONSTANT N = -1\nCONSTANT Owned = FALSE\nCONSTANT Rules = "UPSTREAM"\nCONSTANT Ranks = {0, 1}\n'
-        'CONSTANT Names = {{"a"}, {}}\nCONSTANT Workers = {w1, w2}\nCONSTANT Nobody = Nobody\n'
+        'CONSTANT Names = {{"a"}, {}}\n'
     )
     checked = "INVARIANT TypeOK\nINVARIANT Safe\nPROPERTY Live\n"
-    assert config.cfg() == f"SPECIFICATION FairSpec\n{constants}{checked}VIEW V\nCONSTRAINT C\n"
-    assert config.cfg(checking=False) == f"SPECIFICATION FairSpec\n{constants}VIEW V\nCONSTRAINT C\n"
-    assert config.job().deadlock
-    assert not config.job(checking=False).deadlock
+    assert config.cfg() == f"SPECIFICATION FairSpec\n{constants}{checked}"
+    assert config.cfg(checking=False) == f"SPECIFICATION FairSpec\n{constants}"
 
 
 def test_defaults_are_merged(tmp_path: Path) -> None:
-    defaults = '[defaults]\nview = "V"\nconstants = { A = 1, B = 2 }\n'
-    (config,) = loaded(tmp_path, defaults + ENTRY + 'view = "W"\nconstants = { B = 3 }\n')
-    assert (config.view, config.constants) == ("W", {"A": 1, "B": 3})
+    defaults = '[defaults]\nspecification = "V"\nconstants = { A = 1, B = 2 }\n'
+    (config,) = loaded(tmp_path, defaults + ENTRY + 'specification = "W"\nconstants = { B = 3 }\n')
+    assert (config.specification, config.constants) == ("W", {"A": 1, "B": 3})
 
 
 @pytest.mark.parametrize(
@@ -79,7 +73,7 @@ def test_defaults_are_merged(tmp_path: Path) -> None:
         ("", "no configuration"),
         ("[[config]", "not TOML"),
         ("[config]\n", "config = .* is not of type list"),
-        ("config = [1]\n", "not a list of tables"),
+        ("config = [1]\n", "an item of config = 1 is not of type dict"),
         ("other = 1\n" + ENTRY, "unknown keys: other"),
         (ENTRY + "cores = 4\n", r"unknown keys: cores \(manifest.toml: config 'one'\)"),
         (ENTRY + ENTRY, "of the same name: one"),
@@ -92,14 +86,11 @@ def test_defaults_are_merged(tmp_path: Path) -> None:
         (ENTRY.replace("steps = 1", "steps = true"), "steps = True is not of type int"),
         (ENTRY.replace("steps = 1", "steps = 1, hops = 2"), r"unknown keys: hops \(.*'one', expected\)"),
         (ENTRY.replace('["TypeOK", "Safe"]', "[]"), "nothing to check"),
-        (ENTRY.replace('["TypeOK", "Safe"]', "[1]"), "not a list of texts"),
-        (ENTRY + 'symmetry = "S"\nproperties = ["P"]\n', "symmetry together with properties"),
+        (ENTRY.replace('["TypeOK", "Safe"]', "[1]"), "an item of invariants = 1 is not of type str"),
+        (ENTRY + 'spec_dir = "."\n', "unknown keys: spec_dir"),
         (ENTRY + "constants = { N = 1.5 }\n", "constant N = 1.5"),
         (ENTRY + "constants = { N = '\"' }\n", "constant N = "),
         (ENTRY + "constants = 1\n", "constants = 1 is not of type dict"),
-        (ENTRY + "model_values = { W = [1] }\n", "model value W"),
-        (ENTRY + "deadlock = 1\n", "deadlock = 1 is not of type bool"),
-        (ENTRY.replace('"Safe", steps', '"deadlock", steps'), "violate 'deadlock', which it does not check"),
     ],
 )
 def test_a_manifest_out_of_format_is_one_clear_line(tmp_path: Path, text: str, reason: str) -> None:
@@ -165,8 +156,3 @@ def test_a_lone_liveness_property_gets_its_name(tmp_path: Path) -> None:
     (two,) = loaded(tmp_path, entry.replace('["Safe"]', '["Safe", "Sound"]'))
     assert two.violated(temporal) == TEMPORAL
     assert two.surprises(temporal)
-
-
-def test_an_expected_deadlock(tmp_path: Path) -> None:
-    (config,) = loaded(tmp_path, ENTRY.replace('"Safe", steps', '"deadlock", steps') + "deadlock = true\n")
-    assert config.surprises(replace(VIOLATED, violates=DEADLOCK)) == []

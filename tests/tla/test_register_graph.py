@@ -14,7 +14,8 @@ from rallypoint.spec.register import INVARIANTS, NEVER
 from rallypoint.tla import twin_register as register_twin
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.tlc import TlcResult, run_all, state_graph
+from rallypoint.tla.output import TlcResult
+from rallypoint.tla.tlc import run_all, state_graph
 from rallypoint.tla.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module == register_twin.MODULE}
@@ -46,8 +47,8 @@ def tlc_graph(name: str) -> tuple[TlcResult, Graph]:
 def test_tlc_and_the_model_have_the_same_graph(config: Config) -> None:
     result, left = tlc_graph(config.name)
     right = model_graph(register_twin.model_config(config), register_twin.tla_state)
-    difference = compare(left, right, "TLC", "model")
-    assert difference is None, difference.text()
+    difference = compare(left, right)
+    assert not difference, difference
     counts = config.counts
     assert (counts.states, counts.edges, counts.depth) == (len(left.states), left.edges.total(), result.depth)
 
@@ -56,9 +57,8 @@ def test_a_planted_difference_is_found() -> None:
     config = CONFIGS["register-vanished"]
     _, left = tlc_graph(config.name)
     planted = replace(register_twin.model_config(config), rules=replace(HARDENED, read_back=False))
-    difference = compare(left, model_graph(planted, register_twin.tla_state), "TLC", "model")
-    assert difference is not None
-    assert "c[" in difference.headline
+    difference = compare(left, model_graph(planted, register_twin.tla_state))
+    assert "c[" in difference.splitlines()[0]
 
 
 @pytest.mark.ci

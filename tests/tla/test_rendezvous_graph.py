@@ -12,7 +12,8 @@ from rallypoint.tla import twin_etcd as twin
 from rallypoint.tla import twin_etcd3
 from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.tlc import TlcResult, run_all, state_graph, state_graphs
+from rallypoint.tla.output import TlcResult
+from rallypoint.tla.tlc import run_all, state_graph, state_graphs
 from rallypoint.tla.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES + twin_etcd3.MODULES}
@@ -44,8 +45,8 @@ def sampled() -> Mapping[str, tuple[TlcResult, Graph]]:
 
 
 def judge(config: Config, result: TlcResult, graph: Graph) -> None:
-    difference = compare(graph, spaces.graph(config), "TLC", "model")
-    assert difference is None, difference.text()
+    difference = compare(graph, spaces.graph(config))
+    assert not difference, difference
     assert graph.edges.total() == result.edges
     if config.expected.verdict == "holds":
         pinned = config.counts
@@ -74,9 +75,8 @@ def test_a_planted_difference_is_found(
     """Another rule, or another formula, on the model's side alone."""
     right = twin.model_config(CONFIGS[name])
     wrong = ModelConfig(without(right.rules, *planted.values()), right.workers, right.budget)
-    difference = compare(sampled[name][1], model_graph(wrong, twin.tla_state, specification), "TLC", "model")
-    assert difference is not None
-    assert difference.path
+    difference = compare(sampled[name][1], model_graph(wrong, twin.tla_state, specification))
+    assert "Path to the last common state" in difference
 
 
 @pytest.mark.slow

@@ -94,8 +94,8 @@ def sides(tmp_path_factory):
 def test_both_sides_are_the_same_graph(module, least, sides):
     assert len(sides(module)) >= least
     for config, graph, _ in sides(module):
-        difference = compare(graph, spaces.graph(replace(config, specification="Spec")), "TLC", "model")
-        assert difference is None, f"{config.name}: {difference.text()}"
+        difference = compare(graph, spaces.graph(replace(config, specification="Spec")))
+        assert not difference, f"{config.name}: {difference}"
 
 
 @pytest.mark.ci
@@ -105,7 +105,7 @@ def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
     planted = (
         (graph, replace(it, constants={**it.constants, "Rules": rules})) for it, graph, _ in sides("Rendezvous3")
     )
-    assert any(compare(graph, spaces.graph(config), "TLC", "model") for graph, config in planted)
+    assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 
 def agreed(module, sides, standing):

@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.tlc import DEADLOCK, TEMPORAL, Progress, TlcResult, run, run_all
+from rallypoint.tla.output import TEMPORAL, Progress, TlcResult
+from rallypoint.tla.tlc import run, run_all
 from rallypoint.tla.values import parse
 from toys import SPECS, job
 
@@ -81,8 +82,7 @@ def test_a_violated_action_property_has_its_name(runs: Runs) -> None:
     assert [step.state["count"] for step in result.trace] == [0, 1, 2, 3, 0]
 
 
-def test_a_deadlock_counts_only_when_asked_for(runs: Runs) -> None:
-    assert (runs["deadlock"].verdict, runs["deadlock"].violates, runs["deadlock"].steps) == ("violated", DEADLOCK, 3)
+def test_the_end_of_a_run_is_no_violation(runs: Runs) -> None:
     assert runs["dead end"].verdict == "holds"
 
 
