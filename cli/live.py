@@ -16,12 +16,12 @@ from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.json_file import file_option
 from rallypoint.live import kills, network, walks
 from rallypoint.live.coverage import Coverage
+from rallypoint.live.faults import FAULTS
 from rallypoint.live.machine import find
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import Jobs
 from rallypoint.live.machine.script import KINDS, UPSTREAM
 from rallypoint.live.paths import UNPLAYABLE
-from rallypoint.live.scenes import IMPLEMENTATION_FAULTS
 from rallypoint.live.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
@@ -60,7 +60,7 @@ PARTS: Mapping[str, Part] = {
     "walks": Part("the model's own runs, step by step", OWN, walks.play_profile),
     "mutants": Part(
         "planted faults: a judge refuses each",
-        dict.fromkeys(("nightly", "deep"), tuple(IMPLEMENTATION_FAULTS)),
+        dict.fromkeys(("nightly", "deep"), tuple(FAULTS)),
         lambda names, *_: kills.play_faults(names, wide_console()),
     ),
 }

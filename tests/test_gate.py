@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -11,7 +12,8 @@ import pytest
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd_http import Access, Answer, EtcdHttp, EtcdUnavailable
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.gate import Gate, Mode, step_of
+from rallypoint.live.gate import Gate, Held, is_watch
+from rallypoint.live.machine.etcd import step_of
 from rallypoint.live.proxy import Exchange
 from rallypoint.model.errors import UnusableError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
@@ -24,15 +26,36 @@ UPSTREAM = "upstream"
 OURS = "ours"
 
 
+class Kept(Gate):
+    """The test is the keeper of what goes to keys."""
+
+    def __init__(self, upstream: tuple[str, int], *, hold_watches: bool = False) -> None:
+        self._arrivals = queue.SimpleQueue[Held]()
+        self._hold_watches = hold_watches
+        super().__init__(upstream, self._arrived)
+
+    def _arrived(self, held: Held) -> None:
+        if held.exchange.key and (self._hold_watches or not is_watch(held.exchange)):
+            self._arrivals.put(held)
+        else:
+            held.release()
+
+    def await_request(self, timeout: float = 10) -> Held:
+        return self._arrivals.get(timeout=timeout)
+
+    def await_reply(self, held: Held, timeout: float = 10) -> int | None:
+        return self.await_seen(lambda one: one.number == held.exchange.number and bool(one.status), timeout).status
+
+
 @pytest.fixture
-def gate(etcd_server: EtcdServer) -> Iterator[Gate]:
+def gate(etcd_server: EtcdServer) -> Iterator[Kept]:
     """A gate before the shared etcd."""
-    with Gate(("127.0.0.1", etcd_server.get_port())) as one:
+    with Kept(("127.0.0.1", etcd_server.get_port())) as one:
         yield one
 
 
 @pytest.fixture
-def behind(gate: Gate) -> Iterator[EtcdHttp]:
+def behind(gate: Kept) -> Iterator[EtcdHttp]:
     """A client behind the gate."""
     connection = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=10)
     yield connection
@@ -69,25 +92,25 @@ def value_of(http: EtcdHttp, key: str) -> str | None:
     return reply.node.value if isinstance(reply, Answer) else None
 
 
-def test_held_until_released(gate: Gate, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_held_until_released(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     held = gate.await_request()
-    assert (held.method, held.key, held.form) == ("PUT", prefix, {"value": "x"})
+    assert (held.exchange.method, held.exchange.key, held.exchange.form) == ("PUT", prefix, {"value": "x"})
     assert value_of(http, prefix) is None
     held.release()
-    assert held.await_reply() == 201
+    assert gate.await_reply(held) == 201
     assert isinstance(doing.done(), Answer)
     assert value_of(http, prefix) == "x"
 
 
-def test_dropped_reply_is_carried_out(gate: Gate, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_dropped_reply_is_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     gate.await_request().release(drop_reply=True)
     assert isinstance(doing.done(), EtcdUnavailable)
     assert value_of(http, prefix) == "x"
 
 
-def test_refused_is_not_carried_out(gate: Gate, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_refused_is_not_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     held = gate.await_request()
     held.refuse()
@@ -96,18 +119,18 @@ def test_refused_is_not_carried_out(gate: Gate, behind: EtcdHttp, http: EtcdHttp
     assert value_of(http, prefix) is None
 
 
-def test_denied_is_final(gate: Gate, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_denied_is_final(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     gate.await_request()
-    gate.set_mode(Mode.DENY)
+    gate.hand_to(Held.deny)
     assert isinstance(doing.done(), UnusableError)
     assert isinstance(put(behind, prefix, "y").done(), UnusableError)
-    gate.set_mode(Mode.PASS)
+    gate.hand_to(Held.release)
     assert isinstance(put(behind, prefix, "z").done(), Answer)
     assert value_of(http, prefix) == "z"
 
 
-def test_who_has_given_up_is_not_served_later(gate: Gate, etcd_server: EtcdServer, http: EtcdHttp, prefix: str) -> None:
+def test_who_has_given_up_is_not_served_later(gate: Kept, etcd_server: EtcdServer, http: EtcdHttp, prefix: str) -> None:
     hasty = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=0.2)
     doing = put(hasty, prefix, "x")
     held = gate.await_request()
@@ -115,11 +138,11 @@ def test_who_has_given_up_is_not_served_later(gate: Gate, etcd_server: EtcdServe
     hasty.close()
     held.release()
     with pytest.raises(TimeoutError):
-        held.await_reply(0.2)
+        gate.await_reply(held, 0.2)
     assert value_of(http, prefix) is None
 
 
-def test_renewals_and_watches_pass(gate: Gate, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_renewals_and_watches_pass(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     deadline = time.monotonic() + 10
     made = http.call("PUT", prefix, {"value": "x", "ttl": "60"}, deadline)
     watch = Doing(lambda: behind.watch(prefix, made.index + 2, deadline, recursive=False))
@@ -130,16 +153,16 @@ def test_renewals_and_watches_pass(gate: Gate, behind: EtcdHttp, http: EtcdHttp,
     event = watch.done()
     assert isinstance(event, Answer)
     assert event.node.value == "y"
-    with pytest.raises(TimeoutError):
+    with pytest.raises(queue.Empty):
         gate.await_request(0.05)
 
 
 def test_watches_are_held_on_request(etcd_server: EtcdServer, prefix: str) -> None:
-    with Gate(("127.0.0.1", etcd_server.get_port()), hold_watches=True) as gate:
+    with Kept(("127.0.0.1", etcd_server.get_port()), hold_watches=True) as gate:
         behind = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)))
         watch = Doing(lambda: behind.watch(prefix, 1, time.monotonic() + 10, recursive=False))
         held = gate.await_request()
-        assert held.step == "watch"
+        assert is_watch(held.exchange)
         held.release()
         gate.cut()
         assert isinstance(watch.done(), EtcdUnavailable | None)
@@ -147,7 +170,7 @@ def test_watches_are_held_on_request(etcd_server: EtcdServer, prefix: str) -> No
 
 
 def test_close_frees_all(etcd_server: EtcdServer, prefix: str) -> None:
-    gate = Gate(("127.0.0.1", etcd_server.get_port()))
+    gate = Kept(("127.0.0.1", etcd_server.get_port()))
     clients = [EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),))) for _ in range(4)]
     doings = [put(client, prefix, "x") for client in clients]
     for _ in doings:
@@ -163,7 +186,7 @@ def test_close_frees_all(etcd_server: EtcdServer, prefix: str) -> None:
 class Meeting(Doing):
     """One worker, alone in its job, that meets behind the gate."""
 
-    def __init__(self, kind: str, gate: Gate, run_id: str) -> None:
+    def __init__(self, kind: str, gate: Kept, run_id: str) -> None:
         self._parameters = RendezvousParameters(
             backend="etcd",
             endpoint=f"127.0.0.1:{gate.port}",
@@ -192,15 +215,15 @@ class Meeting(Doing):
 
 @pytest.mark.parametrize("kind", [OURS, UPSTREAM])
 def test_a_whole_rendezvous_step_by_step(kind: str, etcd_server: EtcdServer, prefix: str) -> None:
-    with Gate(("127.0.0.1", etcd_server.get_port())) as gate:
+    with Kept(("127.0.0.1", etcd_server.get_port())) as gate:
         doing = Meeting(kind, gate, prefix.rpartition("/")[2])
         steps: list[str] = []
         deadline = time.monotonic() + 30
         while "confirm" not in steps and time.monotonic() < deadline:
             held = gate.await_request()
-            steps.append(held.step)
+            steps.append(step_of(held.exchange))
             held.release()
-        gate.set_mode(Mode.PASS)
+        gate.hand_to(Held.release)
         info = doing.done()
         assert (info.rank, info.world_size) == (0, 1)
         doing.end()
@@ -212,18 +235,18 @@ def test_a_whole_rendezvous_step_by_step(kind: str, etcd_server: EtcdServer, pre
 def test_a_lost_reply_comes_back_as_the_same_request(
     kind: str, etcd_server: EtcdServer, http: EtcdHttp, prefix: str
 ) -> None:
-    with Gate(("127.0.0.1", etcd_server.get_port())) as gate:
+    with Kept(("127.0.0.1", etcd_server.get_port())) as gate:
         doing = Meeting(kind, gate, prefix.rpartition("/")[2])
         takes_a_place = "join" if kind == UPSTREAM else "publish"
-        while (held := gate.await_request()).step != takes_a_place:
+        while step_of((held := gate.await_request()).exchange) != takes_a_place:
             held.release()
         held.release(drop_reply=True)
         again = gate.await_request()
-        assert (again.step, again.form) == (takes_a_place, held.form)
+        assert (step_of(again.exchange), again.exchange.form) == (takes_a_place, held.exchange.form)
         again.release()
-        assert again.await_reply() == 412  # compare failed: its own success stands in the way
-        http.call("PUT", held.key, {"value": '{"status": "closed"}'}, time.monotonic() + 10)
-        gate.set_mode(Mode.PASS)
+        assert gate.await_reply(again) == 412  # compare failed: its own success stands in the way
+        http.call("PUT", held.exchange.key, {"value": '{"status": "closed"}'}, time.monotonic() + 10)
+        gate.hand_to(Held.release)
         assert isinstance(doing.done(), RendezvousClosedError)
         doing.end()
 
@@ -232,9 +255,8 @@ def test_steps_are_named() -> None:
     def step(method: str, form: dict[str, str], key: str = "/r/active_version") -> str:
         return step_of(Exchange(0, method, "/v2/keys" + key, key, form))
 
-    assert step("GET", {}) == "read"
-    assert step("DELETE", {"prevValue": "{}"}) == "destroy"
+    assert step("GET", {}) == "GET active_version"
+    assert step("DELETE", {"prevValue": "{}"}) == "DELETE active_version"
     assert step("PUT", {"prevValue": '{"status":"setup"}', "value": '{"status":"closed"}'}) == "close"
     assert step("PUT", {"prevValue": "no document", "value": "x"}) == "write"
-    assert step("PUT", {"refresh": "true", "ttl": "1"}) == "renew"
     assert step("PUT", {"value": "0"}, "/r/version_counter") == "PUT version_counter"

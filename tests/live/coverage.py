@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
-from itertools import pairwise
 from pathlib import Path
 
 from rallypoint.live.record import MEET, Attempt, History, Record
@@ -21,7 +20,6 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd.system import Step
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Rules, Worker
-from rallypoint.model.explorer import Code
 from rallypoint.model.walks import Graph
 
 
@@ -35,13 +33,12 @@ class Row:
     behind: int = 0
 
 
-def kind(action: str, before: Worker | None, after: Worker | None) -> str:
-    """The kind of a step of one worker (None: of the environment)."""
-    if before is None or after is None:
-        return action
-    if action == "LoseReply":
-        return f"{action} of {system.LINES[before.pc].action}"
-    return f"{action} > {after.pc}"
+def _kind(step: Step) -> str:
+    """A lost reply leaves its worker as it is."""
+    if step.slot is None:
+        return step.action
+    line = step.state.workers[step.slot].pc
+    return f"LoseReply of {system.LINES[line].action}" if step.action == "LoseReply" else f"{step.action} > {line}"
 
 
 @dataclass(slots=True)
@@ -57,12 +54,9 @@ class Coverage:
         whole = sum(row.transitions for row in self.rows.values())
         return sum(row.seen for row in self.rows.values()) / whole if whole else 0.0
 
-    def add_steps(self, workers: Sequence[Sequence[Worker]], steps: Sequence[Step]) -> None:
-        """A walk: the workers before the first step and after each of ``steps``."""
-        for (before, after), step in zip(pairwise(workers), steps, strict=False):
-            slot = step.slot
-            moved = (None, None) if slot is None else (before[slot], after[slot])
-            self.kinds[kind(step.action, *moved)] += 1
+    def add_steps(self, steps: Iterable[Step]) -> None:
+        """Those of a walk."""
+        self.kinds.update(map(_kind, steps))
 
     def add_histories(self, rules: Rules, histories: Iterable[History]) -> None:
         """A recorded run of the live property run, which the replay has accepted."""
@@ -140,29 +134,15 @@ class Coverage:
             yield f"  {left['behind']} transitions are only behind those"
 
 
-def possible_kinds(graphs: Iterable[Graph], avoid: Iterable[str] = ()) -> set[str]:
+def possible_kinds(graphs: Iterable[Graph], avoid: Collection[str]) -> set[str]:
     """The kinds of all steps in these graphs, but for the actions in ``avoid``."""
-    avoided = set(avoid)
-    found: set[str] = set()
-    for graph in graphs:
-        for code in graph.reachable(avoided):
-            before = graph.explorer.decode(code).workers
-            for step in graph.transitions.get(code, ()):
-                if step.action == "LoseReply":
-                    found.update(_lost_replies(graph, code))
-                elif step.action not in avoided:
-                    after = graph.explorer.decode(step.target).workers
-                    moved = next((pair for pair in zip(before, after, strict=True) if pair[0] != pair[1]), (None, None))
-                    found.add(kind(step.action, *moved))
-    return found
-
-
-def _lost_replies(graph: Graph, code: Code) -> Iterator[str]:
-    """A lost reply leaves its worker as it is, so the states alone do not tell whose it was."""
-    state = graph.explorer.decode(code)
-    for step in system.steps(graph.explorer.config, state):
-        if step.action == "LoseReply" and step.slot is not None:
-            yield kind(step.action, state.workers[step.slot], state.workers[step.slot])
+    return {
+        _kind(step)
+        for graph in graphs
+        for code in graph.reachable(avoid)
+        for step in system.steps(graph.explorer.config, graph.explorer.decode(code))
+        if step.action not in avoid
+    }
 
 
 def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
@@ -174,8 +154,8 @@ def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
         elif isinstance(item, Record) and item.kind == MEET and worker is not None and worker.pc in system.LINES:
             event, ready = asking(rules, worker, item.request) or (None, worker)
             if event is not None:
-                yield kind(event, worker, ready)
+                yield f"{event} > {ready.pc}"
             worker = ready
             if item.reply is not None:
                 worker = machine.step(rules, ready, item.reply)
-                yield kind(system.LINES[ready.pc].action, ready, worker)
+                yield f"{system.LINES[ready.pc].action} > {worker.pc}"

@@ -6,10 +6,10 @@ Each is a change in the worker's process only, below what records and judges.
 from __future__ import annotations
 
 import contextlib
-import functools
+import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, TypeAlias
 from unittest import mock
 
@@ -19,111 +19,118 @@ from rallypoint.impl.dynamic_run import DynamicRendezvous
 from rallypoint.impl.etcd3_run import Etcd3Rendezvous
 from rallypoint.impl.etcd_client import EtcdV2
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
+from rallypoint.impl.etcd_run import Driver
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3.store import Created
 from rallypoint.model.job import Standing
 
-Met: TypeAlias = tuple[str, int, int]
+Fault: TypeAlias = list[tuple[Any, str, Callable[..., Any]]]
+"""Classes or modules, each with the name of one of its functions, and what stands in for that."""
 RUNS: tuple[Any, ...] = (EtcdRendezvous, Etcd3Rendezvous, DynamicRendezvous)
 
 
-def _returning(change: Callable[[Met], Met]) -> AbstractContextManager[Any]:
+def _around(kind: type, name: str, wrong: Callable[..., Any]) -> Fault:
+    """``wrong`` is called in the place of a method: with that method, bound, and its arguments."""
+    right = getattr(kind, name)
+    return [(kind, name, lambda self, *given: wrong(partial(right, self), *given))]
+
+
+def _returning(change: Callable[[str, int, int], tuple[str, int, int]]) -> Fault:
     """Whoever meets is told something else, in every protocol."""
-    patches = contextlib.ExitStack()
-    for kind in RUNS:
-        meet: Any = kind._meet
-        wrong = functools.partialmethod(lambda self, meet: change(meet(self)), meet)
-        patches.enter_context(mock.patch.object(kind, "_meet", wrong))
-    return patches
+    return [part for kind in RUNS for part in _around(kind, "_meet", lambda meet: change(*meet()))]
 
 
-def ranks_rotated() -> AbstractContextManager[Any]:
-    """Everybody gets its neighbour's rank: a consistent lie, which only the model can tell."""
-    return _returning(lambda met: (met[0], (met[1] + 1) % met[2], met[2]))
-
-
-def rank_always_zero() -> AbstractContextManager[Any]:
-    """Everybody is rank 0."""
-    return _returning(lambda met: (met[0], 0, met[2]))
-
-
-def never_renewed() -> AbstractContextManager[Any]:
-    """The keeper never renews a lease."""
-    return mock.patch.object(leases.LeaseKeeper, "_renew", return_value=60.0)
-
-
-def confirm_skipped() -> AbstractContextManager[Any]:
-    """A confirmation is taken for done without having been sent."""
-    perform = EtcdV2.perform
-
-    def wrong(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
-        if isinstance(request, etcd.Cas) and (docs.FROZEN in request.prev and "alive_" in request.value):
-            return etcd.Done(request.value)
-        return perform(self, request, deadline)
-
-    return mock.patch.object(EtcdV2, "perform", wrong)
-
-
-def compare_dropped() -> AbstractContextManager[Any]:
-    """Compare-and-swap writes whatever the key holds: late, so that somebody else has written meanwhile."""
-    perform, write = EtcdV2.perform, Register._write
-
-    def over_v2(self: EtcdV2, request: etcd.Request, deadline: float) -> etcd.Reply | None:
-        if isinstance(request, etcd.Cas):
-            time.sleep(0.5)
-            request = etcd.Put(request.key, request.value, request.ttl)
-        return perform(self, request, deadline)
-
-    patches, always = contextlib.ExitStack(), etcd3_client._compare(Created("/no such key", 0))
-    patches.enter_context(mock.patch.object(EtcdV2, "perform", over_v2))
-    patches.enter_context(mock.patch.object(etcd3_client, "_compare", return_value=always))
-    patches.enter_context(mock.patch.object(Register, "_write", lambda *asked: write(*asked) or write(*asked)))
-    return patches
-
-
-def _answering(method: str, answer: object) -> AbstractContextManager[Any]:
+def _answering(method: str, answer: object) -> Fault:
     """A method does nothing but answer, in every protocol."""
-    patches = contextlib.ExitStack()
-    for kind in RUNS:
-        patches.enter_context(mock.patch.object(kind, method, return_value=answer))
-    return patches
+    return [(kind, method, lambda *_, **__: answer) for kind in RUNS]
 
 
-def never_told() -> AbstractContextManager[Any]:
-    """A member is never told to meet again."""
-    return _answering("standing", Standing(0, False, ""))
+def _unsent(kind: type, picks: Callable[[Any], bool] = lambda _: True) -> Fault:
+    """These requests are taken for done, and never sent."""
+
+    def wrong(perform: Any, request: etcd.Request, deadline: float) -> Any:
+        picked = isinstance(request, kind) and picks(request)
+        return etcd.Done(getattr(request, "value", None)) if picked else perform(request, deadline)
+
+    return _around(EtcdV2, "perform", wrong)
 
 
-def never_left() -> AbstractContextManager[Any]:
-    """Who leaves keeps its lease alive."""
-    return _answering("leave", None)
+def _writes(request: etcd.Cas, status: str, before: str = "") -> bool:
+    if request.prev == request.value or "status" not in request.value:
+        return False
+    return docs.parse(request.value).status == status and before in ("", docs.parse(request.prev).status)
 
 
-def always_closed() -> AbstractContextManager[Any]:
-    """Every run is said to be closed."""
-    return _answering("is_closed", True)
+def _uncompared(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    if isinstance(request, etcd.Cas):
+        time.sleep(0.5)  # so that somebody else has written meanwhile
+        request = etcd.Put(request.key, request.value, request.ttl)
+    return perform(request, deadline)
 
 
-def never_closed() -> AbstractContextManager[Any]:
-    """No run is said to be closed."""
-    return _answering("is_closed", False)
+def _refusal_ignored(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    reply = perform(request, deadline)
+    refused = reply == etcd.Failed(etcd.COMPARE_FAILED)
+    return etcd.Done(request.value) if refused and isinstance(request, etcd.Cas) else reply
 
 
-FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {
-    fault.__name__: fault
-    for fault in (
-        *(ranks_rotated, rank_always_zero, never_renewed, confirm_skipped, compare_dropped, never_told),
-        *(never_left, always_closed, never_closed),
-    )
+def _without_ttl(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    if isinstance(request, etcd.Put | etcd.Refresh):
+        request = etcd.Put(request.key, getattr(request, "value", "renewed"))
+    return perform(request, deadline)
+
+
+def _renewed_once(renew: Any, *lease: Any) -> float:
+    renew(*lease)
+    return 60.0
+
+
+_ALWAYS = etcd3_client._compare(Created("/no such key", 0))
+FAULTS: dict[str, Fault] = {
+    # A consistent lie, which only the model can tell.
+    "ranks_rotated": _returning(lambda version, rank, world: (version, (rank + 1) % world, world)),
+    "rank_always_zero": _returning(lambda version, rank, world: (version, 0, world)),
+    "never_renewed": _around(leases.LeaseKeeper, "_renew", lambda *_: 60.0),
+    "confirm_skipped": _unsent(etcd.Cas, lambda request: docs.FROZEN in request.prev and "alive_" in request.value),
+    "compare_dropped": [
+        *_around(EtcdV2, "perform", _uncompared),
+        (etcd3_client, "_compare", lambda _: _ALWAYS),
+        *_around(Register, "_write", lambda write, *asked: write(*asked) or write(*asked)),
+    ],
+    "never_told": _answering("standing", Standing(0, False, "")),
+    "never_left": _answering("leave", None),
+    "always_closed": _answering("is_closed", True),
+    "never_closed": _answering("is_closed", False),
+    "deadline_ignored": _around(Driver, "run", lambda run, worker, deadline, *rest: run(worker, deadline + 60, *rest)),
+    "world_too_large": _returning(lambda version, rank, world: (version, rank, world + 1)),
+    "old_version_returned": _returning(lambda version, rank, world: (str(int(version) - 1), rank, world)),
+    "counter_not_written": _unsent(etcd.Cas, lambda request: request.key.endswith("counter")),
+    "refusal_ignored": _around(EtcdV2, "perform", _refusal_ignored),
+    "leave_skipped": _unsent(etcd.Delete),
+    "lease_not_written": _unsent(etcd.Put),
+    "lease_without_ttl": _around(EtcdV2, "perform", _without_ttl),
+    "announcement_skipped": _unsent(etcd.Cas, lambda request: _writes(request, docs.FINAL, docs.FINAL)),
+    "close_skipped": _unsent(etcd.Cas, lambda request: _writes(request, docs.CLOSED)),
+    "told_for_nothing": _around(leases.LeaseKeeper, "_renew", _renewed_once),
+    "last_call_skipped": _around(Driver, "run", lambda run, worker, deadline, _, note: run(worker, deadline, 0, note)),
 }
 
 
 @contextlib.contextmanager
 def planted(name: str | None) -> Iterator[None]:
     """With the named fault in this process; None: without any. KeyError for an unknown name."""
-    if name is None:
+    with contextlib.ExitStack() as patches:
+        for part in [] if name is None else FAULTS[name]:
+            patches.enter_context(mock.patch.object(*part))
         yield
-        return
-    with FAULTS[name]():
+
+
+@contextlib.contextmanager
+def unlogged() -> Iterator[None]:
+    """For workers in this process: faults are noisy."""
+    logging.disable(logging.CRITICAL)
+    try:
         yield
+    finally:
+        logging.disable(logging.NOTSET)

@@ -1,7 +1,7 @@
 """The kill table: faults are planted, and it says which judge refuses each.
 
 May live here: which mutants are played, and the table. Must not live here: the mutants (``trace_mutants.py``,
-``scenes.py``) or the judges.
+``faults.py``) or the judges.
 
 Columns: what the callers saw (invariants on what was returned, calls that end within their bounds), the model's replay,
 TLC.
@@ -9,7 +9,6 @@ TLC.
 
 from __future__ import annotations
 
-import logging
 import secrets
 import tempfile
 from collections.abc import Iterable, Sequence
@@ -17,8 +16,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.faults import planted, unlogged
 from rallypoint.live.record import History
-from rallypoint.live.scenes import Scene, planted
+from rallypoint.live.scenes import Scene
 from rallypoint.live.trace_file import Run
 from rallypoint.live.trace_judge import Judged, Judgement, judge_runs
 from rallypoint.live.trace_mutants import mutants
@@ -107,13 +107,9 @@ def play_faults(names: Sequence[str], console: Console) -> str:
     The verdict is "violated" if a mutant is alive, or if the job without a fault is refused; "not checked" if a judge
     could not judge.
     """
-    logging.disable(logging.CRITICAL)  # faults are noisy
-    try:
-        with EtcdServer() as server, tempfile.TemporaryDirectory(prefix="rallypoint-kills-") as folder:
-            kills, runs = implementation_kills(server, Path(folder), [None, *names])
-            of_traces = trace_kills(runs[0])
-    finally:
-        logging.disable(logging.NOTSET)
+    with unlogged(), EtcdServer() as server, tempfile.TemporaryDirectory(prefix="rallypoint-kills-") as folder:
+        kills, runs = implementation_kills(server, Path(folder), [None, *names])
+    of_traces = trace_kills(runs[0])
     console.print(table("faults in the implementation", kills))
     console.print(table("changes to a recorded run", of_traces))
     mutated = [*kills[1:], *of_traces]

@@ -15,9 +15,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import TYPE_CHECKING, TypeAlias
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from httptools import HttpParserError, HttpRequestParser, HttpResponseParser
 from rallypoint.impl.etcd_server import find_free_port
 
 if TYPE_CHECKING:
@@ -71,14 +73,15 @@ def is_any(exchange: Exchange) -> bool:
 class _Rule:
     fault: Fault
     when: Predicate
-    skip: int
-    left: int
+    turns: range  # of the requests for which that holds
     seconds: float
     gate: threading.Event = field(default_factory=threading.Event)
+    turn: int = 0
 
-
-class _ClosedError(Exception):
-    """The other side has closed."""
+    def picks(self, exchange: Exchange) -> bool:
+        fits = self.turn + 1 < self.turns.stop and bool(self.when(exchange))
+        self.turn += fits
+        return fits and self.turn in self.turns
 
 
 class FaultProxy:
@@ -114,7 +117,7 @@ class FaultProxy:
         ``seconds``: how long a delay lasts at most. Returns its gate: set it to let go at once what is delayed.
         Of several rules the first that still has something to do decides.
         """
-        rule = _Rule(fault, when, nth - 1, times, seconds)
+        rule = _Rule(fault, when, range(nth, nth + times), seconds)
         with self._changed:
             self._rules.append(rule)
         return rule.gate
@@ -130,15 +133,10 @@ class FaultProxy:
         Raises TimeoutError.
         """
         with self._changed:
-            found: list[Exchange] = []
-
-            def there() -> bool:
-                found[:] = [one for one in self._seen if when(one)]
-                return bool(found)
-
-            if not self._changed.wait_for(there, timeout):
+            found = self._changed.wait_for(lambda: next(filter(when, self._seen), None), timeout)
+            if found is None:
                 raise TimeoutError(f"no such request among the {len(self._seen)} that came in")
-            return found[0]
+            return found
 
     def cut(self) -> None:
         """Close all connections; new ones are welcome."""
@@ -162,12 +160,8 @@ class FaultProxy:
 
     def admit(self) -> None:
         """Listen (again) on the same port."""
-        if self._listener is not None or self._closing.is_set():
-            return
-        listener = socket.socket()
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind((self.host, self.port))
-        self._listen(listener)
+        if self._listener is None and not self._closing.is_set():
+            self._listen(socket.create_server((self.host, self.port)))
 
     def _listen(self, listener: socket.socket) -> None:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for ``admit`` after ``refuse``
@@ -234,8 +228,9 @@ class FaultProxy:
                 if isinstance(decided, bytes):
                     client.sendall(decided)
                     continue
-                if decided is Fault.DROP_REQUEST or (rule is not None and rule.fault is Fault.DROP_REQUEST):
+                if Fault.DROP_REQUEST in (decided, exchange.fault):
                     return
+                exchange = replace(exchange, fault=decided or exchange.fault)
                 if rule is not None and rule.fault is Fault.DELAY_REQUEST:
                     rule.gate.wait(rule.seconds)
                 if server is None:
@@ -249,24 +244,31 @@ class FaultProxy:
                 late = rule is not None and rule.fault is not Fault.DELAY_REPLY
                 status, reply = self._reply(exchange, _Reader(server, None if late else client))
                 self._update(exchange, status, reply)
-                if decided is Fault.DROP_REPLY or (rule is not None and rule.fault is Fault.DROP_REPLY):
+                if exchange.fault is Fault.DROP_REPLY:
                     return
                 if rule is not None and rule.fault is Fault.DELAY_REPLY:
                     rule.gate.wait(rule.seconds)
                 client.sendall(reply)
-        except (OSError, _ClosedError):
+        except (OSError, HttpParserError):
             pass
         finally:
             self._drop(client, server)
 
     def _request(self, reader: _Reader, server: socket.socket | None) -> tuple[bytes, Exchange]:
         """The client's next one: as it came, and as it is shown."""
-        request = reader.message()
-        return request, _read_request(request)
+        request = reader.message(HttpRequestParser)
+        head, _, body = request.partition(b"\r\n\r\n")
+        method, target, _ = head.decode("latin-1").split(" ", 2)
+        address = urlsplit(target)
+        form = dict(parse_qsl(address.query, keep_blank_values=True))
+        form.update(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
+        path = unquote(address.path)
+        key = path.removeprefix("/v2/keys") if path.startswith("/v2/keys") else ""
+        return request, Exchange(0, method, path, key, form, body=body)
 
     def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
         """The server's, after its status."""
-        reply = reader.message()
+        reply = reader.message(HttpResponseParser)
         return int(reply.split(b" ", 2)[1]), reply
 
     def _drop(self, *sockets: socket.socket | None) -> None:
@@ -291,20 +293,10 @@ class FaultProxy:
         """
         return None
 
-    def _record(self, request: Exchange | bytes) -> tuple[Exchange, _Rule | None]:
+    def _record(self, exchange: Exchange) -> tuple[Exchange, _Rule | None]:
         with self._changed:
-            exchange = replace(
-                _read_request(request) if isinstance(request, bytes) else request, number=len(self._seen)
-            )
-            rule = None
-            for one in self._rules:
-                if one.left and one.when(exchange):
-                    if one.skip:
-                        one.skip -= 1
-                        continue
-                    one.left -= 1
-                    rule = one
-                    break
+            exchange = replace(exchange, number=len(self._seen))
+            rule = next((one for one in self._rules if one.picks(exchange)), None)
             exchange = replace(exchange, fault=rule.fault if rule else None)
             self._seen.append(exchange)
             self._changed.notify_all()
@@ -317,37 +309,22 @@ class FaultProxy:
 
 
 class _Reader:
-    """Reads whole HTTP messages from a socket; gives up when the ``partner`` socket closes."""
+    """Reads from a socket. Raises ConnectionError when that is closed, or the ``partner`` socket is."""
 
     def __init__(self, sock: socket.socket, partner: socket.socket | None = None) -> None:
         self.sock = sock
         self._partner = partner
         self.buffer = b""
 
-    def message(self) -> bytes:
-        """Head and body as they came, or _ClosedError."""
-        head = self.until(b"\r\n\r\n")
-        headers = {
-            name.strip().lower(): value.strip().lower()
-            for name, _, value in (line.partition(b":") for line in head.split(b"\r\n")[1:])
-        }
-        if headers.get(b"transfer-encoding") == b"chunked":
-            return head + self._chunks()
-        return head + self.exactly(int(headers.get(b"content-length", b"0")))
-
-    def _chunks(self) -> bytes:
-        body = b""
-        while True:
-            line = self.until(b"\r\n")
-            size = int(line.split(b";")[0], 16)
-            body += line
-            if size == 0:
-                break
-            body += self.exactly(size + 2)
-        while line != b"\r\n":  # trailers, and the empty line after them
-            line = self.until(b"\r\n")
-            body += line
-        return body
+    def message(self, parser: Any) -> bytes:
+        """One of HTTP, as it came. No client here sends the next before it has its reply."""
+        data, complete = b"", threading.Event()
+        parsing = parser(SimpleNamespace(on_message_complete=complete.set))
+        while not complete.is_set():
+            piece = self.some()
+            parsing.feed_data(piece)
+            data += piece
+        return data
 
     def until(self, end: bytes) -> bytes:
         while end not in self.buffer:
@@ -362,39 +339,24 @@ class _Reader:
         return data
 
     def some(self) -> bytes:
-        self._fill()
-        return self.exactly(len(self.buffer))
+        return self.exactly(1) + self.exactly(len(self.buffer))
 
     def _fill(self) -> None:
-        sockets = [self.sock] + ([self._partner] if self._partner is not None else [])
-        readable = select.select(sockets, [], [])[0]
-        if self._partner in readable and not self._partner_is_there():
-            raise _ClosedError
-        if self.sock in readable:
-            data = self.sock.recv(1 << 16)
-            if not data:
-                raise _ClosedError
-            self.buffer += data
-
-    def _partner_is_there(self) -> bool:
-        if self._partner is None:
-            return True
-        if self._partner.recv(1, socket.MSG_PEEK):
-            self._partner = None  # it has sent the next request already: nothing to watch for
-        else:
-            return False
-        return True
+        partner = self._partner
+        if partner is not None and partner in select.select([self.sock, partner], [], [])[0] and is_gone(partner):
+            raise ConnectionError
+        data = self.sock.recv(1 << 16)
+        if not data:
+            raise ConnectionError
+        self.buffer += data
 
 
-def _read_request(request: bytes) -> Exchange:
-    head, _, body = request.partition(b"\r\n\r\n")
-    method, target, _ = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ", 2)
-    address = urlsplit(target)
-    form = dict(parse_qsl(address.query, keep_blank_values=True))
-    form.update(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
-    path = unquote(address.path)
-    key = path.removeprefix("/v2/keys") if path.startswith("/v2/keys") else ""
-    return Exchange(0, method, path, key, form, body=body)
+def is_gone(sock: socket.socket) -> bool:
+    """The other side has closed."""
+    try:
+        return sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == b""
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
 
 
 def _shut(sock: socket.socket) -> None:

@@ -10,30 +10,29 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import heapq
 import json
-import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live import paths
 from rallypoint.live.coverage import Coverage, Row, possible_kinds
+from rallypoint.live.faults import unlogged
 from rallypoint.live.paths import UNPLAYABLE, Chosen
 from rallypoint.live.shares import played
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.live.walks_player import DifferenceError, Player, plan, plan_of, timed
-from rallypoint.live.walks_seat import obedient
+from rallypoint.live.walks_player import Player
+from rallypoint.live.walks_seat import TTLS, DifferenceError, obedient
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd.system import Config
+from rallypoint.model.etcd import system
+from rallypoint.model.etcd.system import Config, Step
 from rallypoint.model.walks import Graph, Transition, covering, follow
 from rallypoint.tla.manifest import load_manifest
 from rallypoint.tla.twin_etcd import MODULES, model_config
 
 WORKERS = 2
-REPLAYING = 300.0  # seconds for one walk
 LARGE = 20_000  # transitions; a configuration with more is for the deep profile
 
 
@@ -59,7 +58,7 @@ PROFILES = {
 class WalksResult:
     """Verdict and size of a run. ``coverage``: what was seen; ``failure``: the difference, or what did not work.
 
-    ``broken_off``: walks that ended before a step that cannot be taken live; ``walking``: the last one's name.
+    ``broken_off``: walks that ended before a step that cannot be taken live; ``schedule``: plays the last one again.
     """
 
     verdict: str = HOLDS
@@ -69,7 +68,14 @@ class WalksResult:
     seconds: float = 0.0
     coverage: Coverage = field(default_factory=Coverage)
     failure: str | None = None
-    walking: str = ""
+    schedule: str = ""
+
+    def note(self, steps: Sequence[Step], taken: int) -> None:
+        """A walk was played, up to there."""
+        self.walks += 1
+        self.steps += taken
+        self.broken_off += taken < len(steps)
+        self.coverage.add_steps(steps[:taken])
 
     def add(self, other: WalksResult) -> None:
         """Add another run. The first that does not hold gives the verdict, and what failed."""
@@ -82,22 +88,31 @@ class WalksResult:
 
 
 class _Tour:
-    """The walks of one configuration, the next one ready. ``left``: what has not been taken yet."""
+    """The walks of one configuration. ``number`` and ``walk``: the next one, () after the last."""
 
     def __init__(self, name: str, config: Config, seed: int) -> None:
         self.name = name
+        self.seed = seed
         self.graph = Graph(config)
-        self.size = len(self.graph)
         self.taken: set[Transition] = set()
-        self._walks: Iterator[tuple[Transition, ...]] = covering(self.graph, avoid=UNPLAYABLE, seed=seed)
-        self.number = -1
-        self.walk: tuple[Transition, ...] = ()
+        self._walks = enumerate(covering(self.graph, avoid=UNPLAYABLE, seed=seed))
         self.advance()
 
     def advance(self) -> None:
-        """On to the next walk; () after the last."""
-        self.walk = next(self._walks, ())
-        self.number += 1
+        self.number, self.walk = next(self._walks, (-1, ()))
+
+    def play(self, player: Player, result: WalksResult) -> None:
+        """The next walk; every other one parked."""
+        name, config, state = f"{self.name}/{self.number}", self.graph.explorer.config, self.graph.explorer.decode
+        steps = [
+            next(it for it in system.steps(config, state(source)) if it.action == action and it.state == state(target))
+            for source, action, target in self.walk
+        ]
+        result.schedule = json.dumps(asdict(Walk(name, self.seed)))
+        taken = player.play(name, config, steps, parked=self.number % 2 == 1)
+        result.note(steps, taken)
+        self.taken.update(self.walk[:taken])
+        self.advance()
 
     def price(self) -> float:
         """Steps (and three more for a beginning) for each transition that is new."""
@@ -127,96 +142,58 @@ def configurations(large: bool = True) -> dict[str, Config]:
         config = model_config(entry)
         if config.theirs or config.rules.bootstrap or config.rules.reread:
             continue
-        config = replace(config, rules=timed(config.rules))
+        config = _timed(config)
         size = entry.counts.edges or 0
         if config not in found.values() and (large or size <= LARGE):
             found[entry.name] = config
     return found
 
 
+def _timed(config: Config) -> Config:
+    """With the TTLs of live walks, which change nothing in the graph."""
+    return replace(config, rules=replace(config.rules, **TTLS))  # type: ignore[arg-type]
+
+
 def run_walks(
-    configs: dict[str, Config],
-    seconds: float,
-    *,
-    seed: int = 1,
-    only: int | None = None,
-    goal: tuple[float, float] = (1.0, 1.0),
+    configs: dict[str, Config], seconds: float, *, seed: int = 1, goal: tuple[float, float] = (1.0, 1.0)
 ) -> WalksResult:
     """Play walks until all are played, one differs, or ``seconds`` are over. The same seed plays the same walks.
 
-    ``only``: the one walk of each configuration that has this number. ``goal``: the shares of transitions and of kinds
-    of steps that are enough. Nothing is left running. Never raises: what went wrong is in the result.
+    ``goal``: the shares of transitions and of kinds of steps that are enough.
     """
-    result = WalksResult()
     tours = [_Tour(name, config, seed) for name, config in configs.items()]
-    result.coverage.possible = possible_kinds((tour.graph for tour in tours), UNPLAYABLE)
-    started = time.monotonic()
+    possible = possible_kinds((tour.graph for tour in tours), UNPLAYABLE)
 
-    def play(player: Player) -> None:
-        _play_all(result, player, tours, started + seconds, only, goal)
+    def play(player: Player, result: WalksResult) -> None:
+        seen = result.coverage = Coverage({tour.name: tour.row() for tour in tours}, possible=possible)
+        deadline = time.monotonic() + seconds
+        while (left := [tour for tour in tours if tour.walk]) and time.monotonic() < deadline and seen.shortfall(*goal):
+            tour = min(left, key=_Tour.price)
+            tour.play(player, result)
+            seen.rows[tour.name].seen = len(tour.taken)
 
-    with_player(result, WORKERS, play, lambda: json.dumps(asdict(Walk(result.walking, seed))))
-    result.seconds = time.monotonic() - started
-    for tour in tours:
-        result.coverage.rows[tour.name] = tour.row()
-    return result
+    return _with_player(WORKERS, play)
 
 
-def with_player(result: WalksResult, workers: int, play: Callable[[Player], None], schedule: Callable[[], str]) -> None:
-    """Play on an etcd of its own. What goes wrong is in the result; ``schedule``: what plays it again."""
-    logs = logging.getLogger("etcd"), logging.getLogger("rallypoint")
-    levels = [log.level for log in logs]
-    for log in logs:
-        log.setLevel(logging.CRITICAL)  # lost requests are what is played
+def _with_player(workers: int, play: Callable[[Player, WalksResult], None]) -> WalksResult:
+    """Play on an etcd of its own. Nothing is left running. Never raises: what went wrong is in the result."""
+    result, started = WalksResult(), time.monotonic()
     try:
-        with EtcdServer(extra_args=["--unsafe-no-fsync"]) as server, obedient():
-            player = Player("127.0.0.1", server.get_port(), workers)
-            with contextlib.closing(player):
-                play(player)
+        with (
+            unlogged(),
+            EtcdServer(extra_args=["--unsafe-no-fsync"]) as server,
+            obedient(),
+            contextlib.closing(Player(("127.0.0.1", server.get_port()), workers)) as player,
+        ):
+            play(player, result)
     except DifferenceError as error:
-        result.verdict, result.failure = VIOLATED, f"{error}\nschedule: {schedule()}"
+        result.verdict, result.failure = VIOLATED, f"{error}\nschedule: {result.schedule}"
     except UnusableError as error:
         result.verdict, result.failure = NOT_CHECKED, str(error)
     except Exception as error:
         result.verdict, result.failure = HARNESS_FAILED, f"{type(error).__name__}: {error}"
-    finally:
-        for log, level in zip(logs, levels, strict=True):
-            log.setLevel(level)
-
-
-def _play_all(
-    result: WalksResult,
-    player: Player,
-    tours: Sequence[_Tour],
-    deadline: float,
-    only: int | None,
-    goal: tuple[float, float],
-) -> None:
-    def enough() -> bool:
-        transitions = sum(len(tour.taken) for tour in tours) >= goal[0] * sum(tour.size for tour in tours)
-        return transitions and len(result.coverage.never()) <= (1 - goal[1]) * len(result.coverage.possible)
-
-    queue = [(tour.price(), number, tour) for number, tour in enumerate(tours) if tour.walk]
-    heapq.heapify(queue)
-    while queue and time.monotonic() < deadline and not enough():
-        _, number, tour = heapq.heappop(queue)
-        if only is None or tour.number == only:
-            _play(result, player, tour)
-        tour.advance()
-        if tour.walk:
-            heapq.heappush(queue, (tour.price(), number, tour))
-
-
-def _play(result: WalksResult, player: Player, tour: _Tour) -> None:
-    result.walking = f"{tour.name}/{tour.number}"
-    walk = plan(result.walking, tour.graph, tour.walk)
-    parked = tour.number % 2 == 1
-    taken = player.play(walk, f"{tour.name}-{tour.number}", parked=parked)
-    result.walks += 1
-    result.steps += len(taken)
-    result.broken_off += len(taken) < len(walk.steps)
-    tour.taken.update(tour.walk[: len(taken)])
-    result.coverage.add_steps(walk.points_of_workers(), taken)
+    result.seconds = time.monotonic() - started
+    return result
 
 
 def judged(result: WalksResult, profile: Profile) -> WalksResult:
@@ -287,25 +264,23 @@ def loads(text: str) -> Walk:
 def replay_walk(walk: Walk) -> WalksResult:
     """Play one walk again. "not checked" where it cannot be played."""
     name, _, number = walk.walk.partition("/")
-    result = run_walks({name: configurations()[name]}, REPLAYING, seed=walk.seed, only=int(number))
-    if result.verdict == HOLDS and not result.walks:
-        result.verdict, result.failure = NOT_CHECKED, "this seed draws fewer walks"
-    return result
+    tour = _Tour(name, configurations()[name], walk.seed)
+    while tour.walk and tour.number < int(number):
+        tour.advance()
+    if not tour.walk:
+        return WalksResult(NOT_CHECKED, failure="this seed draws fewer walks")
+    return _with_player(WORKERS, tour.play)
 
 
 def replay_path(chosen: Chosen) -> WalksResult:
     """Play it on a real etcd, request by request, and compare each step. Raises UnusableError if that cannot be."""
-    config = paths.configuration(chosen)
+    config = _timed(paths.configuration(chosen))
     reason = paths.left_out(config, chosen.path)
     if reason:
         raise UnusableError("this path cannot be played live", reason, "look at it in `rallypoint explore --serve`")
-    config = replace(config, rules=timed(config.rules))
-    result, started = WalksResult(walking=chosen.model), time.monotonic()
 
-    def play(player: Player) -> None:
-        taken = player.play(plan_of(chosen.model, config, follow(config, chosen.path)), "path", parked=False)
-        result.walks, result.steps, result.broken_off = 1, len(taken), int(len(taken) < len(chosen.path))
+    def play(player: Player, result: WalksResult) -> None:
+        steps, result.schedule = follow(config, chosen.path), paths.dumps(chosen)
+        result.note(steps, player.play(chosen.model, config, steps, parked=False))
 
-    with_player(result, config.workers, play, lambda: paths.dumps(chosen))
-    result.seconds = time.monotonic() - started
-    return result
+    return _with_player(config.workers, play)

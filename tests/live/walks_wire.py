@@ -13,43 +13,27 @@ import http.client
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple
-from urllib.parse import urlencode
+from typing import Any
 
-from rallypoint.live.gate import Held
+from rallypoint.live.proxy import Exchange
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd.store import Store
 
 _NUMBERS = re.compile(r'(/v_|"version": ?")(\d+)')
 COUNTER = "/version_counter"
 
 
-class Wire(NamedTuple):
-    """A request below the run's root, in the model's keys and numbers. ``form``: sorted."""
-
-    method: str
-    key: str
-    form: tuple[tuple[str, str], ...]
-
-    def __str__(self) -> str:
-        return f"{self.method} {self.key} " + "&".join(f"{name}={value}" for name, value in self.form)
-
-
-Keys = Mapping[str, tuple["str | None", bool]]
-"""Key -> (value, None for a directory; whether it has a TTL)."""
-
-
-def _wire(method: str, key: str, **form: str) -> Wire:
-    return Wire(method, key, tuple(sorted(form.items())))
+def _wire(method: str, key: str, **form: str) -> str:
+    """A request below the run's root, in the model's keys and numbers."""
+    return f"{method} {key} " + "&".join(f"{name}={value}" for name, value in sorted(form.items()))
 
 
 def _ttl(seconds: float | None) -> dict[str, str]:
     return {} if seconds is None else {"ttl": str(math.ceil(seconds))}
 
 
-def expected(request: etcd.Request) -> Wire:
+def expected(request: etcd.Request) -> str:
     """The request as it must come to the gate; of an Await, the first look."""
     key = request.key
     match request:
@@ -70,7 +54,7 @@ def expected(request: etcd.Request) -> Wire:
     raise ValueError(f"a rendezvous does not send {request}")
 
 
-def looks(request: etcd.Await, crowd: tuple[str, ...] = ()) -> tuple[Wire, ...]:
+def looks(request: etcd.Await, crowd: tuple[str, ...] = ()) -> tuple[str, ...]:
     """The looks that follow an Await's first one while the document has not changed: at the leases, and once more if a
     ``crowd`` is there that others may join."""
     places = {key.rpartition("/")[0] if len(request.alive) > 1 or request.crowd else key for key in request.alive}
@@ -78,15 +62,10 @@ def looks(request: etcd.Await, crowd: tuple[str, ...] = ()) -> tuple[Wire, ...]:
     return found * 2 if request.crowd is not None and 0 < len(crowd) < request.crowd.most else found
 
 
-def watch(request: etcd.Await) -> Wire:
+def watch(request: etcd.Await) -> str:
     """The long poll of an Await, without its index."""
     several = request.crowd is not None
     return _wire("GET", "" if several else request.key, wait="true", recursive=str(several).lower())
-
-
-def keys_of(store: Store) -> Keys:
-    """The model's key space."""
-    return {key: (node.value, node.ttl) for key, node in store.nodes}
 
 
 @dataclass(slots=True)
@@ -109,62 +88,32 @@ class Numbers:
         """The value of a key of the run (whose own name is the model's)."""
         return str(self.model(int(live))) if key == COUNTER and live.isdigit() else self.text(live)
 
-    def seen(self, held: Held) -> Wire:
-        """A held request; without the index of a watch."""
-        key = self.text(held.key)
+    def seen(self, request: Exchange) -> str:
+        """Without the index of a watch."""
+        key = self.text(request.key)
         form = {
             name: self.value(key, value) if name in ("value", "prevValue") else value
-            for name, value in held.form.items()
+            for name, value in request.form.items()
             if name != "waitIndex"
         }
-        return Wire(held.method, key, tuple(sorted(form.items())))
+        return _wire(request.method, key, **form)
 
 
-class Reader:
-    """Reads and deletes keys on etcd directly, past all gates, on one connection.
+class Reader(http.client.HTTPConnection):
+    """Reads and deletes keys on etcd directly, past all gates. ``index``: etcd's, at the last reply."""
 
-    ``index``: etcd's, at the last reply. ``live``: the model's key -> (key, value) on the wire, at the last look;
-    ``next``: the version number that follows, if there was a counter.
-    """
+    index = 0
 
-    def __init__(self, host: str, port: int) -> None:
-        self._connection = http.client.HTTPConnection(host, port, timeout=10)
-        self.index = 0
-        self.live: dict[str, tuple[str, str]] = {}
-        self.next = 0
-
-    def close(self) -> None:
-        self._connection.close()
-
-    def ask(self, method: str, key: str, **form: str) -> dict[str, object]:
-        """The reply's JSON."""
-        self._connection.request(method, f"/v2/keys{key}?{urlencode(form)}")
-        response = self._connection.getresponse()
-        body: dict[str, object] = json.loads(response.read())
-        self.index = int(response.headers.get("X-Etcd-Index") or 0)
-        if "errorCode" in body and isinstance(index := body.get("index"), int):
-            self.index = index
-        return body
-
-    def keys(self, numbers: Numbers) -> Keys:
-        """All keys of the run. One server, so what has been answered is what is read."""
-        found: dict[str, tuple[str | None, bool]] = {}
-        self.live = {}
-        node = self.ask("GET", numbers.root, recursive="true").get("node")
-        todo = list(_children(node))
-        while todo:
-            node = todo.pop()
-            live, text = str(node["key"]), str(node.get("value", ""))
-            key = numbers.text(live)
-            self.live[key] = live, text
-            if key == COUNTER:
-                self.next = 1 + max(int(text), int(str(node["createdIndex"])))
-            value = None if node.get("dir") else numbers.value(key, text)
-            found[key] = value, "ttl" in node
-            todo.extend(_children(node))
-        return found
+    def ask(self, method: str, key: str) -> list[dict[str, Any]]:
+        """The nodes below the key. One server, so what has been answered is what is read."""
+        self.request(method, f"/v2/keys{key}?recursive=true")
+        response = self.getresponse()
+        body = json.loads(response.read())
+        self.index = int(body.get("index", response.headers["X-Etcd-Index"]))
+        return list(_below(body.get("node", {})))
 
 
-def _children(node: object) -> list[dict[str, object]]:
-    children = node.get("nodes", []) if isinstance(node, dict) else []
-    return children if isinstance(children, list) else []
+def _below(node: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for child in node.get("nodes", ()):
+        yield child
+        yield from _below(child)

@@ -17,9 +17,9 @@ from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.trace import VARIABLE
 from rallypoint.live import kills
+from rallypoint.live.faults import FAULTS
 from rallypoint.live.kills import Kill
 from rallypoint.live.record import Attempt, Met
-from rallypoint.live.scenes import IMPLEMENTATION_FAULTS
 from rallypoint.live.trace_file import Run, read_runs
 from rallypoint.live.trace_judge import judge_runs
 from rallypoint.live.trace_mutants import TRACE_MUTANTS
@@ -44,7 +44,7 @@ def killed(job: Run) -> dict[str, Kill]:
 
 def test_there_are_mutants_enough() -> None:
     assert len(TRACE_MUTANTS) >= 20
-    assert len(IMPLEMENTATION_FAULTS) >= 10
+    assert len(FAULTS) >= 10
 
 
 @pytest.mark.ci
@@ -92,7 +92,7 @@ def test_faults_of_the_implementation_are_refused(etcd_server: EtcdServer, tmp_p
 @pytest.mark.slow
 def test_the_kill_table() -> None:
     out = io.StringIO()
-    names = [name for name in IMPLEMENTATION_FAULTS if name not in CHEAP]
+    names = [name for name in FAULTS if name not in CHEAP]
     assert kills.play_faults(names, Console(file=out, width=140)) == HOLDS
     assert re.search(r"^(\d+) of \1 mutants killed$", out.getvalue(), re.M)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rallypoint.live.coverage import Coverage
-from rallypoint.live.gate import is_renewal, step_of
+from rallypoint.live.gate import is_renewal
 from rallypoint.live.machine.backend import Backend
 from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, Sight
 from rallypoint.live.machine.script import OURS, UPSTREAM
@@ -19,11 +19,30 @@ from rallypoint.live.machine.servers import LiveEtcd
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import History, Record
 from rallypoint.live.trace_file import Source
+from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.etcd import document as docs
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
 TTLS = {"setup_ttl": 5, "joinable_ttl": 5, "frozen_ttl": 5, "keep_alive_ttl": 1, "closed_ttl": 3}
 LEASES = ("rank_", "alive_", "waiter_")  # how the names of keys begin that a live worker keeps
+
+
+def step_of(exchange: Exchange) -> str:
+    """What a write of the shared document is for; of any other request, its method and the last segment of its key."""
+    if exchange.method != "PUT" or not exchange.key.endswith("/active_version"):
+        return f"{exchange.method} {exchange.key.rpartition('/')[2]}"
+    if "prevValue" not in exchange.form:
+        return "create"
+    try:
+        old, new = docs.parse(exchange.form["prevValue"]), docs.parse(exchange.form.get("value", ""))
+    except BrokenDocumentError:
+        return "write"
+    if new.status == docs.CLOSED:
+        return "close"
+    if old.status == docs.JOINABLE:
+        return "freeze" if new.participants == old.participants else "join"
+    return {docs.SETUP: "publish", docs.FROZEN: "confirm"}.get(old.status, "announce")
 
 
 @dataclass

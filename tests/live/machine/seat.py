@@ -65,27 +65,21 @@ class Door(Gate):
     It answers for etcd where a client asks for other members: behind the door there is only the door.
     """
 
-    gated = ""
-
     def __init__(self, upstream: tuple[str, int], seat: Seat, news: News, matters: Callable[[Exchange], bool]) -> None:
         self._seat = seat
         self._news = news
         self.matters = matters
-        super().__init__(upstream, hold_watches=True, on_arrival=self._arrived)
+        super().__init__(upstream, self._arrived)
 
     def lead_to(self, upstream: tuple[str, int]) -> None:
         """To another member from now on."""
         self._upstream = upstream
         self.cut()
 
-    def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
-        if exchange.path == "/v2/machines":
-            body = f"http://{self.endpoint}"
-            return f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
-        return super()._decide(exchange, client)
-
     def _arrived(self, held: Held) -> None:
-        if is_watch(held.exchange):
+        if held.exchange.path == "/v2/machines":
+            held.answer("200 OK", f"http://{self.endpoint}")
+        elif is_watch(held.exchange):
             self._news.tell(self._seat, held.exchange)
         elif self._seat.call == "meet" and self.matters(held.exchange):
             self._news.tell(self._seat, held)
@@ -96,7 +90,7 @@ class Door(Gate):
     def _update(self, exchange: Exchange, status: int, reply: bytes) -> None:
         super()._update(exchange, status, reply)
         if is_write(exchange) and status < 300 and not is_renewal(exchange):
-            lost = exchange.fault is Fault.DROP_REPLY or exchange.number == self._seat.lost
+            lost = exchange.fault is Fault.DROP_REPLY
             self._news.tell(self._seat, Wrote(exchange, reply, self._seat.lines() if lost else None))
 
 
@@ -123,8 +117,7 @@ class Seat:
     request: Any = None  # of the model: what its machine has asked, and has no reply to
     stirred: float = 0.0  # when it was last given something to do
     dropping: bool = False  # the reply to what is held will be lost
-    lost: int = -1  # the number of the last exchange of which it was
-    losses: list[str] = field(default_factory=list)  # the steps of this call whose replies were
+    losses: list[str] = field(default_factory=list)  # the steps of this call whose replies were lost
     cuts: int = 0
     member: Met | None = None  # until it meets again or leaves
     meetings: int = 0
@@ -153,7 +146,6 @@ class Seat:
         held, dropping = self.held, self.dropping
         if held is not None:
             self.forget_request()
-            self.lost = held.exchange.number if dropping else self.lost
             held.release(drop_reply=dropping)
 
     def order(self, call: str) -> None:
