@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from pathlib import Path
 
 import click
-from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import json_option, write_json
+from rallypoint.cli.shared.console import coloured, table, wide_console
+from rallypoint.cli.shared.options import json_option, write_json
 from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 from rich.text import Text
 
-HOLDS, VIOLATED, HARNESS_FAILED = "holds", "violated", "harness failed"
-NOT_REPRODUCED, REPAIRED, NOT_CHECKED = "not reproduced here", "repaired", "not checked"
-STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red", NOT_CHECKED: "yellow"}
+NOT_REPRODUCED, REPAIRED = "not reproduced here", "repaired"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +44,6 @@ class Row:
     def good(self) -> bool:
         return self.on_upstream in (VIOLATED, REPAIRED) and self.on_ours == HOLDS
 
-    @property
-    def seconds(self) -> float:
-        return max(self.upstream.seconds, self.ours.seconds)
-
 
 def _verdict(outcome: Outcome, held: str) -> str:
     return {True: held, False: VIOLATED, None: HARNESS_FAILED if outcome.played else NOT_CHECKED}[outcome.ok]
@@ -71,14 +65,17 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
     console = wide_console()
     if only_list:
         console.print(table("defects", ("id", "reports", "area", "upstream", "required"), map(_listed, chosen)))
-        if json_file:
-            write_json(json_file, {"defects": [_described(defect) for defect in chosen]})
+        write_json(json_file, {"defects": [_described(defect) for defect in chosen]})
         return 0
     started = time.monotonic()
     rows = []
-    for row in _run(chosen):
-        rows.append(row)
-        console.print(f"{row.defect.id}: {row.on_ours}, upstream {row.on_upstream}")
+    # The pool is left last: it waits for what only the end of the runners ends.
+    with ThreadPoolExecutor(2) as pool, Runner() as theirs, Runner() as mine:
+        for defect in chosen:
+            upstream = pool.submit(theirs.run, defect.id, UPSTREAM, defect.bound)
+            ours = pool.submit(mine.run, defect.id, OURS, defect.bound)
+            rows.append(row := Row(defect, upstream.result(), ours.result()))
+            console.print(f"{defect.id}: {row.on_ours}, upstream {row.on_upstream}")
     console.print(table("track record", ("id", "what", "upstream", "rallypoint", "s"), map(_cells, rows), lines=True))
     good = bool(rows) and all(row.good for row in rows)
     summary = (
@@ -86,8 +83,7 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
         f"{sum(row.on_upstream == VIOLATED for row in rows)}, {time.monotonic() - started:.0f} s"
     )
     console.print(Text(summary, "bold green" if good else "bold red"))
-    if json_file:
-        write_json(json_file, {"holds": good, "defects": [_reported(row) for row in rows]})
+    write_json(json_file, {"holds": good, "defects": [_reported(row) for row in rows]})
     return 0 if good else 1
 
 
@@ -105,16 +101,6 @@ def _chosen(ids: tuple[str, ...], area: str | None) -> list[Defect]:
     return chosen
 
 
-def _run(chosen: list[Defect]) -> Iterator[Row]:
-    """Both sides of one defect at a time."""
-    # The pool is left last: it waits for what only the end of the runners ends.
-    with ThreadPoolExecutor(2) as pool, Runner() as theirs, Runner() as mine:
-        for defect in chosen:
-            upstream = pool.submit(theirs.run, defect.id, UPSTREAM, defect.bound)
-            ours = pool.submit(mine.run, defect.id, OURS, defect.bound)
-            yield Row(defect, upstream.result(), ours.result())
-
-
 def _described(defect: Defect) -> dict[str, object]:
     described = asdict(defect)
     del described["run"]
@@ -122,11 +108,10 @@ def _described(defect: Defect) -> dict[str, object]:
 
 
 def _reported(row: Row) -> dict[str, object]:
-    sides = {
+    return _described(row.defect) | {
         UPSTREAM: {"verdict": row.on_upstream, **asdict(row.upstream)},
         OURS: {"verdict": row.on_ours, **asdict(row.ours)},
     }
-    return {**_described(row.defect), **sides}
 
 
 def _listed(defect: Defect) -> tuple[str, ...]:
@@ -138,5 +123,5 @@ def _listed(defect: Defect) -> tuple[str, ...]:
 def _cells(row: Row) -> tuple[object, ...]:
     style = "" if row.on_upstream in (VIOLATED, REPAIRED) else "bold yellow"
     theirs = Text.assemble((row.on_upstream, style), f": {row.upstream.seen}")
-    mine = Text.assemble((row.on_ours, STYLES[row.on_ours]), f": {row.ours.seen}")
-    return row.defect.id, row.defect.title, theirs, mine, round(row.seconds)
+    mine = Text.assemble(coloured(row.on_ours), f": {row.ours.seen}")
+    return row.defect.id, row.defect.title, theirs, mine, round(max(row.upstream.seconds, row.ours.seconds))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 from rallypoint.cli.shared.console import columns
-from rallypoint.cli.shared.json_file import json_option, write_json
+from rallypoint.cli.shared.options import json_option, write_json
 from rallypoint.cli.shared.runs import KEPT, Found
 from rallypoint.cli.shared.sight import Sight, sight_options
 from rallypoint.model.text import printable
@@ -35,6 +35,5 @@ def command(remove: bool, json_file: Path | None, **options: str) -> int:
     gone = sum(one.verdict != KEPT for one in found)
     hint = "" if remove or not gone else "; --remove does it"
     click.echo(f"{len(found)} runs, {gone} {'removed' if remove else 'can go'}{hint}{printable(sight.unseen)}")
-    if json_file:
-        write_json(json_file, {"runs": [one._asdict() for one in found]})
+    write_json(json_file, {"runs": [one._asdict() for one in found]})
     return 0

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import click
 from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import file_option
+from rallypoint.cli.shared.options import file_option
 from rallypoint.live import kills, network, walks
 from rallypoint.live.coverage import Coverage
 from rallypoint.live.faults import FAULTS

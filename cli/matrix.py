@@ -22,7 +22,7 @@ from pathlib import Path
 import click
 from rallypoint.cli.conform.run import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.cli.shared.console import wide_console
-from rallypoint.cli.shared.json_file import file_option, write_json, write_text
+from rallypoint.cli.shared.options import file_option, write_json, write_text
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
 from rich.console import Console

@@ -28,7 +28,7 @@ def pinned(entry: str, config: Config) -> str:
     if want.property is not None and want.property not in found.runs:
         raise ValueError(f"{want.property} is not violated")
     steps = len(found.runs[want.property]) if want.property is not None else 0
-    numbers = {"states": found.states, "edges": found.edges, "depth": found.depth, "steps": steps}
+    numbers = {**found.sizes, "steps": steps}
     return NUMBERS.sub(lambda match: f"{match[1]} = {numbers[match[1]]}", entry)
 
 

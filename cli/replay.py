@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rallypoint.cli.shared.json_file import json_option, write_json
+from rallypoint.cli.shared.options import FILE, json_option, write_json
 from rallypoint.live import paths, walks
 from rallypoint.live.faults import FAULTS
 from rallypoint.live.machine import script as scripts
@@ -30,7 +30,7 @@ SIZES = {
 
 
 @click.command("replay")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=FILE)
 @json_option
 def command(file: Path, json_file: Path | None) -> int:
     """Play the schedule in FILE on a real server with real processes, and judge it.
@@ -45,8 +45,7 @@ def command(file: Path, json_file: Path | None) -> int:
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
     if result["failure"] is not None:
         click.echo(printable(result["failure"], "\n"))
-    if json_file is not None:
-        write_json(json_file, {"schedule": written, **result})
+    write_json(json_file, {"schedule": written, **result})
     return int(result["verdict"] != HOLDS)
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import click
-from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.console import markdown_table, table, wide_console
+from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import clauses
@@ -74,29 +74,22 @@ class Reviewed:
     places: Mapping[str, Place | None]
     evidence: Evidence
 
-    @property
-    def unresolved(self) -> list[str]:
-        return [name for name, place in self.places.items() if place is None]
-
 
 @click.command("review")
 @click.argument("ids", metavar="[CLAUSE]...", nargs=-1)
 @click.option(
-    "--code",
-    "code",
-    metavar="TEXT",
-    help="Only clauses that name code or tests with this text, such as worker.reenter.",
+    "--code", metavar="TEXT", help="Only clauses that name code or tests with this text, such as worker.reenter."
 )
 @click.option(
     "--tests",
     "results",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=FILE,
     help="What the tests said: the file of `pytest --junitxml FILE`. Default: the last `make test CI=1`.",
 )
 @click.option(
     "--explored",
     "searches",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=FILE,
     help="What the model's searches said: the file of `rallypoint explore --json FILE`. Default: as for --tests.",
 )
 @click.option(
@@ -129,7 +122,7 @@ def command(
             console.print("\n".join(_lines(one)))
     else:
         console.print(table("From each requirement to the code and back", HEADERS, map(_cells, reviewed), lines=True))
-    lost = [f"{one.clause.id}: {name} leads nowhere" for one in reviewed for name in one.unresolved]
+    lost = [f"{one.clause.id}: {name} leads nowhere" for one in reviewed for name, at in one.places.items() if not at]
     gaps = [f"{one.clause.id}: {one.evidence.gap}" for one in reviewed if one.evidence.gap]
     for line in [*lost, *gaps]:
         console.print(line, style="bold red")
@@ -138,8 +131,7 @@ def command(
     console.print(f"tests: {_dated(results) or 'not checked (run `make test CI=1`, or give --tests FILE)'}")
     if markdown:
         write_text(markdown, _markdown(reviewed), "the matrix")
-    if json_file:
-        write_json(json_file, {"clauses": [_described(one) for one in reviewed], "unresolved": lost, "gaps": gaps})
+    write_json(json_file, {"clauses": [_described(one) for one in reviewed], "unresolved": lost, "gaps": gaps})
     return int(bool(lost) or (fail_on_gaps and bool(gaps)))
 
 
@@ -176,6 +168,7 @@ def _chosen(known: Sequence[Clause], names: tuple[str, ...], code: str | None) -
 
 
 def _outcomes(file: Path) -> Outcomes:
+    todo = "write it with `pytest --junitxml FILE`"
     try:
         cases = ElementTree.parse(file).getroot().iter("testcase")
         found: dict[str, Counter[str]] = {}
@@ -186,11 +179,9 @@ def _outcomes(file: Path) -> Outcomes:
             outcome = FAILED if kinds & {"failure", "error"} else SKIPPED if "skipped" in kinds else PASSED
             found.setdefault(name, Counter())[outcome] += 1
     except (ElementTree.ParseError, OSError) as error:
-        raise UnusableError(
-            "no results of tests", f"{file}: {error}", "write them with `pytest --junitxml FILE`"
-        ) from error
+        raise UnusableError("no results of tests", f"{file}: {error}", todo) from error
     if not found:
-        raise UnusableError("no results of tests", f"{file} names no test", "write it with `pytest --junitxml FILE`")
+        raise UnusableError("no results of tests", f"{file} names no test", todo)
     return found
 
 
@@ -207,10 +198,6 @@ def _explored(file: Path) -> Explored:
     return found
 
 
-def _expected(config: Config) -> Space:
-    return Space(config.counts.states, frozenset(filter(None, [config.expected.property])))
-
-
 def review(
     clause: Clause, manifest: Iterable[Config], outcomes: Outcomes | None, explored: Explored | None = None
 ) -> Reviewed:
@@ -221,19 +208,15 @@ def review(
         places[f"predicate {name}"] = clauses.predicate(name, clause.protocol)
     places.update({name: clauses.code(name) for name in (*clause.code, *clause.tests)})
     places.update({f"defect {name}": None for name in clause.defects if name not in DEFECTS})
-    return Reviewed(clause, places, _evidence(clause, manifest, outcomes, explored))
-
-
-def _evidence(
-    clause: Clause, manifest: Iterable[Config], outcomes: Outcomes | None, explored: Explored | None
-) -> Evidence:
     names = set(clause.properties)
     about = [config for config in manifest if names & {*config.invariants, *config.properties}]
-    spaces = [_expected(one) if explored is None else explored.get(one.name) for one in about]
+    if explored is None:
+        explored = {it.name: Space(it.counts.states, frozenset(filter(None, [it.expected.property]))) for it in about}
+    spaces = [explored.get(one.name) for one in about]
     held = [space for space in spaces if space and not space.violated]
     broken = [space for space in spaces if space and names & space.violated]
     counts = [Counter[str]() if outcomes is None else outcomes.get(test, Counter[str]()) for test in clause.tests]
-    return Evidence(
+    evidence = Evidence(
         holds=len(held),
         states=sum(space.states or 0 for space in held),
         violated=len(broken) + len(clause.defects),
@@ -243,6 +226,7 @@ def _evidence(
         cases=sum(count[PASSED] + count[FAILED] for count in counts),
         ran=outcomes is not None,
     )
+    return Reviewed(clause, places, evidence)
 
 
 def _cells(one: Reviewed) -> tuple[str, ...]:
@@ -282,12 +266,9 @@ def _lines(one: Reviewed) -> Iterator[str]:
 
 
 def _markdown(reviewed: Sequence[Reviewed]) -> str:
-    def line(cells: Iterable[str]) -> str:
-        return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
-
-    rows = [line(HEADERS), line("---" for _ in HEADERS), *(line(_cells(one)) for one in reviewed)]
+    rows = ([cell.replace("|", "\\|") for cell in _cells(one)] for one in reviewed)
     details = ["\n".join(["", *_lines(one)]) for one in reviewed]
-    return "\n".join(["# Requirements", "", *rows, "", "```", *details, "```", ""])
+    return "\n".join(["# Requirements", "", markdown_table(HEADERS, rows), "", "```", *details, "```", ""])
 
 
 def _described(one: Reviewed) -> dict[str, object]:

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import json_option, write_json, write_text
+from rallypoint.cli.shared.console import spinners, table, wide_console
+from rallypoint.cli.shared.options import NEW_FOLDER, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.editor import files, module_name
@@ -21,13 +21,11 @@ from rallypoint.tla.tlc import Simulation, run_all
 from rallypoint.tla.toolchain import find_jar, find_java
 from rallypoint.tla.values import State, changes, in_order, show
 from rich.console import Console
-from rich.progress import Progress as Bars
-from rich.progress import SpinnerColumn, TaskID, TextColumn, TimeElapsedColumn
+from rich.progress import TaskID
 from rich.table import Table
 from rich.text import Text
 
-STYLES = {"holds": "green", "violated": "yellow", "harness failed": "bold red", "not checked": "dim"}
-NO_STATE = State({})
+STYLES = {"holds": "green", "violated": "yellow", "not seen to fail": "green"}
 TLC_MOST = 2**31 - 1
 """TLC reads its numbers as Java's int."""
 
@@ -45,15 +43,15 @@ class Mode:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One configuration, what TLC found (None: not checked), and how that differs from the manifest."""
+    """One configuration, what TLC found, and how that differs from the manifest."""
 
     config: Config
-    result: TlcResult | None
-    surprises: tuple[str, ...] = ()
+    result: TlcResult
+    surprises: Sequence[str]
 
     @property
     def verdict(self) -> str:
-        return self.result.verdict if self.result else "not checked"
+        return "not seen to fail" if self.result.sampled and self.result.verdict == "holds" else self.result.verdict
 
 
 def _cores() -> int:
@@ -68,41 +66,32 @@ def _cores() -> int:
 @click.option(
     "--write",
     "folder",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=NEW_FOLDER,
     metavar="DIRECTORY",
     help="Only write the named configurations as files for your editor or your own TLC.",
 )
-@click.option(
+@number_option(
     "--workers",
-    type=click.IntRange(min=1),
+    1,
+    None,
+    "Quick runs at the same time, or TLC threads of a long run. Default: one per processor, at most 8.",
     metavar="N",
-    help="Quick runs at the same time, or TLC threads of a long run. Default: one per processor, at most 8.",
 )
-@click.option(
+@number_option(
     "--simulate",
-    type=click.IntRange(1, TLC_MOST),
+    1,
+    TLC_MOST,
+    "Instead of a search, try this number of random behaviours of each configuration.",
     metavar="BEHAVIOURS",
-    help="Instead of a search, try this number of random behaviours of each configuration.",
 )
-@click.option(
-    "--depth",
-    type=click.IntRange(2, TLC_MOST),
-    default=100,
-    show_default=True,
-    help="Largest number of states of a random behaviour.",
-)
-@click.option(
-    "--seed",
-    type=click.IntRange(0, TLC_MOST),
-    default=1,
-    show_default=True,
-    help="The same seed gives the same behaviours.",
-)
-@click.option(
+@number_option("--depth", 2, TLC_MOST, "Largest number of states of a random behaviour.", default=100)
+@number_option("--seed", 0, TLC_MOST, "The same seed gives the same behaviours.", default=1)
+@number_option(
     "--distributed",
-    type=click.IntRange(1, 64),
+    1,
+    64,
+    "Use TLC's distributed server with N processes on this machine. For invariants only.",
     metavar="N",
-    help="Use TLC's distributed server with N processes on this machine. For invariants only.",
 )
 @json_option
 def command(
@@ -127,17 +116,13 @@ def command(
     simulation has no such number, and may miss an expected violation. With --set no verdict is expected: then 1 means
     that something is violated.
     """
-    manifest = load_manifest()
+    listed = select(load_manifest(), names) if names else load_manifest()
     console = wide_console()
     if only_list:
-        listed = select(manifest, names) if names else manifest
-        console.print(_listing(listed))
-        if json_file:
-            write_json(json_file, {"configurations": [_entry(config) for config in listed]})
+        console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_listed, listed)))
+        write_json(json_file, {"configurations": [_entry(config) for config in listed]})
         return 0
-    chosen = (
-        select(manifest, names) if names else [config for config in manifest if with_long or config.time == "quick"]
-    )
+    chosen = [config for config in listed if names or with_long or config.time == "quick"]
     if changes:
         if not names:
             raise UnusableError("--set without a CONFIG", ", ".join(changes), "name the configurations to change")
@@ -146,24 +131,33 @@ def command(
         return _write(chosen if names else [], folder)
     simulation = Simulation(simulate, depth, seed) if simulate else None
     mode = Mode(workers or _cores(), distributed or 0, simulation, changes)
-    _refuse_nonsense(chosen, mode)
+    if distributed and simulate:
+        raise UnusableError(
+            "--distributed with --simulate", "TLC's server searches all states", "choose one of the two"
+        )
+    if distributed and (temporal := [config.name for config in chosen if config.properties]):
+        where = f"temporal properties of {', '.join(temporal)}"
+        raise UnusableError("TLC's distributed server judges invariants only", where, "run them without --distributed")
     java, jar = find_java(), find_jar()
-    outcomes = {it.config.name: it for it in _run(chosen, mode, names, console)}
-    shown = [outcomes.get(config.name, Outcome(config, None)) for config in (chosen if names else manifest)]
-    console.print(_table(shown, simulation))
-    for outcome in shown:
-        _explain(outcome, console, named=outcome.config.name in names)
-    console.print(_boundary(shown, simulation))
-    surprising = [outcome.config.name for outcome in shown if outcome.surprises]
-    bad, good = (
-        ("violated, or not finished", "nothing violated") if changes else ("not as expected", "every run as expected")
-    )
-    verdict = f"{bad}: {', '.join(surprising)}" if surprising else good
-    console.print(verdict)
-    if json_file:
-        tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
-        report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
-        write_json(json_file, {**report, "configurations": [_record(it) for it in shown]})
+    # Quick ones go side by side with one worker each, then the long ones one by one with all workers. Simulations all
+    # go side by side: one thread gives the same behaviours for the same seed, several do not.
+    small = [config for config in chosen if not distributed and (simulate or config.time != "long")]
+    found = dict(_run(small, replace(mode, workers=1), mode.workers, bool(names), console))
+    found.update(_run([config for config in chosen if config not in small], mode, 1, bool(names), console))
+    outcomes = [found[config.name] for config in chosen]
+    console.print(_table([_cells(config, found.get(config.name)) for config in listed], simulation))
+    for outcome in outcomes:
+        if names or outcome.surprises:
+            _explain(outcome, console)
+    console.print(_boundary(outcomes, simulation))
+    if surprising := [outcome.config.name for outcome in outcomes if outcome.surprises]:
+        console.print(f"{'violated, or not finished' if changes else 'not as expected'}: {', '.join(surprising)}")
+    else:
+        console.print("nothing violated" if changes else "every run as expected")
+    tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
+    report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
+    records = [{"name": it.name, "about": it.about, **_record(found.get(it.name))} for it in listed]
+    write_json(json_file, {**report, "configurations": records})
     return 1 if surprising else 0
 
 
@@ -186,91 +180,44 @@ def _write(configs: Sequence[Config], folder: Path) -> int:
     return 0
 
 
-def _refuse_nonsense(configs: Sequence[Config], mode: Mode) -> None:
-    if not mode.processes:
-        return
-    if mode.simulation:
-        raise UnusableError(
-            "--distributed with --simulate", "TLC's server searches all states", "choose one of the two"
-        )
-    temporal = [config.name for config in configs if config.properties]
-    if temporal:
-        where = f"temporal properties of {', '.join(temporal)}"
-        raise UnusableError("TLC's distributed server judges invariants only", where, "run them without --distributed")
-
-
-def _run(configs: Sequence[Config], mode: Mode, names: Sequence[str], console: Console) -> Iterator[Outcome]:
-    """Quick ones side by side with one worker each, then the long ones one by one with all workers.
-
-    Simulations all go side by side: one thread gives the same behaviours for the same seed, several do not.
-    """
-    columns = (
-        SpinnerColumn(),
-        TextColumn("{task.description}"),
-        TextColumn("{task.fields[size]}"),
-        TimeElapsedColumn(),
-    )
-    with Bars(*columns, console=console, transient=True, disable=not console.is_terminal) as bars:
-        if mode.processes:
-            yield from _run_class(configs, mode, 1, names, bars)
-            return
-        small = [config for config in configs if mode.simulation or config.time != "long"]
-        yield from _run_class(small, replace(mode, workers=1), mode.workers, names, bars)
-        yield from _run_class([config for config in configs if config not in small], mode, 1, names, bars)
-
-
-def _run_class(
-    configs: Sequence[Config], mode: Mode, parallel: int, names: Sequence[str], bars: Bars
-) -> Iterator[Outcome]:
+def _run(
+    configs: Sequence[Config], mode: Mode, parallel: int, coverage: bool, console: Console
+) -> Iterator[tuple[str, Outcome]]:
+    """By name, as they end. ``coverage`` takes time, and is printed for named configurations only."""
+    bars = spinners(console)
     tasks: dict[int, TaskID] = {}
 
     def start(index: int) -> None:
-        tasks[index] = bars.add_task(configs[index].name, total=None, size="")
+        tasks[index] = bars.add_task(configs[index].name, total=None)
 
     def progress(index: int, now: Progress) -> None:
-        bars.update(tasks[index], size=f"{now.states:,} states, {now.queued:,} queued")
+        bars.update(tasks[index], description=f"{configs[index].name} {now.states:,} states, {now.queued:,} queued")
 
-    jobs = [
-        replace(
-            config.job(workers=mode.workers),
-            coverage=config.name in names,  # it takes time, and is printed for these only
-            processes=mode.processes,
-            simulation=mode.simulation,
-        )
-        for config in configs
-    ]
-    for index, result in run_all(jobs, parallel, on_progress=progress, on_start=start):
-        bars.remove_task(tasks[index])
-        yield _outcome(configs[index], result, mode)
+    jobs = [config.job(workers=mode.workers) for config in configs]
+    jobs = [replace(job, coverage=coverage, processes=mode.processes, simulation=mode.simulation) for job in jobs]
+    with bars:
+        for index, result in run_all(jobs, parallel, on_progress=progress, on_start=start):
+            bars.remove_task(tasks[index])
+            yield configs[index].name, _outcome(configs[index], result, mode)
 
 
 def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
     if result.violates == UNNAMED and len(config.invariants) == 1:
         result = replace(result, violates=config.invariants[0])
-    if mode.changes:
-        said = {"violated": f"{config.violated(result)} violated", "harness failed": result.reason}.get(result.verdict)
-        return Outcome(config, result, (said,) if said else ())
-    if mode.simulation and result.verdict == "holds":
-        return Outcome(config, result)  # it sampled: no counts to compare, and a violation may have been missed
-    if mode.simulation and result.verdict == "violated":
-        # What an exhaustive search stops at first, and its length, say nothing about what a random walk meets.
-        expected = config.expected.verdict == "violated"
-        return Outcome(config, result, () if expected else (f"{config.violated(result)} violated",))
-    one_by_one = mode.workers == 1 and not mode.processes
-    return Outcome(config, result, tuple(config.surprises(result, workers=1 if one_by_one else 2)))
+    if result.verdict == "harness failed" or not (mode.changes or mode.simulation):
+        return Outcome(config, result, config.surprises(result, workers=mode.workers + mode.processes))
+    # No counts to compare. A random walk may miss a violation, or meet another one than a search stops at first.
+    odd = result.verdict == "violated" and (mode.changes or config.expected.verdict == "holds")
+    return Outcome(config, result, [f"{config.violated(result)} violated"] if odd else [])
 
 
-def _listing(manifest: Sequence[Config]) -> Table:
-    rows = []
-    for config in manifest:
-        want = config.expected
-        steps = f" in {want.steps} steps" if want.steps is not None else ""
-        rows.append((config.name, config.time, f"{want.property or ''} {want.verdict}{steps}".strip(), config.about))
-    return table("configurations", ("configuration", "class", "expected", "about"), rows)
+def _listed(config: Config) -> tuple[str, ...]:
+    want = config.expected
+    steps = f" in {want.steps} steps" if want.steps is not None else ""
+    return config.name, config.time, f"{want.property or ''} {want.verdict}{steps}".strip(), config.about
 
 
 def _entry(config: Config) -> dict[str, Any]:
-    want = config.expected
     return {
         "name": config.name,
         "about": config.about,
@@ -279,43 +226,33 @@ def _entry(config: Config) -> dict[str, Any]:
         "constants": dict(config.constants),
         "invariants": list(config.invariants),
         "properties": list(config.properties),
-        "expected": {"verdict": want.verdict, "property": want.property, "steps": want.steps, **asdict(config.counts)},
+        "expected": asdict(config.expected) | asdict(config.counts),
     }
 
 
-def _table(outcomes: Sequence[Outcome], simulation: Simulation | None) -> Table:
+def _table(rows: Sequence[dict[str, object]], simulation: Simulation | None) -> Table:
     title, heads = "TLC", ["configuration", "states", "edges", "depth", "verdict", "as expected", "seconds"]
     if simulation:
         title += f", simulation: {simulation.behaviours:,} behaviours of up to {simulation.depth} states each"
         title, heads = f"{title}, seed {simulation.seed}", ["configuration", "states judged", "verdict", "seconds"]
-    return table(title, heads, ([cells.get(head, "") for head in heads] for cells in map(_cells, outcomes)))
+    return table(title, heads, ([cells.get(head, "") for head in heads] for cells in rows))
 
 
-def _cells(outcome: Outcome) -> dict[str, object]:
-    result, style = outcome.result, "bold red" if outcome.surprises else STYLES[outcome.verdict]
-    cells: dict[str, object] = {"configuration": outcome.config.name, "verdict": Text(_verdict(outcome), style)}
-    if result is None:
-        return cells | {"as expected": Text(f"{outcome.config.time} class", "dim")}
+def _cells(config: Config, outcome: Outcome | None) -> dict[str, object]:
+    cells: dict[str, object] = {"configuration": config.name}
+    if outcome is None:
+        return cells | {"verdict": Text("not checked", "dim"), "as expected": Text(f"{config.time} class", "dim")}
+    result, said = outcome.result, outcome.verdict
+    if said == "violated":
+        said = f"{config.violated(result)} violated" + ("" if result.partial else f" in {result.steps} steps")
+    cells["verdict"] = Text(said, "bold red" if outcome.surprises else STYLES[outcome.verdict])
     cells["as expected"] = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
     cells["states judged"] = result.generated
     return cells | {"states": result.states, "edges": result.edges, "depth": result.depth, "seconds": result.seconds}
 
 
-def _verdict(outcome: Outcome) -> str:
+def _explain(outcome: Outcome, console: Console) -> None:
     result = outcome.result
-    if result is not None and result.sampled and result.verdict == "holds":
-        return "not seen to fail"
-    if result is None or result.verdict != "violated":
-        return outcome.verdict
-    if result.partial:
-        return f"{outcome.config.violated(result)} violated"
-    return f"{outcome.config.violated(result)} violated in {result.steps} steps"
-
-
-def _explain(outcome: Outcome, console: Console, *, named: bool) -> None:
-    result = outcome.result
-    if result is None or not (named or outcome.surprises):
-        return
     for surprise in outcome.surprises:
         console.print(f"{outcome.config.name}: {surprise}", style="bold red")
     if result.verdict == "violated":
@@ -330,7 +267,7 @@ def _explain(outcome: Outcome, console: Console, *, named: bool) -> None:
 
 def _trace(config: Config, result: TlcResult) -> Table:
     rows: list[tuple[int | str, str, str]] = []
-    before = NO_STATE
+    before = State({})
     for number, step in enumerate(result.trace):
         action = "(earlier)" if result.partial and number == 0 else step.action
         rows.append((number, action, "\n".join(changes(before, step.state)) or "nothing"))
@@ -345,24 +282,21 @@ def _boundary(outcomes: Sequence[Outcome], simulation: Simulation | None) -> str
     """What "holds" means here, in one sentence."""
     if simulation:
         return "not seen to fail = none of the sampled behaviours broke it; other behaviours were not checked"
-    holding = [it.result for it in outcomes if it.result is not None and it.result.verdict == "holds"]
-    if not holding:
+    chances = [it.result.collisions for it in outcomes if it.verdict == "holds"]
+    if not chances:
         return ""
-    worst = max(result.collisions for result in holding)
     return (
         "holds = every reachable state at the stated size was checked; "
-        f"TLC puts the chance that it missed one (fingerprint collision) at {worst:.0e}"
+        f"TLC puts the chance that it missed one (fingerprint collision) at {max(chances):.0e}"
     )
 
 
-def _record(outcome: Outcome) -> dict[str, Any]:
+def _record(outcome: Outcome | None) -> dict[str, Any]:
+    if outcome is None:
+        return {"verdict": "not checked"}
     config, result = outcome.config, outcome.result
-    record: dict[str, Any] = {"name": config.name, "about": config.about, "verdict": outcome.verdict}
-    if result is not None and result.sampled and result.verdict == "holds":
-        record["verdict"] = "not seen to fail"
-    if result is None:
-        return record
-    return record | {
+    return {
+        "verdict": outcome.verdict,
         "property": config.violated(result),
         "steps": result.steps if result.verdict == "violated" else None,
         "states": result.states,

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
 from rallypoint.live.recorded import RecordedRun
 from rallypoint.live.trace_file import Source, read_runs
 from rallypoint.live.trace_judge import Judged, Rejection, judge_runs
@@ -52,8 +52,7 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     click.echo(f"{len(verdicts)} runs, {events} events: {counts}; {time.monotonic() - start:.1f} s")
     if svg_file is not None:
         _draw(judged, svg_file)
-    if json_file is not None:
-        write_json(json_file, {"runs": [_record(one) for one in judged]})
+    write_json(json_file, {"runs": [_record(one) for one in judged]})
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 

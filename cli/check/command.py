@@ -7,15 +7,16 @@ import importlib.util
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from rallypoint.cli.check.report import Row, Seen, page
 from rallypoint.cli.shared import spaces
-from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
+from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.live import network
 from rallypoint.live.machine.backend import backends
@@ -29,14 +30,8 @@ from rallypoint.tla.graph import Graph, compare
 from rallypoint.tla.manifest import Config, load_manifest
 from rallypoint.tla.tlc import state_graphs
 from rallypoint.tla.toolchain import find_jar, find_java
-from rich.console import Console
-from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
-if TYPE_CHECKING:
-    from rallypoint.tla.proof import Finding
-
-STYLES = {HOLDS: "green", VIOLATED: "bold red", NOT_CHECKED: "bold yellow", HARNESS_FAILED: "bold red"}
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
 LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
 
@@ -56,7 +51,7 @@ BOUNDARY = (
     ),
 )
 NOT_CHECKED_EVER = "more workers or faults than stated, in the protocols; etcd clusters; other versions of torch"
-NO_PROOF = "not checked: z3-solver is not installed"
+CAN_PROVE = importlib.util.find_spec("z3") is not None  # it has no wheel for every platform
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,43 +60,23 @@ class Devices:
     ``members``: of a live job at most."""
 
     kind: str
+    collectives: str
     members: int
     text: str
     not_checked: str
     environment: Mapping[str, str]
-
-    @property
-    def collectives(self) -> str:
-        return {"cpu": "gloo", "npu": "hccl"}[self.kind]
-
-    @property
-    def backends(self) -> tuple[str, ...]:
-        """Of torchrun: ours, and for NPUs upstream's, whose figures on them are a matter of record."""
-        ours = ("rallypoint", "rallypoint-etcd3", "rallypoint-etcd-v2")
-        return ours if self.kind == "cpu" else (*ours, "etcd", "etcd-v2")
 
 
 Progressing = Callable[[str], None]
 
 
 @click.command("check")
-@click.option(
-    "--examples",
-    type=click.IntRange(min=5),
-    default=20,
-    show_default=True,
-    help="Number of random jobs for each backend.",
-)
+@number_option("--examples", 5, None, "Number of random jobs for each backend.", default=20)
 @click.option("--seed", type=int, default=0, show_default=True, help="The same seed gives the same random jobs.")
 @click.option(
     "--device", type=click.Choice(["cpu", "npu"]), default="cpu", show_default=True, help="What the workers use."
 )
-@click.option(
-    "--nproc",
-    type=click.IntRange(min=2, max=64),
-    default=None,
-    help=f"Number of NPUs. No random job has more members than that.  [default: {WORKERS}]",
-)
+@number_option("--nproc", 2, 64, f"Number of NPUs. No random job has more members than that.  [default: {WORKERS}]")
 @file_option("--html", "html_file", "Write all results to one HTML page. It needs no network.")
 @json_option
 def command(
@@ -122,16 +97,23 @@ def command(
     biting = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
     seen, no_network = Seen(), network.lacking()
     left_out = [name for name, backend in backends().items() if backend.listens and no_network]
-    parts: list[Callable[[Progressing], Iterator[Row]]] = [
-        _proof,
-        lambda tell: _model([it for it in (*quick, *biting) if not spaces.left_to_tlc(it)], seen, tell),
-        lambda tell: _tla(quick, tell),
-        lambda tell: _torchrun(devices, no_network, tell),
-        lambda tell: _live([name for name in backends() if name not in left_out], examples, seed, devices, seen, tell),
-    ]
-    started = time.monotonic()
-    rows = list(_run(parts, console))
-    cells = [(row.part, row.what, row.size, Text(row.verdict, STYLES[row.verdict]), row.seconds) for row in rows]
+    started, rows = time.monotonic(), []
+    with spinners(console) as progress:
+        task = progress.add_task("starting")
+
+        def tell(text: str) -> None:
+            progress.update(task, description=text)
+
+        for row in chain(
+            _proof(tell) if CAN_PROVE else (),
+            _model([it for it in (*quick, *biting) if not spaces.left_to_tlc(it)], seen, tell),
+            _tla(quick, tell),
+            _torchrun(devices, no_network, tell),
+            _live([name for name in backends() if name not in left_out], examples, seed, devices, seen, tell),
+        ):
+            console.print(f"{row.verdict}: {row.part}, {row.what} ({row.size})")
+            rows.append(row)
+    cells = [(row.part, row.what, row.size, coloured(row.verdict), row.seconds) for row in rows]
     console.print(table("rallypoint check", ("part", "what was checked", "size", "verdict", "seconds"), cells))
     console.print(devices.text)
     for row in rows:
@@ -140,8 +122,8 @@ def command(
     boundary = {**dict(BOUNDARY), "not checked": f"{devices.not_checked}; {NOT_CHECKED_EVER}"}
     if left_out:
         boundary["not checked"] += f"; random jobs on {' and '.join(left_out)}: {no_network}"
-    if not _can_prove():
-        boundary["proved"] = NO_PROOF
+    if not CAN_PROVE:
+        boundary["proved"] = "not checked: z3-solver is not installed"
     for word, meaning in boundary.items():
         console.print(Text.assemble((f"{word}: ", "bold"), meaning))
     good = bool(rows) and all(row.verdict == HOLDS for row in rows)
@@ -150,36 +132,25 @@ def command(
     tools = {"etcd": etcd.version, "java": java.version, "jar": jar.sha256}
     if html_file:
         write_text(html_file, page(rows, boundary, {**tools, "devices": devices.text}, seen), "the page")
-    if json_file:
-        lines = [asdict(row) for row in rows]
-        write_json(
-            json_file,
-            {"holds": good, "tools": tools, "checks": lines, "boundary": boundary, "devices": devices.text},
-        )
+    checks = [asdict(row) for row in rows]
+    write_json(
+        json_file, {"holds": good, "tools": tools, "checks": checks, "boundary": boundary, "devices": devices.text}
+    )
     return 0 if good else 1
 
 
-def _run(parts: list[Callable[[Progressing], Iterator[Row]]], console: Console) -> Iterator[Row]:
-    """All rows of all parts. On a terminal with a live line, in a log with a line per row as it is done."""
-    columns = (SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn())
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
-        task = progress.add_task("starting")
-        for part in parts:
-            for row in part(lambda text: progress.update(task, description=text)):
-                console.print(f"{row.verdict}: {row.part}, {row.what} ({row.size})")
-                yield row
-
-
-def _timed(part: str, what: str, check: Callable[[], Row]) -> Row:
-    """The row with its seconds; whatever goes wrong with the check itself is "harness failed"."""
-    started = time.monotonic()
+@contextmanager
+def _checking(part: str, what: str, size: str = "") -> Iterator[Row]:
+    """A row, which is violated if it is given a detail; what goes wrong with the check itself is "harness failed"."""
+    row, started = Row(part, what, size, NOT_CHECKED), time.monotonic()
     try:
-        row = check()
+        yield row
+        row.verdict = VIOLATED if row.detail else HOLDS
     except (click.ClickException, UnusableError):
         raise
     except Exception as error:
-        row = Row(part, what, "", HARNESS_FAILED, detail=f"{type(error).__name__}: {error}")
-    return replace(row, seconds=time.monotonic() - started)
+        row.size, row.verdict, row.detail = "", HARNESS_FAILED, f"{type(error).__name__}: {error}"
+    row.seconds = time.monotonic() - started
 
 
 def _claim(config: Config) -> str:
@@ -192,42 +163,28 @@ def _claim(config: Config) -> str:
     return f"{config.name}: {', '.join((*invariants, *config.properties))}"
 
 
-def _can_prove() -> bool:
-    return importlib.util.find_spec("z3") is not None  # it has no wheel for every platform
-
-
 def _proof(tell: Progressing) -> Iterator[Row]:
     """Of what a rendezvous is, for any number of workers."""
-    if not _can_prove():
-        return
     from rallypoint.tla import proof
 
     for what, size, findings in (
         ("Meeting keeps its promises in every step", "any number of workers", proof.proved),
         ("Meeting without any one of its conditions breaks one, as it must", "2 workers", proof.needed),
     ):
-
-        def judged(what: str = what, size: str = size, findings: Callable[[], Iterator[Finding]] = findings) -> Row:
-            odd = [finding.what for finding in findings() if not finding.good]
-            return Row("proof", what, size, VIOLATED if odd else HOLDS, detail="; ".join(odd))
-
         tell(f"proof: {what}")
-        yield _timed("proof", what, judged)
+        with _checking("proof", what, size) as row:
+            row.detail = "; ".join(finding.what for finding in findings() if not finding.good)
+        yield row
 
 
 def _model(manifest: list[Config], seen: Seen, tell: Progressing) -> Iterator[Row]:
     for config in manifest:
         tell(f"model: {config.name}")
-        yield _timed("model", _claim(config), lambda config=config: _explored(config, seen))  # type: ignore[misc]
-
-
-def _explored(config: Config, seen: Seen) -> Row:
-    found = spaces.explore(config)
-    seen.spaces.append((config, found))
-    odd = found.surprises(config)
-    verdict = VIOLATED if odd else HOLDS
-    size = f"{found.states:,} states, {found.edges:,} edges"
-    return Row("model", _claim(config), size, verdict, detail="; ".join(odd))
+        with _checking("model", _claim(config)) as row:
+            found = spaces.explore(config)
+            seen.spaces.append(found)
+            row.size, row.detail = f"{found.states:,} states, {found.edges:,} edges", "; ".join(found.surprises())
+        yield row
 
 
 def _tla(manifest: list[Config], tell: Progressing) -> Iterator[Row]:
@@ -242,17 +199,16 @@ def _tla(manifest: list[Config], tell: Progressing) -> Iterator[Row]:
         yield Row("TLC", _claim(config), size, verdict, result.seconds, "; ".join(odd))
         of_model = config.expected.verdict == HOLDS and not spaces.left_to_tlc(config)
         if of_model and (config.counts.states or 0) <= LARGEST_GRAPH:
-            what = f"{config.name}: the same graph as the model"
-            yield _timed("TLC = model", what, lambda config=config, graph=graph: _compared(config, graph))  # type: ignore[misc]
+            yield _compared(config, graph)
 
 
 def _compared(config: Config, graph: Graph | None) -> Row:
     what = f"{config.name}: the same graph as the model"
     if graph is None:
         return Row("TLC = model", what, "", NOT_CHECKED, detail="TLC gave no complete graph")
-    difference = compare(graph, spaces.graph(config))
-    found = f"{len(graph.states):,} states, {graph.edges.total():,} edges"
-    return Row("TLC = model", what, found, VIOLATED if difference else HOLDS, detail=difference)
+    with _checking("TLC = model", what, f"{len(graph.states):,} states, {graph.edges.total():,} edges") as row:
+        row.detail = compare(graph, spaces.graph(config))
+    return row
 
 
 def _devices(kind: str, nproc: int | None) -> Devices:
@@ -260,12 +216,12 @@ def _devices(kind: str, nproc: int | None) -> Devices:
     if kind == "cpu":
         if nproc is not None:
             raise click.UsageError("--nproc is the number of NPUs: add --device npu, or leave it out")
-        return Devices(kind, WORKERS, "devices: CPU, gloo", "NPU devices (see --device)", os.environ)
+        return Devices(kind, "gloo", WORKERS, "devices: CPU, gloo", "NPU devices (see --device)", os.environ)
     from rallypoint.npu.cann import find_cann
 
     cann = find_cann(nproc or WORKERS)
     left = "real NPUs: memory, streams, speed and HCCL's own network" if cann.emulated else "more NPUs than these"
-    return Devices(kind, nproc or WORKERS, cann.text, left, cann.environment)
+    return Devices(kind, "hccl", nproc or WORKERS, cann.text, left, cann.environment)
 
 
 def _torchrun(devices: Devices, no_network: str, tell: Progressing) -> Iterator[Row]:
@@ -274,20 +230,18 @@ def _torchrun(devices: Devices, no_network: str, tell: Progressing) -> Iterator[
 
     def row(backend: str, endpoint: str) -> Row:
         what = f"two agents meet by --rdzv-backend={backend}, all-reduce by {devices.collectives}"
-
-        def job() -> Row:
-            complaint = run_job(
+        with _checking("torchrun", what, "2 agents, 2 workers") as found:
+            found.detail = run_job(
                 backend, endpoint, f"check-{backend}", timeout=seconds, device=devices.kind, environment=environment
             ).complaint(2)
-            return Row("torchrun", what, "2 agents, 2 workers", VIOLATED if complaint else HOLDS, detail=complaint)
-
-        return _timed("torchrun", what, job)
+        return found
 
     tell("torchrun: two agents on each backend")
     if not no_network:
         yield network.isolated(2 * seconds)(row)("rallypoint-c10d", "127.0.0.1:29400")
+    upstream = ("etcd", "etcd-v2") if devices.kind == "npu" else ()  # their figures on NPUs are a matter of record
     with EtcdServer() as server:
-        for backend in devices.backends:
+        for backend in ("rallypoint", "rallypoint-etcd3", "rallypoint-etcd-v2", *upstream):
             yield row(backend, server.get_endpoint())
 
 

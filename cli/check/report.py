@@ -1,6 +1,6 @@
 """``rallypoint check --html FILE``: everything that a check has seen, as one page that needs no network.
 
-May live here: what the page holds, as plain values for its template (``pages/report.html``). Must not live here: how it
+May live here: what the page holds, as values for its template (``pages/report.html``). Must not live here: how it
 looks (``pages/*.css``), how a run or the protocol is drawn (``spec/``), or judgement.
 """
 
@@ -21,7 +21,6 @@ from pygments.lexers import PythonLexer
 from rallypoint.cli.check import sources
 from rallypoint.cli.check.mutants import matrix
 from rallypoint.cli.review import Reviewed, Space, review
-from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.facts import facts, impersonal
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.live.recorded import RecordedRun
@@ -32,7 +31,7 @@ from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sequence import STYLE, figure
 from rallypoint.spec.statechart import statechart
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.manifest import Config, load_manifest
+from rallypoint.tla.manifest import load_manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
 ABOUT = {
@@ -48,7 +47,7 @@ DRAWN_RUNS = 60  # live runs in one page: hypothesis plays many more when it mak
 MEASURED = ROOT / "docs" / "performance.md"  # in a checkout
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class Row:
     """One claim of a check. ``detail``: why a verdict is not "holds"."""
 
@@ -65,7 +64,7 @@ class Seen:
     """What a check leaves for its page. ``spaces``: what the model's searches found; ``runs``: of the live jobs;
     ``kinds``: how often each kind of step was seen live."""
 
-    spaces: list[tuple[Config, Found]] = field(default_factory=list)
+    spaces: list[Found] = field(default_factory=list)
     runs: list[RecordedRun] = field(default_factory=list)
     kinds: Counter[str] = field(default_factory=Counter)
 
@@ -76,42 +75,34 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
     for claim in claims:
         parts[claim.part].append(replace(claim, detail=impersonal(claim.detail)))
     manifest = load_manifest()
-    searched = {config.name: Space(found.states, frozenset(found.runs)) for config, found in seen.spaces}
+    searched = {found.config.name: Space(found.states, frozenset(found.runs)) for found in seen.spaces}
     reviewed = [review(clause, manifest, None, searched) for clause in load_clauses()]
-    return (
-        environment()
-        .get_template("report.html")
-        .render(
-            style=Markup(STYLE),
-            meeting=_commented((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
-            claims=claims,
-            parts=parts,
-            about=ABOUT,
-            good=sum(claim.verdict == "holds" for claim in claims),
-            seconds=sum(claim.seconds for claim in claims),
-            boundary=boundary,
-            facts={**facts(), **tools},
-            chart=Markup(statechart(TRANSITIONS, "The statuses of the rendezvous document and the steps between them")),
-            transitions=TRANSITIONS,
-            levels=[_space(config, found) for config, found in seen.spaces if found.levels and not found.runs],
-            actions=list(_actions(seen)),
-            kills=[_kill(config, found) for config, found in seen.spaces if config.expected.verdict == "violated"],
-            planted=matrix(),
-            counterexamples=[one for config, found in seen.spaces for one in _counterexamples(config, found)],
-            runs=[_run(number, run) for number, run in enumerate(_chosen(seen.runs), start=1)],
-            clauses=[_clause(one, seen) for one in reviewed],
-            code=list(_code(reviewed)),
-            plots=list(plots(MEASURED)),
-            anchor=anchor,
-        )
-    )
-
-
-def environment() -> jinja2.Environment:
-    """The templates, with all values escaped; a name that is not there is an error."""
     loader = jinja2.FileSystemLoader(PAGES)
-    return jinja2.Environment(
+    templates = jinja2.Environment(
         loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    return templates.get_template("report.html").render(
+        style=Markup(STYLE),
+        meeting=_commented((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
+        claims=claims,
+        parts=parts,
+        about=ABOUT,
+        good=sum(claim.verdict == "holds" for claim in claims),
+        boundary=boundary,
+        facts={**facts(), **tools},
+        chart=Markup(statechart(TRANSITIONS, "The statuses of the rendezvous document and the steps between them")),
+        transitions=TRANSITIONS,
+        levels=[found for found in seen.spaces if found.levels and not found.runs],
+        actions=list(_actions(seen)),
+        kills=[(found, found.surprises()) for found in seen.spaces if found.config.expected.verdict == "violated"],
+        planted=matrix(),
+        counterexamples=[(found, name) for found in seen.spaces for name in found.runs],
+        runs=[_run(number, run) for number, run in enumerate(_chosen(seen.runs), start=1)],
+        clauses=reviewed,
+        code=list(_code(reviewed)),
+        plots=list(plots(MEASURED)),
+        anchor=anchor,
+        figure=figure,
     )
 
 
@@ -129,19 +120,13 @@ def anchor(*names: str) -> str:
 # --- the state space --------------------------------------------------------------------------------------------------
 
 
-def _space(config: Config, found: Found) -> dict[str, Any]:
-    most = max(found.levels)
-    bars = [(place, count, max(1, round(36 * count / most))) for place, count in enumerate(found.levels)]
-    return {"config": config, "found": found, "bars": bars, "most": most}
-
-
 def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
     """By action: in how many transitions of the model it was taken, in how many spaces, and how often live."""
     tables = [*(protocol.part("model.{}.worker").TABLE for protocol in reversed(PROTOCOLS)), system.LINES]
     known = {row.action: row.about for table in tables for row in table.values()}
     taken: Counter[str] = Counter()
     where: Counter[str] = Counter()
-    for _, found in seen.spaces:
+    for found in seen.spaces:
         taken.update(found.actions)
         where.update(found.actions.keys())
     live: Counter[str] = Counter()
@@ -158,42 +143,6 @@ def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
             "spaces": where[action],
             "live": live[action],
             "share": round(100 * share),
-        }
-
-
-# --- what must be violated --------------------------------------------------------------------------------------------
-
-
-def _kill(config: Config, found: Found) -> dict[str, Any]:
-    name = config.expected.property or ""
-    return {
-        "config": config,
-        "rules": _rules(config),
-        "property": name,
-        "steps": len(found.runs.get(name, ())),
-        "anchor": anchor("run", config.name, name) if name in found.events else "",
-        "odd": found.surprises(config),
-    }
-
-
-def _rules(config: Config) -> str:
-    """Whose rules a configuration follows, and which of ours are off."""
-    if config.without:
-        return f"ours without {', '.join(config.without)}"
-    return "PyTorch's" if "upstream" in config.name.split("-") else "ours"
-
-
-def _counterexamples(config: Config, found: Found) -> Iterator[dict[str, Any]]:
-    for name, events in found.events.items():
-        title = f"{config.name}: {name} is violated in {len(events)} steps"
-        yield {
-            "anchor": anchor("run", config.name, name),
-            "config": config,
-            "property": name,
-            "steps": len(events),
-            "meaning": spaces.meaning(config, name),
-            "expected": config.expected.property == name,
-            "figure": Markup(figure(title, events)),
         }
 
 
@@ -226,17 +175,6 @@ def _run(number: int, run: RecordedRun) -> dict[str, Any]:
 # --- requirements and code --------------------------------------------------------------------------------------------
 
 
-def _clause(one: Reviewed, seen: Seen) -> dict[str, Any]:
-    """A clause with the places that its names lead to, and the counterexamples of this very check."""
-    broken = [
-        (config.name, name, anchor("run", config.name, name))
-        for config, found in seen.spaces
-        for name in found.events
-        if name in one.clause.properties
-    ]
-    return {"clause": one.clause, "places": one.places, "evidence": one.evidence, "broken": broken}
-
-
 def _code(reviewed: Iterable[Reviewed]) -> Iterator[dict[str, Any]]:
     """Every definition that some clause names, with its text and the clauses that name it."""
     naming: dict[str, list[str]] = defaultdict(list)
@@ -248,15 +186,10 @@ def _code(reviewed: Iterable[Reviewed]) -> Iterator[dict[str, Any]]:
                 places[name] = place
     for name, place in sorted(places.items(), key=lambda item: (item[1].file, item[1].line)):
         kind = name.partition(" ")[0]
-        if kind == "TLA+":
-            text = Markup.escape(sources.tla(place))
-        else:
-            text = _coloured(sources.predicate(place) if kind == "predicate" else sources.python(place))
+        text = {"TLA+": sources.tla, "predicate": sources.predicate}.get(kind, sources.python)(place)
+        if kind != "TLA+":
+            text = Markup(highlight(text, PythonLexer(), HtmlFormatter(nowrap=True)))
         yield {"name": name, "place": place, "text": text, "clauses": naming[name]}
-
-
-def _coloured(text: str) -> Markup:
-    return Markup(highlight(text, PythonLexer(), HtmlFormatter(nowrap=True)))
 
 
 def plots(page: Path) -> Iterator[dict[str, str]]:

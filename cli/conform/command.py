@@ -15,7 +15,7 @@ from rallypoint.cli.conform.tests import TestFile, find_tests
 from rallypoint.cli.conform.words import LANGUAGES, Words
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.facts import facts
-from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -54,8 +54,7 @@ def command(tests: Path, lang: str, record: Path | None, json_file: Path | None)
     console.print(report.npu.text)
     for line in conclusion(report, words):
         console.print(Text(line, "bold green" if report.holds else "bold red"), soft_wrap=True)
-    if json_file:
-        write_json(json_file, as_json(report))
+    write_json(json_file, as_json(report))
     if record:
         write_text(record, markdown(report, words), "the record")
     return 0 if report.holds else 1

@@ -9,9 +9,8 @@ from pathlib import Path
 import click
 from rallypoint.cli.doctor.conditions import Condition, Verdict, examine
 from rallypoint.cli.doctor.probes import ENVIRONMENT
-from rallypoint.cli.shared.access_options import access_options
 from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import json_option, write_json
+from rallypoint.cli.shared.options import access_options, json_option, write_json
 from rallypoint.model.errors import UnusableError
 from rich.text import Text
 
@@ -82,9 +81,8 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
     unmet = [condition.name for condition in conditions if not condition.met]
     summary = f"not met: {', '.join(unmet)}" if unmet else f"everything that {user} is there"
     console.print(summary, soft_wrap=True)
-    if json_file:
-        found = [{**asdict(condition), "met": condition.met} for condition in conditions]
-        write_json(json_file, {"usable": not unmet, "conditions": found})
+    found = [{**asdict(condition), "met": condition.met} for condition in conditions]
+    write_json(json_file, {"usable": not unmet, "conditions": found})
     for condition in conditions:
         if endpoint and condition.name.startswith("endpoint") and not condition.met:
             host, port = endpoint

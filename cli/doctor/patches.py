@@ -20,7 +20,7 @@ from typing import Any
 from rallypoint.cli.conform.npu import find_npu
 from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
 from rallypoint.cli.shared.console import table
-from rallypoint.cli.shared.json_file import write_json
+from rallypoint.cli.shared.options import write_json
 from rallypoint.model.errors import UnusableError
 from rich.console import Console
 from rich.text import Text
@@ -122,9 +122,8 @@ def show(console: Console, json_file: Path | None) -> int:
     good = found.expected is not None and not found.unexpected and not found.gone
     pinned = "" if found.expected else f"; nothing is pinned for torch_npu {found.torch_npu}, compared with the others"
     console.print(f"{'as' if good else 'not as'} expected{pinned}")
-    if json_file:
-        report = {**asdict(found), "expected": sorted(found.expected or ()), "cann": npu.text, "as_expected": good}
-        write_json(json_file, {**report, "unexpected": found.unexpected, "gone": found.gone})
+    report = {**asdict(found), "expected": sorted(found.expected or ()), "cann": npu.text, "as_expected": good}
+    write_json(json_file, {**report, "unexpected": found.unexpected, "gone": found.gone})
     return 0 if good else 1
 
 

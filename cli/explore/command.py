@@ -2,46 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.json_file import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sequence import svg
 from rallypoint.tla.manifest import Config, changed, load_manifest, select
 from rich.console import Console
-from rich.table import Table
 
-Results = Sequence[tuple[Config, Found]]
+SEARCHED = "holds = every reachable state at the stated size was checked"
+SAMPLED = "not seen to fail = no state on these walks broke it; other states were not checked"
 
 
 @click.command("explore")
 @click.argument("names", nargs=-1, metavar="[CONFIG]...")
 @spaces.set_option
 @click.option("--all-invariants", is_flag=True, help="Check all invariants, not only those of the configuration.")
-@click.option(
-    "--random",
-    "walks",
-    type=click.IntRange(min=1),
-    metavar="WALKS",
-    help="Instead of a search, try this number of random walks.",
-)
-@click.option(
-    "--depth",
-    type=click.IntRange(min=1),
-    default=200,
-    show_default=True,
-    help="Largest number of steps of a random walk.",
-)
-@click.option(
-    "--seed", type=click.IntRange(min=0), default=1, show_default=True, help="The same seed gives the same walks."
-)
+@number_option("--random", 1, None, "Instead of a search, try this number of random walks.", metavar="WALKS")
+@number_option("--depth", 1, None, "Largest number of steps of a random walk.", default=200)
+@number_option("--seed", 0, None, "The same seed gives the same walks.", default=1)
 @file_option("--svg", "svg_file", "Draw the counterexample as a sequence diagram into this file. Needs one CONFIG.")
 @file_option(
     "--dot", "dot_file", f"Write the state graph for Graphviz, up to {spaces.DRAWN_STATES:,} states. Needs one CONFIG."
@@ -56,7 +42,7 @@ def command(
     names: tuple[str, ...],
     changes: tuple[str, ...],
     all_invariants: bool,
-    walks: int | None,
+    random: int | None,
     depth: int,
     seed: int,
     svg_file: Path | None,
@@ -75,7 +61,51 @@ def command(
     """
     manifest = load_manifest()
     if serve:
-        return _serve(select(manifest, names) if names else [], changes)
+        from rallypoint.cli.explore import page
+
+        if len(named := select(manifest, names)) != 1:
+            raise UnusableError("--serve walks through one configuration", f"{len(named)} are named", "name one CONFIG")
+        return page.serve(named[0], changes)
+    chosen, left = _chosen(manifest, names, all_invariants)
+    chosen = [changed(config, changes) for config in chosen]
+    if (svg_file or dot_file) and len(chosen) != 1:
+        raise UnusableError("--svg and --dot draw one configuration", f"{len(chosen)} are chosen", "name one CONFIG")
+    console = wide_console()
+    graph = spaces.dot(chosen[0]) if dot_file else ""
+    free = all_invariants or bool(changes)
+    results = [_watched(console, it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
+    surprising = [f"{it.config.name} ({'; '.join(how)})" for it in results if (how := it.surprises(free=free))]
+    title = f"model, random walks, seed {seed}" if random else "model"
+    rows = ((found.config.name, *found.sizes.values(), found.verdict, found.seconds) for found in results)
+    console.print(table(title, ("configuration", *results[0].sizes, "verdict", "seconds"), rows))
+    for found in results if names else ():
+        for name, run in found.runs.items():
+            console.print(run_table(f"{found.config.name}: {name} is violated", found.model.rows(run)))
+            console.print(found.model.meaning(name))
+    if unbroken := [found.config for found in results if not found.runs]:
+        console.print(SAMPLED if random else SEARCHED)
+    for config in unbroken:
+        if random and not free and config.expected.property:
+            console.print(f"{config.name}: these walks missed the known violation of {config.expected.property}")
+    if left:
+        console.print(f"left out: {', '.join(left)}")
+    if surprising:
+        console.print(f"{'violated, or cut off' if free else 'not as expected'}: {', '.join(surprising)}")
+    else:
+        console.print("nothing violated, no search cut off" if free else "every search as expected")
+    mode = {"walks": random, "depth": depth, "seed": seed} if random else {}
+    write_json(json_file, {"as_expected": not surprising, **mode, "configurations": list(map(_record, results))})
+    if dot_file:
+        write_text(dot_file, graph, "the graph")
+    if svg_file:
+        if unbroken:
+            raise UnusableError("nothing to draw", f"{chosen[0].name} has no counterexample", "leave --svg out")
+        write_text(svg_file, svg(*results[0].drawing(next(iter(results[0].runs)))), "the drawing")
+    return 1 if surprising else 0
+
+
+def _chosen(manifest: Sequence[Config], names: Sequence[str], all_invariants: bool) -> tuple[list[Config], list[str]]:
+    """What is searched, and the names of what is left out."""
     quick = [config for config in manifest if config.time != "long"]
     left = [] if names else [config.name for config in quick if spaces.left_to_tlc(config)]
     chosen = select(manifest, names) if names else [config for config in quick if config.name not in left]
@@ -86,115 +116,26 @@ def command(
             raise UnusableError("--all-invariants judges states", f"about runs: {where}", "leave one of the two out")
         left += [config.name for config in about_runs]
         chosen = [config for config in chosen if config not in about_runs]
-    chosen = [changed(config, changes) for config in chosen]
-    if (svg_file or dot_file) and len(chosen) != 1:
-        raise UnusableError("--svg and --dot draw one configuration", f"{len(chosen)} are chosen", "name one CONFIG")
-    console = wide_console()
-    graph = spaces.dot(chosen[0]) if dot_file else ""
-    free = all_invariants or bool(changes)
-    if walks:
-        search: Callable[..., Found] = spaces.sample
-        options: dict[str, Any] = {"walks": walks, "length": depth, "seed": seed}
-    else:
-        search, options = spaces.explore, {}
-    results: Results = [(config, _watched(console, config, search, everything=free, **options)) for config in chosen]
-    differences = {config.name: _surprises(config, found, free=free) for config, found in results}
-    surprising = [f"{name} ({'; '.join(how)})" for name, how in differences.items() if how]
-    console.print(_table(f"model, random walks, seed {seed}" if walks else "model", results))
-    if names:
-        _print_runs(console, results)
-    if good_is := _boundary(walks, results):
-        console.print(good_is)
-    for config, found in results:
-        if walks and not free and not found.runs and config.expected.property:
-            console.print(f"{config.name}: these walks missed the known violation of {config.expected.property}")
-    if left:
-        console.print(f"left out: {', '.join(left)}")
-    bad, good = (
-        ("violated, or cut off", "nothing violated, no search cut off")
-        if free
-        else ("not as expected", "every search as expected")
-    )
-    console.print(f"{bad}: {', '.join(surprising)}" if surprising else good)
-    if json_file:
-        records = [_record(config, found) for config, found in results]
-        mode = {"walks": walks, "depth": depth, "seed": seed} if walks else {}
-        write_json(json_file, {"as_expected": not surprising, **mode, "configurations": records})
-    if dot_file:
-        write_text(dot_file, graph, "the graph")
-    if svg_file:
-        _draw(svg_file, *results[0])
-    return 1 if surprising else 0
+    return chosen, left
 
 
-def _watched(console: Console, config: Config, search: Callable[..., Found], **options: Any) -> Found:
+def _watched(console: Console, config: Config, **options: Any) -> Found:
     """Search, with a line of progress for somebody who watches."""
-    if not console.is_terminal:
-        return search(config, **options)
     with console.status(config.name) as status:
 
         def tell(*counts: int) -> None:
             status.update(f"{config.name}: {counts[-1]:,} states")
 
-        return search(config, on_progress=tell, **options)
+        return spaces.explore(config, on_progress=tell if console.is_terminal else None, **options)
 
 
-def _serve(chosen: Sequence[Config], changes: tuple[str, ...]) -> int:
-    """The page for walking through the model, until Ctrl-C."""
-    from rallypoint.cli.explore.page import serve
-
-    if len(chosen) != 1:
-        raise UnusableError("--serve walks through one configuration", f"{len(chosen)} are named", "name one CONFIG")
-    return serve(chosen[0], changes)
-
-
-def _surprises(config: Config, found: Found, *, free: bool) -> list[str]:
-    """How a result is another than the manifest's; ``free``: the manifest says nothing about it."""
-    if found.walks:
-        return [found.verdict] if found.runs and (free or config.expected.verdict == "holds") else []
-    return ([found.verdict] if found.runs or not found.complete else []) if free else found.surprises(config)
-
-
-def _sizes(found: Found) -> dict[str, int]:
-    if found.walks:
-        return {"walks": found.walks, "steps": found.edges, "states": found.states, "longest walk": found.depth}
-    return {"states": found.states, "edges": found.edges, "depth": found.depth}
-
-
-def _table(title: str, results: Results) -> Table:
-    rows = ((config.name, *_sizes(found).values(), found.verdict, found.seconds) for config, found in results)
-    return table(title, ("configuration", *_sizes(results[0][1]), "verdict", "seconds"), rows)
-
-
-def _boundary(walks: int | None, results: Results) -> str:
-    """What a good verdict means here, in one sentence; "" if there is none."""
-    if all(found.runs for _, found in results):
-        return ""
-    if walks:
-        return "not seen to fail = no state on these walks broke it; other states were not checked"
-    return "holds = every reachable state at the stated size was checked"
-
-
-def _print_runs(console: Console, results: Results) -> None:
-    for config, found in results:
-        for name, rows in found.runs.items():
-            console.print(run_table(f"{config.name}: {name} is violated", rows))
-            console.print(spaces.meaning(config, name))
-
-
-def _draw(file: Path, config: Config, found: Found) -> None:
-    """The first counterexample as a sequence diagram. UnusableError if there is none."""
-    if not found.events:
-        raise UnusableError("nothing to draw", f"{config.name} has no counterexample", "leave --svg out")
-    name, events = next(iter(found.events.items()))
-    write_text(file, svg(f"{config.name}: {name} is violated in {len(events)} steps", events), "the drawing")
-
-
-def _record(config: Config, found: Found) -> dict[str, Any]:
-    record = {"name": config.name, "constants": dict(config.constants), **_sizes(found)}
-    if found.walks:
-        verdict = "violated" if found.runs else "not seen to fail"
-    else:
-        verdict = "violated" if found.runs else "holds" if found.complete else "not checked"
-        record["actions"] = dict(found.actions)
-    return {**record, "verdict": verdict, "seconds": round(found.seconds, 2), "violations": dict(found.runs)}
+def _record(found: Found) -> dict[str, Any]:
+    return {
+        "name": found.config.name,
+        "constants": dict(found.config.constants),
+        **found.sizes,
+        **({} if found.walks else {"actions": dict(found.actions)}),
+        "verdict": "violated" if found.runs else found.verdict.partition(":")[0],
+        "seconds": round(found.seconds, 2),
+        "violations": {name: found.model.rows(run) for name, run in found.runs.items()},
+    }

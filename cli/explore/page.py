@@ -1,7 +1,7 @@
 """``rallypoint explore CONFIG --serve``: a page on this machine that lets a person walk through the model.
 
 May live here: what the page is told about a state, and the server. Must not live here: how it looks (``pages/``), what
-a step is (``model/etcd/system.py``), or which names steps have (``model/walks.py``).
+a step is (``model/NAME/system.py``), or which names steps have (``model/walks.py``).
 
 The server holds no state: a request names the whole path. It listens on the loopback address only, answers nothing that
 another site's page asks, and ends by Ctrl-C, or after an hour without a request.
@@ -23,14 +23,13 @@ from typing import Any
 from urllib.parse import parse_qs
 
 import click
-from rallypoint.cli.shared.spaces import CHOICES, drawn
-from rallypoint.cli.shared.steps import run_rows
+from rallypoint.cli.shared.spaces import CHOICES, Model
 from rallypoint.live.paths import MOST, Chosen, dumps, left_out
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.participant import MEMBER
 from rallypoint.model.relation import paid, relation, slot_of
 from rallypoint.model.walks import label
-from rallypoint.spec.protocols import PROTOCOLS, of_module
+from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sequence import STYLE, figure
 from rallypoint.tla import manifest
 
@@ -48,24 +47,23 @@ HEADERS = {
 }
 
 
-class Walker:
+class Walker(Model):
     """One configuration, and what is to be said of each state in it."""
 
     def __init__(self, entry: manifest.Config, changes: Sequence[str]) -> None:
         """Raises UnusableError for a configuration that has no workers."""
-        self.protocol = of_module(entry.module)
+        super().__init__(manifest.changed(entry, changes))
         if self.protocol not in PROTOCOLS:
             raise UnusableError(f"{entry.name} has no workers to follow", entry.module, "search it without --serve")
-        self.entry, self.changes = entry, tuple(changes)
-        self.config = self.protocol.twin.model_config(manifest.changed(entry, self.changes))
-        self.system = relation(self.config)
+        self.changes = tuple(changes)
+        self.system = relation(self.space)
         self._steps: Callable[[Any], dict[str, Any]] = lru_cache(4096)(self._steps_from)
 
     def _steps_from(self, state: Any) -> dict[str, Any]:
         """A request that may get several replies has a number for each but the first."""
         found: dict[str, Any] = {}
         times: Counter[str] = Counter()
-        for step in self.system.steps(self.config, state):
+        for step in self.system.steps(self.space, state):
             name = label(step)
             times[name] += 1
             found[name if times[name] == 1 else f"{name} ({times[name]})"] = step
@@ -76,32 +74,31 @@ class Walker:
         if len(path) > MOST:
             raise ValueError(f"a path has at most {MOST} steps")
         run: list[Any] = []
-        state = self.system.initial(self.config)
+        state = self.system.initial(self.space)
         for name in path:
             step = self._steps(state).get(name)
             if step is None:
                 raise ValueError(f"step {len(run) + 1}, {name!r}, cannot be taken")
             run.append(step)
             state = step.state
-        events = drawn(self.config, run, run_rows(self.config.rules, run, self.protocol.shown))
         return {
-            "name": self.entry.name,
-            "about": self.entry.about,
+            "name": self.config.name,
+            "about": self.config.about,
             "path": path,
-            "text": dumps(Chosen(self.entry.name, self.changes, path)),
-            "left out": left_out(self.config, path),
+            "text": dumps(Chosen(self.config.name, self.changes, path)),
+            "left out": left_out(self.space, path),
             "workers": [self._worker(worker) for worker in state.workers],
             "steps": [self._step(state, name, step) for name, step in self._steps(state).items()],
-            "document": self.protocol.shown.state_text(self.config.rules, state),
+            "document": self.protocol.shown.state_text(self.space.rules, state),
             "keys": self.protocol.shown.keys(state),
             "invariants": self._judged(run),
-            "drawing": figure("The path so far", events) if run else "",
+            "drawing": figure("The path so far", self.events(run)) if run else "",
         }
 
     def _step(self, state: Any, name: str, step: Any) -> dict[str, Any]:
         cost = paid(state.left, step.state.left)
         after = None if step.slot is None else step.state.workers[step.slot]
-        (row,) = run_rows(self.config.rules, [step], self.protocol.shown)
+        (row,) = self.rows([step])
         return {
             "label": name,
             "action": step.action,
@@ -115,27 +112,22 @@ class Walker:
 
     def _judged(self, run: Sequence[Any]) -> list[dict[str, Any]]:
         """Each invariant, and the step since which it does not hold, None if it does."""
-        states = [self.system.initial(self.config), *(step.state for step in run)]
+        states = [self.system.initial(self.space), *(step.state for step in run)]
         found = []
         for name, check in self.protocol.properties.INVARIANTS.items():
-            broken = [number for number, state in enumerate(states) if not check(self.config, state)]
+            broken = [number for number, state in enumerate(states) if not check(self.space, state)]
             now = bool(broken) and broken[-1] == len(run)
             says = " ".join((check.__doc__ or "").split())
             found.append({"name": name, "says": says, "first": broken[0] if broken else None, "holds": not now})
         return found
 
     def _worker(self, worker: Any) -> dict[str, Any]:
-        theirs = slot_of(worker) in getattr(self.config, "theirs", ())
-        return {
-            "id": worker.id,
-            "reason": self._standing(worker),
-            "whose": "PyTorch's" if theirs or getattr(self.config.rules, "reread", False) else "ours",
-            "member": worker.pc == MEMBER,
-        }
+        whose = self.whose(slot_of(worker))
+        return {"id": worker.id, "reason": self._standing(worker), "whose": whose, "member": worker.pc == MEMBER}
 
     def _standing(self, worker: Any) -> str:
         """Where a worker stands, in the model's own words."""
-        said: str = self.system.reason(self.config, worker)
+        said: str = self.system.reason(self.space, worker)
         if worker.pc == MEMBER:
             return f"{said} of version {worker.version}: rank {worker.rank} of {worker.world}"
         return said.replace("_", " ")
@@ -147,7 +139,6 @@ class Walker:
 class Server(ThreadingHTTPServer):
     """On a free port of the loopback address. ``asked``: when it was last asked, in monotonic seconds."""
 
-    daemon_threads = True
     timeout = 1.0
 
     def __init__(self, walker: Walker) -> None:

@@ -22,6 +22,9 @@ class Protocol(typing.Protocol):
     def state_text(self, rules: Any, state: Any) -> str:
         """The document of a state in short."""
 
+    def is_theirs(self, config: Any, slot: int) -> bool:
+        """Whether this worker of a configuration of the model is PyTorch's."""
+
     def keys(self, state: Any) -> list[tuple[str, str, bool]]:
         """The keys of a state: name, value in short, and whether it may expire."""
 

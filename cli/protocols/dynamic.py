@@ -25,7 +25,7 @@ from rallypoint.impl.retry import OutOfTimeError
 from rallypoint.impl.trace import Told, view_of
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
-from rallypoint.model.dynamic.system import State
+from rallypoint.model.dynamic.system import Config, State
 from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.errors import Unavailable, UnusableError
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, JOINABLE
@@ -85,6 +85,10 @@ def document_text(document: Document) -> str:
 
 def _listed(items: Iterable[object]) -> str:
     return f"[{' '.join(map(str, items))}]"
+
+
+def is_theirs(config: Config, slot: int) -> bool:
+    return slot in config.theirs
 
 
 def state_text(rules: Rules, state: State) -> str:

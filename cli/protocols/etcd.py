@@ -22,7 +22,7 @@ from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.rules import Rules, active
 from rallypoint.model.etcd.store import Store
-from rallypoint.model.etcd.system import State
+from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.text import is_number
 from rallypoint.spec.etcd_shape import doubts
 
@@ -85,6 +85,10 @@ def _short(document: Document) -> str:
     if document.num_workers_waiting:
         parts.append(f"{document.num_workers_waiting} waiting")
     return ", ".join(parts)
+
+
+def is_theirs(config: Config, slot: int) -> bool:
+    return config.rules.reread or slot in config.theirs
 
 
 def state_text(rules: Rules, state: State) -> str:

@@ -38,7 +38,7 @@ from rallypoint.model.etcd3.store import (
     Txn,
     View,
 )
-from rallypoint.model.etcd3.system import State
+from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.text import is_number
 
@@ -98,6 +98,10 @@ def run_text(rules: Rules, view: View) -> str:
     found = machine.document(rules, view)
     text = document_text(None) if found is None else f"version {found[0].created} {document_text(found[1])}"
     return text + ", closed" * machine.is_closed(rules, view)
+
+
+def is_theirs(config: Config, slot: int) -> bool:
+    return False  # PyTorch has no worker for this API
 
 
 def state_text(rules: Rules, state: State) -> str:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from rallypoint.cli.protocols import etcd
-from rallypoint.model.register.operation import KEY, Answer, Find, Request, Rules
-from rallypoint.model.register.system import State
+from rallypoint.model.register.operation import KEY, UPSTREAM, Answer, Find, Request, Rules
+from rallypoint.model.register.system import Config, State
 
 HEADINGS = ("client", "etcd", "state")
 
@@ -15,6 +15,10 @@ def request_text(request: Request | None) -> str:
 
 def reply_text(answer: Answer | None) -> str:
     return "" if answer is None else etcd.reply_text(answer.reply)
+
+
+def is_theirs(config: Config, slot: int) -> bool:
+    return config.rules == UPSTREAM
 
 
 def state_text(rules: Rules, state: State) -> str:

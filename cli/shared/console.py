@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Sequence
 
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 from rallypoint.model.text import printable
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType
+from rich.progress import Progress, SpinnerColumn, TimeElapsedColumn
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
 WIDEST = 60  # characters of a column; what is longer stands out
+STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red"}
 
 
 class _Harmless(Console):
@@ -34,6 +37,12 @@ def wide_console() -> Console:
     return console
 
 
+def spinners(console: Console) -> Progress:
+    """A live line for each task, on a terminal."""
+    parts = SpinnerColumn(), "{task.description}", TimeElapsedColumn()
+    return Progress(*parts, console=console, transient=True, disable=not console.is_terminal)
+
+
 def table(title: str, heads: Sequence[str], rows: Iterable[Sequence[object]], *, lines: bool = False) -> Table:
     """Numbers stand on the right, fractions with one decimal. No text is cut off. ``lines``: between the rows."""
     made = Table(title=title, title_justify="left", show_lines=lines)
@@ -50,6 +59,17 @@ def _cell(value: object) -> Text:
     if isinstance(value, int | float):
         return Text(f"{value:,}" if isinstance(value, int) else f"{value:.1f}")
     return value if isinstance(value, Text) else Text(str(value))
+
+
+def coloured(verdict: str, text: str = "") -> Text:
+    """A verdict, or a text that stands for it, in its colour."""
+    return Text(text or verdict, STYLES.get(verdict, "yellow"))
+
+
+def markdown_table(heads: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
+    """The cells are Markdown already."""
+    head, *body = (f"| {' | '.join(row)} |" for row in (heads, *rows))
+    return "\n".join([head, "|---" * len(heads) + "|", *body])
 
 
 def columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -42,9 +42,7 @@ def facts() -> dict[str, str]:
 
 def impersonal(text: str) -> str:
     """The text without the folders of this machine, and without its name."""
-    folders = {str(Path(place).resolve()) for place in (Path.cwd(), Path.home(), tempfile.gettempdir(), sys.prefix)} - {
-        "/"
-    }
-    for folder in sorted(folders, key=len, reverse=True):
+    folders = {str(Path(place).resolve()) for place in (Path.cwd(), Path.home(), tempfile.gettempdir(), sys.prefix)}
+    for folder in sorted(folders - {"/"}, key=len, reverse=True):
         text = text.replace(folder, "...")
     return re.sub(rf"\b{re.escape(socket.gethostname())}\b", "HOST", text)

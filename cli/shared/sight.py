@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import click
-from rallypoint.cli.shared.access_options import Command, access_options
+from rallypoint.cli.shared.options import Command, access_options
 from rallypoint.cli.shared.runs import Runs
 from rallypoint.cli.status.report import Report
 from rallypoint.impl.access import access_to

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 import click
 from rallypoint.cli.shared.steps import run_rows
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.explorer import Check, Explorer, Violation
+from rallypoint.model.explorer import Check, Explorer
 from rallypoint.model.relation import paid
 from rallypoint.model.walks import wander
 from rallypoint.spec import liveness
@@ -35,55 +35,101 @@ set_option = click.option(
     help="Another number for a constant of the named configurations, such as LostReplies=2 or N=3.",
 )
 
-Rows = list[dict[str, Any]]
+
+class Model:
+    """``config``: an entry of the manifest; ``space``: the same as a configuration of its protocol's model."""
+
+    def __init__(self, config: Config) -> None:
+        self.config, self.protocol = config, of_module(config.module)
+        self.space = self.protocol.twin.model_config(config)
+
+    def rows(self, run: Sequence[Any]) -> list[dict[str, Any]]:
+        """A run in words."""
+        return run_rows(self.space.rules, run, self.protocol.shown)
+
+    def events(self, run: Sequence[Any]) -> list[Event]:
+        """A run as it is drawn."""
+        events, left = [], self.space.budget
+        for step, row in zip(run, self.rows(run), strict=True):
+            _, who, *_, after = row
+            lane = "" if step.slot is None else f"{who} {step.slot}"
+            fault = paid(left, step.state.left) not in (None, *CHOICES)
+            lost: Literal["", "reply"] = "reply" if step.action == "LoseReply" else ""
+            events.append(Event(lane, step.action, row["request"], row["reply"], row[after], fault, lost))
+            left = step.state.left
+        return events
+
+    def whose(self, *slots: int) -> str:
+        """Whose rules these workers follow; without any, all of them."""
+        slots = slots or tuple(range(self.config.constants["N"]))
+        owners = {"PyTorch's" if self.protocol.shown.is_theirs(self.space, slot) else "ours" for slot in slots}
+        return " and ".join(sorted(owners))
+
+    def meaning(self, name: str) -> str:
+        """The statement of a property, in words: an invariant's own, else what the configuration says of itself."""
+        stated = self.protocol.properties.INVARIANTS.get(name)
+        said = " ".join((stated.__doc__ or "").split()) if stated else ""
+        return f"{name} says: {said}" if said else f"How {name} is violated: {self.config.about}"
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
     """What a search found. Depth: levels, from 1; ``levels``: the states on each, where the search counts them.
 
-    ``runs``: for each violated invariant, a shortest run as rows; ``events``: the same to be drawn. After random
-    ``walks`` nothing but these violations is proved: edges are their steps, and depth is the longest of them.
+    ``runs``: for each violated property, a shortest run. After random ``walks`` nothing but these violations is proved:
+    edges are their steps, and depth is the longest of them.
     """
 
+    model: Model
+    runs: Mapping[str, Sequence[Any]]
     states: int
     edges: int
     depth: int
     seconds: float
-    complete: bool
-    actions: Mapping[str, int]
-    runs: Mapping[str, Rows]
-    events: Mapping[str, Sequence[Event]] = field(default_factory=dict)
+    complete: bool = True
+    actions: Mapping[str, int] = field(default_factory=dict)
     levels: Sequence[int] = ()
     walks: int = 0
+
+    @property
+    def config(self) -> Config:
+        return self.model.config
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        if self.walks:
+            return {"walks": self.walks, "steps": self.edges, "states": self.states, "longest walk": self.depth}
+        return {"states": self.states, "edges": self.edges, "depth": self.depth}
+
+    def drawing(self, name: str) -> tuple[str, list[Event]]:
+        """Title and events of the run that violates this property."""
+        run = self.runs[name]
+        return f"{self.config.name}: {name} is violated in {len(run)} steps", self.model.events(run)
 
     @property
     def verdict(self) -> str:
         """The verdict in words; a search that was cut off is "not checked"."""
         if self.runs:
-            return ", ".join(f"{name} violated in {len(rows)} steps" for name, rows in self.runs.items())
+            return ", ".join(f"{name} violated in {len(run)} steps" for name, run in self.runs.items())
         if self.walks:
             return "not seen to fail"
         return "holds" if self.complete else "not checked: too many states"
 
-    def surprises(self, config: Config) -> list[str]:
-        """How it differs from the manifest, one phrase each."""
-        want = config.expected
-        if want.verdict == "violated":
-            rows = self.runs.get(want.property or "")
-            if rows is None:
+    def surprises(self, *, free: bool = False) -> list[str]:
+        """How it differs from the manifest, one phrase each. ``free``: the manifest says nothing about it."""
+        want = self.config.expected
+        if self.walks:
+            return [self.verdict] if self.runs and (free or not want.property) else []
+        if want.property and not free:
+            if want.property not in self.runs:
                 return [f"{want.property} is not violated"]
-            return [] if want.steps in (None, len(rows)) else [f"{len(rows)} steps where {want.steps} are expected"]
+            steps = len(self.runs[want.property])
+            return [] if want.steps in (None, steps) else [f"{steps} steps where {want.steps} are expected"]
         if self.runs or not self.complete:
             return [self.verdict]
-        pairs = {
-            "states": (self.states, config.counts.states),
-            "edges": (self.edges, config.counts.edges),
-            "depth": (self.depth, config.counts.depth),
-        }
-        return [
-            f"{what} {have} where {pin} is expected" for what, (have, pin) in pairs.items() if pin not in (None, have)
-        ]
+        pins = {} if free else asdict(self.config.counts)
+        odd = [what for what, pin in pins.items() if pin not in (None, self.sizes[what])]
+        return [f"{what} {self.sizes[what]} where {pins[what]} is expected" for what in odd]
 
 
 def _predicates(protocol: Protocol) -> dict[str, Check]:
@@ -97,112 +143,56 @@ def left_to_tlc(config: Config) -> str:
     unknown += [name for name in config.properties if name not in protocol.properties.LIVENESS]
     if unknown:
         return f"no predicate for {', '.join(unknown)}"
-    if config.specification not in ("Spec", *twin.TTLS_RUN_OUT) or (
-        config.properties and config.specification == "Spec"
-    ):
+    if config.specification not in twin.TTLS_RUN_OUT and (config.properties or config.specification != "Spec"):
         return f"specification {config.specification}"
     return ""
 
 
-def _refuse_if_left(config: Config) -> None:
-    reason = left_to_tlc(config)
-    if reason:
-        raise UnusableError(f"{config.name} is left to TLC", reason, f"run `rallypoint tlc {config.name}`")
-
-
-def _checks(config: Config, everything: bool) -> dict[str, Check]:
-    """The predicates to judge. UnusableError if there is one that the model does not have."""
-    _refuse_if_left(config)
-    protocol = of_module(config.module)
-    names = dict.fromkeys([*(protocol.properties.INVARIANTS if everything else ()), *config.invariants])
-    return {name: _predicates(protocol)[name] for name in names}
-
-
-def _fair(config: Config) -> Found:
-    """The search for fair runs that violate the temporal properties of a configuration."""
-    _refuse_if_left(config)
-    started = time.monotonic()
-    protocol = of_module(config.module)
-    space = protocol.twin.model_config(config)
-    ttls = twin.TTLS_RUN_OUT[config.specification]
-    judged = [protocol.properties.LIVENESS[name] for name in config.properties]
-    try:
-        verdicts = liveness.check(space, judged, ttls=ttls)
-    except MemoryError as error:
-        raise UnusableError(f"{config.name} is too large for fair runs", str(error), "choose smaller numbers") from None
-    violations = {name: verdict.violation for name, verdict in verdicts.items() if verdict.violation is not None}
-    size = next(iter(verdicts.values()))
-    seconds = time.monotonic() - started
-    return Found(size.states, size.edges, size.depth, seconds, True, {}, *_shown(protocol, space, violations))
-
-
-def explore(config: Config, *, everything: bool = False, on_progress: Callable[[int], None] | None = None) -> Found:
-    """Search one configuration with what it checks, and with all invariants if it is not about fair runs and
-    ``everything`` is asked for. ``on_progress(states)`` is called now and then.
+def explore(
+    config: Config,
+    *,
+    everything: bool = False,
+    walks: int | None = None,
+    length: int = 0,
+    seed: int = 0,
+    on_progress: Callable[..., None] | None = None,
+) -> Found:
+    """Search one configuration, or take random ``walks`` through it, with what it checks; and with all invariants if it
+    is not about fair runs and ``everything`` is asked for. ``on_progress(..., states)`` is called now and then.
 
     Where the manifest expects a violation, the search ends with it: some of these spaces have no end.
     """
-    if config.properties:
-        return _fair(config)
-    protocol = of_module(config.module)
-    space = protocol.twin.model_config(config)
-    found = Explorer(space).explore(
-        _checks(config, everything),
-        stop_at_first=config.expected.verdict == "violated" and not everything,
-        max_states=MAX_STATES,
-        on_progress=on_progress,
-    )
-    runs, events = _shown(protocol, space, found.violations)
-    sizes = found.states, found.edges, found.depth, found.seconds, found.complete
-    return Found(*sizes, found.actions, runs, events, found.levels)
-
-
-def sample(
-    config: Config,
-    *,
-    walks: int,
-    length: int,
-    seed: int,
-    everything: bool = False,
-    on_progress: Callable[[int, int], None] | None = None,
-) -> Found:
-    """Walk through one configuration at random."""
-    if config.properties:
+    if walks and config.properties:
         where = f"{config.name} is about {', '.join(config.properties)}"
         raise UnusableError("random walks judge states, not runs", where, "search it without --random")
-    protocol = of_module(config.module)
-    space = protocol.twin.model_config(config)
-    found = wander(space, _checks(config, everything), walks=walks, length=length, seed=seed, on_progress=on_progress)
-    runs, events = _shown(protocol, space, found.violations)
-    return Found(found.states, found.steps, found.longest, found.seconds, False, {}, runs, events, walks=found.walks)
+    if reason := left_to_tlc(config):
+        raise UnusableError(f"{config.name} is left to TLC", reason, f"run `rallypoint tlc {config.name}`")
+    model = Model(config)
+    if config.properties:
+        return _fair(model)
+    names = [*(model.protocol.properties.INVARIANTS if everything else ()), *config.invariants]
+    checks = {name: _predicates(model.protocol)[name] for name in names}
+    if walks:
+        seen = wander(model.space, checks, walks=walks, length=length, seed=seed, on_progress=on_progress)
+        runs = {name: violation.run for name, violation in seen.violations.items()}
+        return Found(model, runs, seen.states, seen.steps, seen.longest, seen.seconds, False, walks=seen.walks)
+    first = config.expected.verdict == "violated" and not everything
+    it = Explorer(model.space).explore(checks, stop_at_first=first, max_states=MAX_STATES, on_progress=on_progress)
+    runs = {name: violation.run for name, violation in it.violations.items()}
+    return Found(model, runs, it.states, it.edges, it.depth, it.seconds, it.complete, it.actions, it.levels)
 
 
-def _shown(
-    protocol: Protocol, space: Any, violations: Mapping[str, Violation]
-) -> tuple[dict[str, Rows], dict[str, list[Event]]]:
-    """The runs of the violations as rows and as events."""
-    runs = {name: run_rows(space.rules, violation.run, protocol.shown) for name, violation in violations.items()}
-    return runs, {name: drawn(space, violation.run, runs[name]) for name, violation in violations.items()}
-
-
-def drawn(space: Any, run: Sequence[Any], rows: Rows) -> list[Event]:
-    """A run of the model as it is drawn. ``rows``: the same in words."""
-    events, left = [], space.budget
-    for step, row in zip(run, rows, strict=True):
-        _, who, *_, after = row
-        lane = "" if step.slot is None else f"{who} {step.slot}"
-        fault = paid(left, step.state.left) not in (None, *CHOICES)
-        lost: Literal["", "reply"] = "reply" if step.action == "LoseReply" else ""
-        events.append(Event(lane, step.action, row["request"], row["reply"], row[after], fault, lost))
-        left = step.state.left
-    return events
-
-
-def meaning(config: Config, name: str) -> str:
-    """The statement of a property, in words: an invariant's own, else what the configuration says of itself."""
-    stated = of_module(config.module).properties.INVARIANTS.get(name)
-    said = " ".join((stated.__doc__ or "").split()) if stated else ""
-    return f"{name} says: {said}" if said else f"How {name} is violated: {config.about}"
+def _fair(model: Model) -> Found:
+    """The search for fair runs that violate the temporal properties of a configuration."""
+    config, started = model.config, time.monotonic()
+    judged = [model.protocol.properties.LIVENESS[name] for name in config.properties]
+    try:
+        verdicts = liveness.check(model.space, judged, ttls=twin.TTLS_RUN_OUT[config.specification])
+    except MemoryError as error:
+        raise UnusableError(f"{config.name} is too large for fair runs", str(error), "choose smaller numbers") from None
+    runs = {name: verdict.violation.run for name, verdict in verdicts.items() if verdict.violation is not None}
+    size = next(iter(verdicts.values()))
+    return Found(model, runs, size.states, size.edges, size.depth, time.monotonic() - started)
 
 
 def graph(config: Config) -> Graph:

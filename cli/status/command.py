@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 import click
 from rallypoint.cli.shared.console import columns, table, wide_console
-from rallypoint.cli.shared.json_file import json_option, write_json
+from rallypoint.cli.shared.options import json_option, write_json
 from rallypoint.cli.shared.sight import Sight, sight_options
 from rallypoint.cli.status.report import Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS

@@ -167,7 +167,7 @@ SPACES = tuple(pytest.param(config, id=config.name, marks=long(config.counts.sta
 @pytest.mark.ci
 @pytest.mark.parametrize("config", SPACES)
 def test_the_model_has_the_manifests_verdict_and_counts(config: manifest.Config) -> None:
-    assert spaces.explore(config).surprises(config) == []
+    assert spaces.explore(config).surprises() == []
 
 
 @pytest.mark.parametrize("switch", SWITCHES)

@@ -67,7 +67,7 @@ def planted(file: Path) -> Path:
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory, etcd_server: EtcdServer, etcd3_server: EtcdServer) -> Path:
     """A page with something in every part; one claim does not hold."""
-    seen = Seen([(config, spaces.explore(config)) for config in select(load_manifest(), NAMES)])
+    seen = Seen([spaces.explore(config) for config in select(load_manifest(), NAMES)])
     for create, server in (create_rdzv_handler, etcd_server), (create_etcd3_handler, etcd3_server):
         seen.runs.append(live_run(create, server, tmp_path_factory.mktemp("traces")))
     rows = [

@@ -1,4 +1,4 @@
-"""The ``--json FILE`` option that the commands share, and how any file that they write is written.
+"""The options that the commands share, and how any file that they write is written.
 
 ``-`` is the standard output, for one of them; what is for people goes to the standard error then.
 """
@@ -19,6 +19,28 @@ from rallypoint.model.errors import UnusableError
 
 STDOUT = Path("-")
 Command = TypeVar("Command", bound=Callable[..., Any])
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
+NEW_FOLDER = click.Path(file_okay=False, path_type=Path)
+
+
+def number_option(flag: str, low: int, high: int | None, help_text: str, **more: Any) -> Callable[[Command], Command]:
+    return click.option(flag, type=click.IntRange(low, high), show_default=True, help=help_text, **more)
+
+
+def access_options(command: Command) -> Command:
+    """By which a command gets into etcd."""
+    options = (
+        click.option("--protocol", default="http", show_default=True, help="http or https."),
+        click.option("--cacert", help="File with the CA to check the server against."),
+        click.option("--cert", help="File with the client certificate."),
+        click.option("--key", help="File with its private key."),
+        click.option("--username", help="The etcd user."),
+        click.option("--password-file", help="File with the user's password."),
+    )
+    for one in reversed(options):
+        command = one(command)
+    return command
 
 
 def _writable(ctx: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
@@ -48,8 +70,10 @@ def file_option(flag: str, name: str, help_text: str, *, read: bool = False) -> 
 json_option = file_option("--json", "json_file", "Write the findings to this file too; - is the standard output.")
 
 
-def write_json(file: Path, report: Mapping[str, Any]) -> None:
-    """Write the report with the version of rallypoint in front. Raises UnusableError if the file cannot be written."""
+def write_json(file: Path | None, report: Mapping[str, Any]) -> None:
+    """Write the report, if it is asked for, with the version of rallypoint in front. Raises as ``write_text``."""
+    if file is None:
+        return
     text = json.dumps({"rallypoint": version("rallypoint"), **report}, indent=2, ensure_ascii=False)
     text = "".join(char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text)
     write_text(file, text + "\n", "the report")
