@@ -6,11 +6,9 @@ from contextlib import closing
 from pathlib import Path
 
 import click
-from rallypoint.cli.shared.console import columns
 from rallypoint.cli.shared.options import json_option, write_json
 from rallypoint.cli.shared.runs import KEPT, Found
 from rallypoint.cli.shared.sight import Sight, sight_options
-from rallypoint.model.text import printable
 
 
 @click.command("gc")
@@ -29,11 +27,8 @@ def command(remove: bool, json_file: Path | None, **options: str) -> int:
             raise sight.refused
         click.echo(f"nothing to remove: {'; '.join(one.TIDY for one in answers)}")
     found = [one for some in answers.values() for one in some]
-    click.echo(f"runs in {printable(sight.first.place)}")
-    for line in columns([Found._fields, *found]) if found else ():
-        click.echo(line)
     gone = sum(one.verdict != KEPT for one in found)
     hint = "" if remove or not gone else "; --remove does it"
-    click.echo(f"{len(found)} runs, {gone} {'removed' if remove else 'can go'}{hint}{printable(sight.unseen)}")
+    sight.show([Found._fields, *found], f"{len(found)} runs, {gone} {'removed' if remove else 'can go'}{hint}")
     write_json(json_file, {"runs": [one._asdict() for one in found]})
     return 0

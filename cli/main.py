@@ -107,7 +107,7 @@ def rallypoint(ctx: click.Context) -> None:
         raise UnusableError("no command", f"there are {', '.join(SUB_COMMANDS)}", "see `rallypoint --help`")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None, command: click.Command = rallypoint) -> int:
     """Run one command line (default: the process's own) and return its exit code.
 
     0, 1 or what the sub-command returns; 2 with one line on stderr for anything unusable; 130 after Ctrl-C.
@@ -124,7 +124,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if sys.flags.optimize:
             raise UnusableError("Python runs without assertions", "-O or PYTHONOPTIMIZE", "run it without")
-        code = rallypoint.main(arguments, prog_name="rallypoint", standalone_mode=False)
+        code = command.main(arguments, prog_name=command.name, standalone_mode=False)
         if sys.stdout is not None:
             sys.stdout.flush()
         if code and _ended_by:  # what failed in the clean-up has hidden the interruption

@@ -20,20 +20,19 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 import click
-from rallypoint.cli.conform.run import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.cli.shared.console import wide_console
-from rallypoint.cli.shared.options import file_option, write_json, write_text
+from rallypoint.cli.main import main
+from rallypoint.cli.shared.console import coloured, markdown_table, table, wide_console
+from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, file_option, write_json, write_text
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
 from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 ROOT = Path(__file__).resolve().parent.parent
 VERSIONS = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.13.0", "2.14.0", "2.16.0")
 DISK, MINUTES = 2.2, 12  # GB and minutes for one version, on two cores
 LONGEST = 1800.0  # seconds for one step
-STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red"}
+VERDICTS = {0: HOLDS, 1: VIOLATED}  # by exit code
 
 # torch_npu pins a torch that the package index lacks: both are installed without what they depend on. The nvidia
 # packages that CUDA builds of torch name are not installed either: stand-ins for their libraries are built instead.
@@ -80,6 +79,17 @@ class Result:
     size: str = ""
     detail: str = ""
 
+    @property
+    def row(self) -> str:
+        return f"{self.check}, {'with' if self.with_npu else 'without'} torch_npu"
+
+    @property
+    def cell(self) -> str:
+        return f"{self.size} {self.verdict}".strip()
+
+    def __str__(self) -> str:
+        return f"{self.row}: {self.verdict}{f' ({self.size})' if self.size else ''}"
+
 
 @dataclass(frozen=True)
 class Column:
@@ -90,19 +100,28 @@ class Column:
     environment: Mapping[str, str]
     has_npu: bool = False
 
-    @property
-    def python(self) -> Path:
-        return self.place / "bin" / "python"
+    def run(self, program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """A program of the environment, or one with its whole path. Raises UnusableError after LONGEST."""
+        step = [str(self.place / "bin" / program), *arguments]
+        try:
+            return subprocess.run(
+                step,
+                env=self.environment,
+                cwd=ROOT,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                timeout=LONGEST,
+                check=False,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise UnusableError(f"no end after {LONGEST:g} s", " ".join(step[:4]), "run it by hand") from error
 
-    @property
-    def rallypoint(self) -> str:
-        return str(self.place / "bin" / "rallypoint")
 
-
-@click.command("matrix")
-@click.option("--place", type=click.Path(file_okay=False, path_type=Path), default=Path(".matrix"), show_default=True)
+@click.command("python -m rallypoint.cli.matrix")
+@click.option("--place", type=NEW_FOLDER, default=Path(".matrix"), show_default=True)
 @click.option("--versions", default=" ".join(VERSIONS), show_default=True, help="Of torch_npu, and so of torch.")
-@click.option("--tests", type=click.Path(exists=True, file_okay=False, path_type=Path), help="For rallypoint conform.")
+@click.option("--tests", type=FOLDER, help="For rallypoint conform.")
 @click.option("--examples", type=click.IntRange(min=5), default=5, show_default=True, help="Live jobs to draw.")
 @file_option("--report", "report", "Write the table there, as Markdown.")
 def command(place: Path, versions: str, tests: Path | None, examples: int, report: Path | None) -> int:
@@ -121,19 +140,20 @@ def command(place: Path, versions: str, tests: Path | None, examples: int, repor
         done = place / f"results-{version}.json"
         if done.exists():
             found = [Result(**one) for one in json.loads(done.read_text(encoding="utf-8"))["results"]]
-            console.print(f"{version}: results of before ({done.name}; remove it to run again)", highlight=False)
+            console.print(f"{version}: results of before ({done.name}; remove it to run again)")
         else:
             column = _column(version, place, console)
             found = []
             for result in _checks(column, tests, examples):
                 found.append(result)
-                console.print(f"{version}: {_line(result)}", markup=False, highlight=False)
+                console.print(f"{version}: {result}")
             write_json(done, {"results": [asdict(one) for one in found]})
         results += found
-    console.print(_table(results, chosen))
+    title = "versions of torch and torch_npu"
+    console.print(table(title, ("check", *chosen), _rows(results, chosen), lines=True, long_names=True))
     for one in results:
         if one.detail:
-            console.print(f"{one.version}, {_line(one)}: {one.detail}", markup=False, highlight=False)
+            console.print(f"{one.version}, {one}: {one.detail}")
     if report:
         write_text(report, markdown(results, chosen), "the matrix")
     return 0 if results and all(one.verdict in (HOLDS, NOT_CHECKED) for one in results) else 1
@@ -149,7 +169,7 @@ def _tell_need(place: Path, chosen: Sequence[str], console: Console) -> None:
     except OSError as error:
         raise UnusableError("no folder for the environments", f"{place}: {error.strerror}", "name another") from error
     told = f"{len(new)} environments to make: {need:.0f} GB of {free:.0f} GB free"
-    console.print(f"{told}; about {MINUTES * len(chosen)} minutes for {len(chosen)} versions", highlight=False)
+    console.print(f"{told}; about {MINUTES * len(chosen)} minutes for {len(chosen)} versions")
     if need > free:
         raise UnusableError("not enough room", f"{place}: {need:.0f} GB needed, {free:.0f} GB free", "choose VERSIONS")
 
@@ -159,7 +179,7 @@ def _column(version: str, place: Path, console: Console) -> Column:
     here = place / f"torch-{version}"
     torch = version.partition(".post")[0]  # torch_npu is repaired in posts of a version of torch
     column = Column(version, here, {**os.environ, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"})
-    pip = [str(column.python), "-m", "pip", "install", "-q", "--no-cache-dir"]
+    pip = ["python", "-m", "pip", "install", "-q", "--no-cache-dir"]
     steps = {
         "an environment": [sys.executable, "-m", "venv", "--clear", str(here)],
         "torch": [*pip, "--no-deps", f"torch=={torch}"],
@@ -171,15 +191,15 @@ def _column(version: str, place: Path, console: Console) -> Column:
         for name, step in steps.items():
             began = time.monotonic()
             with console.status(f"{version}: installing {name}"):
-                ran = _run(column, step)
+                ran = column.run(*step)
             if name == "torch_npu" and version == torch and "No matching distribution found" in ran.stderr:
-                console.print(f"{version}: no torch_npu of this version, so only checks without it", highlight=False)
+                console.print(f"{version}: no torch_npu of this version, so only checks without it")
                 continue
             _checked(column, ran, f"installing {name}")
-            console.print(f"{version}: installed {name}, {time.monotonic() - began:.0f} s", highlight=False)
+            console.print(f"{version}: installed {name}, {time.monotonic() - began:.0f} s")
         (here / "ready").touch()
     with console.status(f"{version}: building the stand-ins for libraries that are not there"):
-        ran = _run(column, [str(column.python), "-c", STAND_INS])
+        ran = column.run("python", "-c", STAND_INS)
         has_npu, libraries = json.loads(_checked(column, ran, "building the stand-ins"))
     return Column(version, here, {**column.environment, **libraries, "RALLYPOINT_EMULATED_NPUS": "2"}, has_npu)
 
@@ -187,37 +207,28 @@ def _column(version: str, place: Path, console: Console) -> Column:
 def _checked(column: Column, ran: subprocess.CompletedProcess[str], what: str) -> str:
     """What the command printed. Raises UnusableError if it failed."""
     if ran.returncode:
-        last = (ran.stderr.strip().splitlines() or ["no output"])[-1]
-        raise UnusableError(f"{what} failed for {column.version}", last[-300:], "see the reason, then run it again")
+        raise UnusableError(
+            f"{what} failed for {column.version}", _last(ran.stderr), "see the reason, then run it again"
+        )
     return ran.stdout
 
 
-def _run(column: Column, step: Sequence[str], **more: str) -> subprocess.CompletedProcess[str]:
-    """Never raises but UnusableError after LONGEST."""
-    try:
-        return subprocess.run(
-            step,
-            env={**column.environment, **more},
-            cwd=ROOT,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=LONGEST,
-            check=False,
-        )
-    except subprocess.TimeoutExpired as error:
-        raise UnusableError(f"no end after {LONGEST:g} s", " ".join(step[:4]), "run it by hand") from error
+def _last(output: str) -> str:
+    return output.strip().rpartition("\n")[2][-300:] or "no output"
 
 
 def _checks(column: Column, tests: Path | None, examples: int) -> Iterator[Result]:
     loads = (False, True) if column.has_npu else (False,)
     yield from _conform(column, tests)
     for with_npu in loads:
-        yield _conformance(column, with_npu)
+        yield Result(column.version, "our equivalents, both sides", with_npu, *_conformance(column, with_npu))
     for with_npu in loads:
-        yield _live(column, examples, with_npu)
+        yield Result(column.version, "live property run", with_npu, *_live(column, examples, with_npu))
     if column.has_npu:
-        yield _patches(column)
+        ran = column.run("rallypoint", "doctor", "--patches")
+        said = (ran.stdout.strip() or ran.stderr).replace(str(column.place), "ENVIRONMENT")  # a record names no places
+        verdict = VERDICTS.get(ran.returncode, HARNESS_FAILED)
+        yield Result(column.version, "what torch_npu patches", True, verdict, "", _last(said) if ran.returncode else "")
 
 
 def _conform(column: Column, tests: Path | None) -> Iterator[Result]:
@@ -227,7 +238,7 @@ def _conform(column: Column, tests: Path | None) -> Iterator[Result]:
         return
     report = column.place / "conform.json"
     report.unlink(missing_ok=True)
-    ran = _run(column, [column.rallypoint, "conform", "--tests", str(tests.resolve()), "--json", str(report)])
+    ran = column.run("rallypoint", "conform", "--tests", str(tests.resolve()), "--json", str(report))
     if not report.exists():
         yield Result(column.version, "PyTorch's own tests", False, HARNESS_FAILED, detail=ran.stderr.strip()[-300:])
         return
@@ -238,65 +249,26 @@ def _conform(column: Column, tests: Path | None) -> Iterator[Result]:
         yield Result(column.version, f"{one['file']}, {one['side']}", one["torch_npu"], one["verdict"], size, detail)
 
 
-def _conformance(column: Column, with_npu: bool) -> Result:
-    """Our equivalents, on both sides; ``-p torch_npu`` imports it first, or fails."""
+def _conformance(column: Column, with_npu: bool) -> Sequence[str]:
+    """Verdict, size and detail. ``-p torch_npu`` imports it first, or fails."""
     load = ["-p", "torch_npu"] if with_npu else []
-    ran = _run(column, [str(column.python), "-m", "pytest", *load, "--no-header", "tests/conformance"])
+    ran = column.run("python", "-m", "pytest", *load, "--no-header", "tests/conformance")
     counted = re.search(r"([0-9]+) passed", ran.stdout)
-    verdict = {0: HOLDS, 1: VIOLATED}.get(ran.returncode, HARNESS_FAILED)
     failed = [line for line in ran.stdout.splitlines() if line.startswith(("FAILED", "ERROR"))]
-    return Result(
-        column.version,
-        "our equivalents, both sides",
-        with_npu,
-        verdict,
-        counted[0] if counted else "",
-        "; ".join(failed),
-    )
+    return VERDICTS.get(ran.returncode, HARNESS_FAILED), counted[0] if counted else "", "; ".join(failed)
 
 
-def _live(column: Column, examples: int, with_npu: bool) -> Result:
-    """A short live property run; with torch_npu its workers gather on NPUs."""
-    ran = _run(column, [str(column.python), "-c", LIVE, str(examples), "npu" if with_npu else "cpu"])
+def _live(column: Column, examples: int, with_npu: bool) -> Sequence[str]:
+    """Verdict, size and detail of a short run; with torch_npu its workers gather on NPUs."""
+    ran = column.run("python", "-c", LIVE, str(examples), "npu" if with_npu else "cpu")
     lines = ran.stdout.strip().splitlines()
-    if ran.returncode or not lines:
-        last = (ran.stderr.strip().splitlines() or ["no output"])[-1]
-        return Result(column.version, "live property run", with_npu, HARNESS_FAILED, detail=last[-300:])
-    return Result(column.version, "live property run", with_npu, *json.loads(lines[-1]))
+    return (HARNESS_FAILED, "", _last(ran.stderr)) if ran.returncode or not lines else tuple(json.loads(lines[-1]))
 
 
-def _patches(column: Column) -> Result:
-    ran = _run(column, [column.rallypoint, "doctor", "--patches"])
-    verdict = {0: HOLDS, 1: VIOLATED}.get(ran.returncode, HARNESS_FAILED)
-    last = (ran.stdout.strip() or ran.stderr.strip()).rpartition("\n")[2]
-    detail = "" if verdict == HOLDS else last.replace(str(column.place), "ENVIRONMENT")  # a record names no places
-    return Result(column.version, "what torch_npu patches", True, verdict, detail=detail)
-
-
-def _line(result: Result) -> str:
-    loaded = "with torch_npu" if result.with_npu else "without torch_npu"
-    return f"{result.check}, {loaded}: {result.verdict}{f' ({result.size})' if result.size else ''}"
-
-
-def _rows(results: Sequence[Result], chosen: Sequence[str]) -> Iterator[tuple[str, list[Result | None]]]:
-    cells = {(one.check, one.with_npu, one.version): one for one in results}
-    for check, with_npu in dict.fromkeys((one.check, one.with_npu) for one in results):
-        name = f"{check}, {'with' if with_npu else 'without'} torch_npu"
-        yield name, [cells.get((check, with_npu, version)) for version in chosen]
-
-
-def _cell(result: Result | None) -> str:
-    return f"{result.size} {result.verdict}".strip() if result else "-"
-
-
-def _table(results: Sequence[Result], chosen: Sequence[str]) -> Table:
-    table = Table(title="versions of torch and torch_npu", title_justify="left", show_lines=True)
-    table.add_column("check")
-    for version in chosen:
-        table.add_column(version)
-    for name, cells in _rows(results, chosen):
-        table.add_row(name, *(Text(_cell(one), STYLES.get(one.verdict, "yellow") if one else "dim") for one in cells))
-    return table
+def _rows(results: Sequence[Result], chosen: Sequence[str]) -> Iterator[Sequence[object]]:
+    cells = {(one.row, one.version): coloured(one.verdict, one.cell) for one in results}
+    for row in dict.fromkeys(one.row for one in results):
+        yield row, *(cells.get((row, version), "-") for version in chosen)
 
 
 def markdown(results: Sequence[Result], chosen: Sequence[str]) -> str:
@@ -305,9 +277,7 @@ def markdown(results: Sequence[Result], chosen: Sequence[str]) -> str:
     cann = "NPUs of this machine" if DRIVER.exists() else "no NPU: CANN emulated (2 devices)"
     machine = f"{platform.system()} {platform.machine()}, {os.cpu_count()} CPUs, {cann}"
     lines = [f"Stored by `make matrix` on {date}; {machine}; Python {platform.python_version()}.", ""]
-    lines += [f"| check | {' | '.join(chosen)} |", "|---" * (len(chosen) + 1) + "|"]
-    for name, cells in _rows(results, chosen):
-        lines.append(f"| {name} | {' | '.join(_cell(one) for one in cells)} |")
+    lines.append(markdown_table(("check", *chosen), (map(str, row) for row in _rows(results, chosen))))
     notes = list(_notes(results))
     return "\n".join([*lines, *(["", "Not plain passes:", ""] if notes else []), *notes]) + "\n"
 
@@ -317,27 +287,12 @@ def _notes(results: Sequence[Result]) -> Iterator[str]:
     groups: dict[tuple[str, str, str], list[Result]] = {}
     for one in results:
         if one.detail:
-            groups.setdefault((one.check, _cell(one), one.detail), []).append(one)
+            groups.setdefault((one.check, one.cell, one.detail), []).append(one)
     for (check, cell, detail), members in groups.items():
         versions = ", ".join(dict.fromkeys(one.version for one in members))
         loaded = " and ".join(dict.fromkeys("with" if one.with_npu else "without" for one in members))
         yield f"* {check}, {loaded} torch_npu ({versions}): {cell}: {detail}"
 
 
-def main() -> int:
-    """As ``rallypoint``'s own commands: one line on stderr and 2 for anything unusable."""
-    try:
-        code = command.main(prog_name="python -m rallypoint.cli.matrix", standalone_mode=False)
-    except UnusableError as error:
-        click.echo(f"rallypoint: {error}", err=True)
-        return 2
-    except click.ClickException as error:
-        click.echo(f"rallypoint: {error.format_message()}", err=True)
-        return 2
-    except (KeyboardInterrupt, click.Abort):
-        return 130
-    return code if isinstance(code, int) else 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(command=command))

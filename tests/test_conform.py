@@ -17,10 +17,6 @@ from rallypoint.cli.conform import command as conform
 from rallypoint.cli.conform.child import OURS, PACKAGE, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.run import (
-    HARNESS_FAILED,
-    HOLDS,
-    NOT_CHECKED,
-    VIOLATED,
     Difference,
     Run,
     _child,
@@ -33,6 +29,7 @@ from rallypoint.cli.doctor import patches
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.facts import facts
 from rallypoint.defects.stage import becomes
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 
 OLD_SERVER = """
@@ -199,7 +196,7 @@ def test_a_server_test_without_local_addr_is_repaired_in_a_copy(tmp_path: Path) 
 
 
 def failure(error: str, text: str = "", trace: str = "", causes: str = "") -> Failure:
-    return Failure(UPSTREAM, TestFile(Path("etcd_server_test.py"), text), error, causes, trace)
+    return Failure(TestFile(Path("etcd_server_test.py"), text), error, causes, trace)
 
 
 @pytest.mark.parametrize(

@@ -35,53 +35,45 @@ class Recorder(unittest.TestResult):
         self._found: dict[str, str] = {}
 
     def startTest(self, test: unittest.TestCase) -> None:  # noqa: N802  (unittest's names)
-        super().startTest(test)
         self._found = {"outcome": "ok"}
         say(self._report, "started", test=test.id())
         self._began = time.monotonic()
 
     def stopTest(self, test: unittest.TestCase) -> None:  # noqa: N802
-        super().stopTest(test)
         say(self._report, "ended", test=test.id(), seconds=round(time.monotonic() - self._began, 3), **self._found)
 
     def addError(self, test: unittest.TestCase, err: Raised) -> None:  # noqa: N802
-        super().addError(test, err)
         if isinstance(test, unittest.TestCase):
             self._note("error", err)
         else:  # unittest's stand-in for a class or module whose preparation failed: its tests never start
-            say(self._report, "unprepared", test=test.id(), **told(err))
+            say(self._report, "unprepared", test=test.id(), **told(err[1]))
 
     def addFailure(self, test: unittest.TestCase, err: Raised) -> None:  # noqa: N802
-        super().addFailure(test, err)
         self._note("failed", err)
 
     def addSubTest(self, test: unittest.TestCase, subtest: unittest.TestCase, err: Raised | None) -> None:  # noqa: N802
-        super().addSubTest(test, subtest, err)
         if err is not None:
             self._note("failed" if isinstance(err[1], test.failureException) else "error", err)
 
     def addSkip(self, test: unittest.TestCase, reason: str) -> None:  # noqa: N802
-        super().addSkip(test, reason)
         self._found = {"outcome": "skipped", "error": reason}
 
     def addUnexpectedSuccess(self, test: unittest.TestCase) -> None:  # noqa: N802
-        super().addUnexpectedSuccess(test)
         self._found = {"outcome": "failed", "error": "expected to fail, and did not"}
 
     def _note(self, outcome: str, err: Raised) -> None:
         """The first thing that went wrong in a test is the one that counts."""
         if self._found.get("outcome") == "ok":
-            self._found = {"outcome": outcome, **told(err)}
+            self._found = {"outcome": outcome, **told(err[1])}
 
 
-def told(err: Raised) -> dict[str, str]:
+def told(error: BaseException | None) -> dict[str, str]:
     """An exception, with those that led to it, and the traceback."""
-    error: BaseException | None = err[1]
+    trace = "".join(traceback.format_exception(error)) if error is not None else ""
     chain: list[str] = []
     while error is not None and len(chain) < 10:
         chain.append(f"{type(error).__name__}: {' '.join(str(error).split())[:300]}")
         error = error.__cause__ or error.__context__
-    trace = "".join(traceback.format_exception(err[1])) if err[1] is not None else ""
     return {"error": chain[0] if chain else "", "causes": " <- ".join(chain[1:]), "trace": trace[-4000:]}
 
 
@@ -129,13 +121,13 @@ def main(side: str, file: str, with_npu: bool, report: IO[str]) -> None:
         if side == OURS:
             redirect()
     except Exception as error:  # importing foreign code can raise anything
-        say(report, "no environment", **told((type(error), error, error.__traceback__)))  # type: ignore[arg-type]
+        say(report, "no environment", **told(error))
         return
     sys.path.insert(0, str(Path(file).parent))
     try:
         module = importlib.import_module(Path(file).stem)
     except BaseException as error:  # a test file may also leave by sys.exit
-        say(report, "unloadable", **told((type(error), error, error.__traceback__)))  # type: ignore[arg-type]
+        say(report, "unloadable", **told(error))
         return
     loaded = unittest.defaultTestLoader.loadTestsFromModule(module)
     npu_seen = "torch_npu" in sys.modules

@@ -8,26 +8,23 @@ from pathlib import Path
 import click
 from rallypoint.cli.conform.child import OURS, UPSTREAM
 from rallypoint.cli.conform.npu import find_npu
-from rallypoint.cli.conform.record import markdown
-from rallypoint.cli.conform.report import COLUMNS, Report, as_json, cell, conclusion, failures
-from rallypoint.cli.conform.run import HARNESS_FAILED, HOLDS, VIOLATED, Run, differences, running
+from rallypoint.cli.conform.record import paragraphs
+from rallypoint.cli.conform.report import Report, as_json, cell, conclusion, failures, heads
+from rallypoint.cli.conform.run import Run, differences, running
 from rallypoint.cli.conform.tests import TestFile, find_tests
 from rallypoint.cli.conform.words import LANGUAGES, Words
-from rallypoint.cli.shared.console import table, wide_console
+from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.facts import facts
-from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.options import FOLDER, file_option, json_option, write_json, write_text
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
-
-STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red"}
 
 
 @click.command("conform")
 @click.option(
     "--tests",
     required=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=FOLDER,
     help="A checkout of PyTorch, or its folder test/distributed/elastic/rendezvous.",
 )
 @click.option(
@@ -48,7 +45,8 @@ def command(tests: Path, lang: str, record: Path | None, json_file: Path | None)
     """
     console, words = wide_console(), Words(lang)
     report = _run(find_tests(tests), console)
-    console.print(_table(report, words))
+    rows = [(it.name, *(coloured(run.verdict, cell(run, words)) for run in report.runs_of(it))) for it in report.files]
+    console.print(table("rallypoint conform", heads(words), rows))
     for line in (*failures(report, words), *map(words.difference, differences(report.runs))):
         console.print(line, soft_wrap=True)
     console.print(report.npu.text)
@@ -56,7 +54,7 @@ def command(tests: Path, lang: str, record: Path | None, json_file: Path | None)
         console.print(Text(line, "bold green" if report.holds else "bold red"), soft_wrap=True)
     write_json(json_file, as_json(report))
     if record:
-        write_text(record, markdown(report, words), "the record")
+        write_text(record, "\n\n".join(paragraphs(report, words)) + "\n", "the record")
     return 0 if report.holds else 1
 
 
@@ -71,18 +69,6 @@ def _run(files: list[TestFile], console: Console) -> Report:
                 with running(file, UPSTREAM, loaded) as upstream, running(file, OURS, loaded) as ours:
                     runs += [upstream(), ours()]
                 for one in runs[-2:] if npu.installed or not loaded else ():
-                    console.print(_line(one))
+                    what = f"{file.name}, {one.side}, {'with' if loaded else 'without'} torch_npu"
+                    console.print(f"{one.verdict}: {what}: {one.ok} of {one.ran} ok, {one.seconds:.0f} s")
     return Report(files, runs, npu, facts(), datetime.now(timezone.utc).strftime("%Y-%m-%d"))
-
-
-def _line(one: Run) -> str:
-    loaded = "with torch_npu" if one.with_npu else "without torch_npu"
-    return f"{one.verdict}: {one.file.name}, {one.side}, {loaded}: {one.ok} of {one.ran} ok, {one.seconds:.0f} s"
-
-
-def _table(report: Report, words: Words) -> Table:
-    rows = []
-    for file in report.files:
-        runs = [report.run_of(file, *column) for column in COLUMNS]
-        rows.append((file.name, *(Text(cell(one, words), STYLES.get(one.verdict, "yellow")) for one in runs)))
-    return table("rallypoint conform", [words["file"], *(words.column(*column) for column in COLUMNS)], rows)

@@ -11,16 +11,17 @@ from typing import Any
 
 from rallypoint.cli.conform.child import OURS, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
-from rallypoint.cli.conform.run import HARNESS_FAILED, HOLDS, Run, differences
+from rallypoint.cli.conform.run import Run, differences
 from rallypoint.cli.conform.tests import TEST_BUG, Reason, TestFile
 from rallypoint.cli.conform.words import Words
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS
 
 COLUMNS = ((UPSTREAM, False), (OURS, False), (UPSTREAM, True), (OURS, True))
 
 
 @dataclass(frozen=True)
 class Report:
-    """``date``: UTC."""
+    """``runs``: of each file in the order of ``COLUMNS``. ``date``: UTC."""
 
     files: list[TestFile]
     runs: list[Run]
@@ -28,8 +29,8 @@ class Report:
     environment: Mapping[str, str]
     date: str
 
-    def run_of(self, file: TestFile, side: str, with_npu: bool) -> Run:
-        return next(one for one in self.runs if (one.file, one.side, one.with_npu) == (file, side, with_npu))
+    def runs_of(self, file: TestFile) -> list[Run]:
+        return [one for one in self.runs if one.file == file]
 
     @property
     def asked(self) -> list[Run]:
@@ -42,6 +43,10 @@ class Report:
         return bool(self.asked) and all(one.verdict == HOLDS for one in self.asked)
 
 
+def heads(words: Words) -> list[str]:
+    return [words("test file", "用例文件"), *(words.column(*column) for column in COLUMNS)]
+
+
 def cell(run: Run, words: Words) -> str:
     """ "15/15 holds", or the verdict alone if nothing ran."""
     return f"{run.ok}/{run.ran} {words[run.verdict]}" if run.ran else words[run.verdict]
@@ -52,13 +57,12 @@ def failures(report: Report, words: Words) -> Iterator[str]:
     found: dict[tuple[str, str, str, str], list[str]] = {}
     for run in report.asked:
         for reason, tests in _reasons(run):
-            explained = words["tests"].format(tests=_some(tests, words)) if tests else ""
-            key = (run.file.name, words[reason.kind], words.reason(reason.text), explained)
+            key = (run.file.name, words[reason.kind], words.reason(reason.text), _some(tests, words))
             found.setdefault(key, []).append(words.column(run.side, run.with_npu))
     columns = len(report.asked) // len(report.files)
     for (file, kind, text, explained), places in found.items():
-        where = words["where"].format(runs=words["and"].join(places)) if len(places) < columns else ""
-        yield words["failure"].format(file=file, where=where, kind=kind, text=text, tests=explained)
+        where = words(f" ({'; '.join(places)})", f"（{'；'.join(places)}）") if len(places) < columns else ""
+        yield words(": ", "：").join([file + where, kind, text + explained])
 
 
 def _reasons(run: Run) -> Iterator[tuple[Reason, list[str]]]:
@@ -66,35 +70,51 @@ def _reasons(run: Run) -> Iterator[tuple[Reason, list[str]]]:
         yield Reason(HARNESS_FAILED, run.broken), []
     elif run.odd:
         yield run.odd, []
-    for reason in dict.fromkeys(one.reason for one in run.failures):
+    for reason in dict.fromkeys(one.reason for one in run.outcomes):
         if reason:
-            yield reason, [one.test.rpartition(".")[2] for one in run.failures if one.reason == reason]
+            yield reason, [one.test.rpartition(".")[2] for one in run.outcomes if one.reason == reason]
 
 
 def _some(tests: list[str], words: Words) -> str:
-    more = [words["and more"].format(count=len(tests) - 3)] if len(tests) > 3 else []
-    return ", ".join([*tests[:3], *more])
+    more = len(tests) - 3
+    named = ", ".join(tests[:3]) + (words(f", and {more} more", f", 等另外 {more} 条") if more > 0 else "")
+    return words(f" ({named})", f"（{named}）") if tests else ""
 
 
-def conclusion(report: Report, words: Words) -> list[str]:
+def conclusion(report: Report, words: Words) -> Iterator[str]:
     """Whether it holds, what torch_npu changes, and what all this cannot show."""
-    bad = sum(run.verdict != HOLDS for run in report.asked)
-    bugs = sum(one.reason is not None and one.reason.kind == TEST_BUG for run in report.asked for one in run.outcomes)
-    sizes = {
-        "files": len(report.files),
-        "ran": sum(run.ran for run in report.asked),
-        "ok": sum(run.ok for run in report.asked),
-        "bugs": bugs,
-        "bad": bad,
-        "all": len(report.asked),
-    }
-    told = [words["all hold" if report.holds else "not all hold"].format(**sizes)]
+    asked, files = report.asked, len(report.files)
+    ran, ok = sum(run.ran for run in asked), sum(run.ok for run in asked)
+    bugs = sum(one.reason.kind == TEST_BUG for run in asked for one in run.outcomes if one.reason)
+    if bad := sum(run.verdict != HOLDS for run in asked):
+        yield words(
+            f"Not everything holds: {bad} of {len(asked)} runs of a file do not. See the reasons above.",
+            f"并非全部成立：{len(asked)} 次文件执行中有 {bad} 次不成立，原因见上文。",
+        )
+    else:
+        yield words(
+            f"Everything that was asked holds: {files} files, {ran} test runs, {ok} ok, "
+            f"{bugs} failed by bugs of the tests.",
+            f"所检查的内容全部成立：{files} 个文件，执行 {ran} 次，通过 {ok} 次，{bugs} 次失败属于用例自身缺陷。",
+        )
+    compared = all(run.ran for run in asked)
     if not report.npu.installed:
-        told.append(words["without npu"])
-    elif all(run.ran for run in report.asked):
-        changed = any(one.by_npu for one in differences(report.runs))
-        told.append(words["npu differs" if changed else "npu same"])
-    return [*told, words["limits"]]
+        yield words(
+            "torch_npu is not installed: nothing is said about it.", "未安装 torch_npu：本记录不对其作任何结论。"
+        )
+    elif compared and any(one.by_npu for one in differences(report.runs)):
+        yield words(
+            "Loading torch_npu changes the outcome of tests: see the differences.",
+            "加载 torch_npu 后有用例的结果发生变化，见差异部分。",
+        )
+    elif compared:
+        yield words(
+            "Loading torch_npu changes the outcome of no test.", "加载 torch_npu 后没有任何用例的结果发生变化。"
+        )
+    yield words(
+        "The rendezvous is the control plane: these tests touch no device, so they say nothing about training on one.",
+        "rendezvous 属于控制面：这些用例不涉及设备，因此不能说明在设备上训练的情况。",
+    )
 
 
 def as_json(report: Report) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import signal
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,11 +26,11 @@ from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, Failure, Reason, TestFile, reason_of
 from rallypoint.impl.etcd_process import Supervised
 from rallypoint.impl.etcd_server import find_etcd
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 
-HOLDS, VIOLATED, NOT_CHECKED, HARNESS_FAILED = "holds", "violated", "not checked", "harness failed"
 BOUND = 400.0  # seconds for one file: upstream's store alone may wait for 300 s
-OK, FAILED, ERROR, SKIPPED, NOT_RUN = "ok", "failed", "error", "skipped", "not run"
+OK, ERROR, SKIPPED, NOT_RUN = "ok", "error", "skipped", "not run"
 COMMAND = "python -m rallypoint.cli.conform.child"
 
 
@@ -71,10 +72,6 @@ class Run:
         return sum(one.outcome == OK for one in self.outcomes)
 
     @property
-    def failures(self) -> list[Outcome]:
-        return [one for one in self.outcomes if one.reason is not None]
-
-    @property
     def verdict(self) -> str:
         """ "violated" if the API is the reason of a failure; a test's own bug is none."""
         kinds = {one.reason.kind for one in self.outcomes if one.reason} | ({self.odd.kind} if self.odd else set())
@@ -101,13 +98,13 @@ def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) ->
         result = replace(empty, odd=Reason(ENVIRONMENT, npu.text))
         yield lambda: result
         return
-    place = Path(tempfile.mkdtemp(prefix="rallypoint_conform_"))
-    try:
-        tests = place / "tests"
+    with tempfile.TemporaryDirectory(prefix="rallypoint_conform_", ignore_cleanup_errors=True) as folder:
+        place, tests = Path(folder), Path(folder, "tests")
         shutil.copytree(file.path.parent, tests, ignore=_not_python)
         (tests / file.path.name).write_text(file.text, encoding="utf-8")
         (place / "tmp").mkdir()
         findings, mode = place / "findings", "with" if npu else "without"
+        findings.touch()
         command = [sys.executable, "-m", "rallypoint.cli.conform.child", side, str(tests / file.path.name), mode]
         environment = {**((npu and npu.environment) or os.environ), **_environment(place / "tmp")}
         with _child([*command, str(findings)], place, environment, bound) as ended:
@@ -115,11 +112,10 @@ def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) ->
             def finish() -> Run:
                 said = ended()
                 seconds = round(time.monotonic() - started, 1)
-                return replace(judged(empty, list(_lines(findings)), said), seconds=seconds)
+                *whole, _ = findings.read_text(encoding="utf-8").split("\n")
+                return replace(judged(empty, list(map(json.loads, whole)), said), seconds=seconds)
 
             yield finish
-    finally:
-        shutil.rmtree(place, ignore_errors=True)
 
 
 def _not_python(folder: str, names: list[str]) -> list[str]:
@@ -163,30 +159,21 @@ def _child(
         child.release()
 
 
-def _lines(findings: Path) -> Iterator[dict[str, Any]]:
-    with contextlib.suppress(FileNotFoundError):
-        for line in findings.read_text(encoding="utf-8").splitlines(keepends=True):
-            if line.endswith("\n"):
-                yield json.loads(line)
-
-
 def judged(empty: Run, lines: list[dict[str, Any]], ended: str) -> Run:
     """The run as the child's findings tell it. ``ended``: what is known about its end, if they break off."""
-    by_kind: dict[str, list[dict[str, Any]]] = {}
+    by_kind: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for line in lines:
-        by_kind.setdefault(line["kind"], []).append(line)
-    for kind in ("no environment", "unloadable"):
-        if kind in by_kind:
-            (line,) = by_kind[kind]
-            reason = reason_of(_failure(empty, line))
-            error = re.sub(r" \(/.*\)$", "", line["error"])  # where the module is: a record names no places
-            text = f"{reason.text} ({error})" if reason.kind == ENVIRONMENT else error
-            return replace(empty, odd=Reason(reason.kind, text))
+        by_kind[line["kind"]].append(line)
+    for line in by_kind["no environment"] + by_kind["unloadable"]:
+        reason = _reason(empty.file, line)
+        error = re.sub(r" \(/.*\)$", "", line["error"])  # where the module is: a record names no places
+        text = f"{reason.text} ({error})" if reason.kind == ENVIRONMENT else error
+        return replace(empty, odd=Reason(reason.kind, text))
     if "loaded" not in by_kind:
         return replace(empty, broken=ended or "the child told nothing")
     (loaded,) = by_kind["loaded"]
     modules = tuple(sorted(set(loaded["sources"].values())))
-    outcomes = _outcomes(empty, loaded["tests"], by_kind, "" if "done" in by_kind else ended)
+    outcomes = tuple(_outcomes(empty.file, by_kind, "" if "done" in by_kind else ended))
     result = replace(empty, outcomes=outcomes, versions=loaded["versions"], modules=modules)
     wrong = [name for name in modules if name.startswith(PACKAGE) != (empty.side == UPSTREAM)]
     if wrong:
@@ -198,28 +185,19 @@ def judged(empty: Run, lines: list[dict[str, Any]], ended: str) -> Run:
     return result
 
 
-def _outcomes(
-    empty: Run, tests: list[str], by_kind: Mapping[str, list[dict[str, Any]]], ended: str
-) -> tuple[Outcome, ...]:
-    """One for each test, and one for each preparation or clean-up that failed."""
-    done = {line["test"]: line for line in by_kind.get("ended", ())}
-    started = {line["test"] for line in by_kind.get("started", ())}
-    unprepared = by_kind.get("unprepared", [])
-    found = []
-    for test in tests:
-        of_class = next((line for line in unprepared if _concerns(line["test"], test)), None)
-        if test in done:
-            found.append(_outcome(empty, done[test]))
-        elif test in started:
-            found.append(Outcome(test, ERROR, error=ended, reason=Reason(API, ended)))
-        elif of_class is not None:
-            found.append(replace(_outcome(empty, {**of_class, "outcome": ERROR}), test=test))
+def _outcomes(file: TestFile, by_kind: Mapping[str, list[dict[str, Any]]], ended: str) -> Iterator[Outcome]:
+    """One for each test, and one for each clean-up that failed."""
+    done = {line["test"]: line for line in by_kind["ended"]}
+    started = {line["test"] for line in by_kind["started"]}
+    clean_ups = [line for line in by_kind["unprepared"] if not line["test"].startswith("setUp")]
+    tests = [(test, done.get(test)) for test in by_kind["loaded"][0]["tests"]]
+    for test, own in [*tests, *((line["test"], line) for line in clean_ups)]:
+        if line := own or next((it for it in by_kind["unprepared"] if _concerns(it["test"], test)), None):
+            outcome = line.get("outcome", ERROR)
+            reason = None if outcome in (OK, SKIPPED) else _reason(file, line)
+            yield Outcome(test, outcome, line.get("seconds", 0.0), line.get("error", ""), reason)
         else:
-            found.append(Outcome(test, NOT_RUN, error=ended, reason=Reason(API, ended)))
-    for line in unprepared:
-        if not line["test"].startswith("setUp"):
-            found.append(_outcome(empty, {**line, "outcome": ERROR}))
-    return tuple(found)
+            yield Outcome(test, ERROR if test in started else NOT_RUN, error=ended, reason=Reason(API, ended))
 
 
 def _concerns(preparation: str, test: str) -> bool:
@@ -228,16 +206,8 @@ def _concerns(preparation: str, test: str) -> bool:
     return name.startswith("setUp") and test.startswith(rest.rstrip(")") + ".")
 
 
-def _outcome(empty: Run, line: Mapping[str, Any]) -> Outcome:
-    seconds = float(line.get("seconds", 0.0))
-    if line["outcome"] in (OK, SKIPPED):
-        return Outcome(line["test"], line["outcome"], seconds, line.get("error", ""))
-    reason = reason_of(_failure(empty, line))
-    return Outcome(line["test"], line["outcome"], seconds, line.get("error", ""), reason)
-
-
-def _failure(empty: Run, line: Mapping[str, Any]) -> Failure:
-    return Failure(empty.side, empty.file, line.get("error", ""), line.get("causes", ""), line.get("trace", ""))
+def _reason(file: TestFile, line: Mapping[str, Any]) -> Reason:
+    return reason_of(Failure(file, line.get("error", ""), line.get("causes", ""), line.get("trace", "")))
 
 
 class Difference(NamedTuple):

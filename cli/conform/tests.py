@@ -45,38 +45,18 @@ class TestFile:
     def sha256(self) -> str:
         return hashlib.sha256(self.text.encode()).hexdigest()
 
-    @cached_property
-    def tree(self) -> ast.Module | None:
-        """None if this is no Python."""
+    def calls(self, name: str) -> list[ast.Call]:
+        """Of the class with this name; none if this is no Python."""
         try:
-            return ast.parse(self.text)
+            nodes = ast.walk(ast.parse(self.text))
         except (SyntaxError, ValueError):
-            return None
+            return []
+        return [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "id", "") == name]
 
-    @property
-    def relative_prefixes(self) -> list[ast.Constant]:
-        """The values of ``prefix`` given to EtcdRendezvous that have no leading slash."""
-        return [
-            word.value
-            for node in ast.walk(self.tree or ast.Module([], []))
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "EtcdRendezvous"
-            for word in node.keywords
-            if word.arg == "prefix" and isinstance(word.value, ast.Constant)
-            if isinstance(word.value.value, str) and not word.value.value.startswith("/")
-        ]
-
-    @property
+    @cached_property
     def incomplete_calls(self) -> list[ast.Call]:
         """The calls of EtcdRendezvousHandler that lack its second argument."""
-        calls = [node for node in ast.walk(self.tree or ast.Module([], [])) if isinstance(node, ast.Call)]
-        return [
-            call
-            for call in calls
-            if isinstance(call.func, ast.Name)
-            and call.func.id == "EtcdRendezvousHandler"
-            and len(call.args) == 1
-            and not call.keywords
-        ]
+        return [call for call in self.calls("EtcdRendezvousHandler") if len(call.args) == 1 and not call.keywords]
 
 
 def find_tests(path: Path) -> list[TestFile]:
@@ -107,33 +87,27 @@ def repair(file: TestFile) -> TestFile:
     The argument alone is not enough: on PyTorch's modules the test then waits for 300 s and fails, because their store
     finds no key below such a prefix (defect L-H). Nothing else is changed.
     """
-    places = [
-        ((value.lineno, value.col_offset), repr("/" + str(value.value)), (value.end_lineno, value.end_col_offset))
-        for value in file.relative_prefixes
-    ]
-    for call in file.incomplete_calls:
-        end = (call.args[0].end_lineno, call.args[0].end_col_offset)
-        places.append(((end[0] or 0, end[1] or 0), ', local_addr="127.0.0.1"', end))
+    places = []
+    for word in (word for call in file.calls("EtcdRendezvous") for word in call.keywords if word.arg == "prefix"):
+        if isinstance(it := word.value, ast.Constant) and isinstance(it.value, str) and not it.value.startswith("/"):
+            places.append((it.lineno, it.col_offset, it.end_col_offset, repr("/" + it.value)))
+    for it in (call.args[0] for call in file.incomplete_calls):
+        places.append((it.end_lineno or 0, it.end_col_offset or 0, it.end_col_offset, ', local_addr="127.0.0.1"'))
     lines = file.text.encode().splitlines(keepends=True)
-    for (row, start), new, (_, end_column) in sorted(places, reverse=True):
+    for row, start, end, new in sorted(places, reverse=True):
         line = lines[row - 1]
-        lines[row - 1] = line[:start] + new.encode() + line[end_column:]
+        lines[row - 1] = line[:start] + new.encode() + line[end:]
     return TestFile(file.path, b"".join(lines).decode(), repaired=True)
 
 
 @dataclass(frozen=True)
 class Failure:
-    """How a test failed: the exception, the exceptions that led to it, the traceback; the side, and the file."""
+    """How a test failed: the exception, the exceptions that led to it, the traceback; and the file."""
 
-    side: str
     file: TestFile
     error: str
     causes: str
     trace: str
-
-    @property
-    def said(self) -> str:
-        return f"{self.error} <- {self.causes}"
 
 
 @dataclass(frozen=True)
@@ -153,7 +127,7 @@ def reason_of(failure: Failure) -> Reason:
 
 
 def _says(pattern: str) -> Callable[[Failure], bool]:
-    return lambda failure: re.search(pattern, failure.said) is not None
+    return lambda failure: re.search(pattern, f"{failure.error} <- {failure.causes}") is not None
 
 
 def _lacks_local_addr(failure: Failure) -> bool:

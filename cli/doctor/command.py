@@ -14,13 +14,7 @@ from rallypoint.cli.shared.options import access_options, json_option, write_jso
 from rallypoint.model.errors import UnusableError
 from rich.text import Text
 
-STYLES = {
-    Verdict.OK: "green",
-    Verdict.MISSING: "bold red",
-    Verdict.BROKEN: "bold red",
-    Verdict.ABSENT: "dim",
-    Verdict.NOT_CHECKED: "yellow",
-}
+STYLES = {Verdict.OK: "green", Verdict.ABSENT: "dim", Verdict.NOT_CHECKED: "yellow"}
 
 
 def _host_and_port(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, int] | None:
@@ -92,4 +86,4 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
 
 def _cells(condition: Condition) -> tuple[str, Text, Text]:
     text = Text.assemble(condition.found, (f"\n→ {condition.todo}" if condition.todo else "", "bold"))
-    return condition.name, Text(condition.verdict.value, STYLES[condition.verdict]), text
+    return condition.name, Text(condition.verdict.value, STYLES.get(condition.verdict, "bold red")), text

@@ -131,16 +131,10 @@ def show(console: Console, json_file: Path | None) -> int:
 
 
 def _modules() -> Iterator[ModuleType]:
-    for name in (*MODULES, *_below(PACKAGES)):
+    below = [it.name for up in PACKAGES for it in pkgutil.iter_modules(importlib.import_module(up).__path__, f"{up}.")]
+    for name in (*MODULES, *PACKAGES, *below):
         with contextlib.suppress(ImportError):  # not every version has every module
             yield importlib.import_module(name)
-
-
-def _below(packages: Iterable[str]) -> Iterator[str]:
-    for name in packages:
-        yield name
-        for found in pkgutil.iter_modules(importlib.import_module(name).__path__):
-            yield f"{name}.{found.name}"
 
 
 def _attributes(modules: Iterable[ModuleType]) -> dict[str, Any]:

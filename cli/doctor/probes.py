@@ -263,8 +263,7 @@ def _import(name: str, todo: str) -> ModuleType | Finding:
         return Finding(Verdict.BROKEN, f"import {name}: {type(error).__name__}: {error}", "repair what is named")
 
 
-def _imported(module: str, distribution: str = "", also: str = "") -> Finding:
-    distribution = distribution or module
+def _imported(module: str, distribution: str, also: str = "") -> Finding:
     imported = _import(module, f"pip install {distribution}")
     if isinstance(imported, Finding):
         return imported

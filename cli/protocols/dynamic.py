@@ -263,7 +263,7 @@ def report_of(key: str, text: str, ttl: float) -> Report:
         ages = {wire.name_of(node): time.time() - beat.timestamp() for node, beat in state.last_heartbeats.items()}
         ends = f", at {clock(int(state.deadline.timestamp()))}" if state.deadline else ""
     except (RendezvousStateError, ValueError, OverflowError) as error:
-        return Report(key, key, "broken", text, text, (key,), 0, doubts=(str(error),), broken=str(error))
+        return Report(key, key, "broken", text, text, doubts=(str(error),), broken=str(error))
     now = wire.document_of(state)
     low, high = now.bounds or (0, 0)
     alive = any(age < ttl for age in ages.values())
@@ -282,8 +282,6 @@ def report_of(key: str, text: str, ttl: float) -> Report:
         CLOSED if now.closed else FINAL if now.complete else JOINABLE if size else ABSENT,
         shown,
         shown,
-        (key,),
-        0,
         versions=now.round + now.complete,
         lowest=low,
         highest=high,

@@ -19,7 +19,6 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import outlook as future
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.rules import Rules, active
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.system import Config, State
@@ -67,12 +66,9 @@ def document_text(text: str | None) -> str:
     if text is None:
         return docs.ABSENT
     try:
-        return _short(docs.parse(text))
+        document = docs.parse(text)
     except BrokenDocumentError:
         return text
-
-
-def _short(document: Document) -> str:
     parts = [document.status]
     if document.version is not None:
         parts.append(f"version {document.version}")
@@ -138,8 +134,14 @@ class EtcdRuns(OnEtcd):
         return sorted(node.key for node in found.node.children if node.key.startswith(self.first)) if found else []
 
     def _report(self, read: Read, directory: str) -> Report | None:
-        found = look(read, directory)
-        return None if found is None else judged(replace(self._rules, root=directory + "/rdzv"), *found)
+        for _ in range(TRIES):
+            if (run := read(directory)) is None:
+                return None
+            store, found = _look(read, directory, run)
+            now = read(directory + "/rdzv/active_version")
+            if (None if now is None else now.node.value) == found.text:
+                break
+        return judged(replace(self._rules, root=directory + "/rdzv"), store, found)
 
 
 def judged(rules: Rules, store: Store, seen: Report) -> Report:
@@ -176,23 +178,16 @@ def judged(rules: Rules, store: Store, seen: Report) -> Report:
 
 def _collected(http: EtcdHttp, read: Read, directory: str, name: str, remove: bool) -> Found:
     rules = Rules(1, 1, root=directory + "/rdzv")
-    why, text = _why_kept(read, directory, rules)
-    if why:
-        return Found(name, KEPT, why)
+    if (store := leases(read, directory)) is None:
+        return Found(name, KEPT, "no run: a key is in its place")
+    try:
+        if why := future.kept_by(rules, store):
+            return Found(name, KEPT, why)
+    except BrokenDocumentError as error:
+        return Found(name, KEPT, f"somebody else has written there: {error}")
     if not remove:
         return Found(name, CAN_GO, "nobody lives there")
-    return _removed(http, directory, name, rules, text)
-
-
-def _why_kept(read: Read, directory: str, rules: Rules) -> tuple[str, str | None]:
-    """Why the run stays ("": it may go), and the text of its document."""
-    store = leases(read, directory)
-    if store is None:
-        return "no run: a key is in its place", None
-    try:
-        return future.kept_by(rules, store), store.value(active(rules))
-    except BrokenDocumentError as error:
-        return f"somebody else has written there: {error}", None
+    return _removed(http, directory, name, rules, store.value(active(rules)))
 
 
 def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str | None) -> Found:
@@ -244,19 +239,6 @@ def at_once(http: EtcdHttp, prefix: str) -> Read:
         known[node.key] = node
         more += node.children
     return lambda key: replace(answer, node=known[key]) if isinstance(answer, Answer) and key in known else None
-
-
-def look(read: Read, directory: str) -> tuple[Store, Report] | None:
-    """The run below ``directory``; None if there is none. Raises as ``read``."""
-    for _ in range(TRIES):
-        run = read(directory)
-        if run is None:
-            return None
-        store, found = _look(read, directory, run)
-        now = read(directory + "/rdzv/active_version")
-        if (None if now is None else now.node.value) == found.text:
-            break
-    return store, found
 
 
 def leases(read: Read, directory: str) -> Store | None:

@@ -23,21 +23,7 @@ from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.document import FINAL, Document
-from rallypoint.model.etcd3.store import (
-    Await,
-    Compacted,
-    Done,
-    Grant,
-    Node,
-    NoLease,
-    Put,
-    Reply,
-    Request,
-    Revoke,
-    Store,
-    Txn,
-    View,
-)
+from rallypoint.model.etcd3.store import Await, Done, Node, Put, Revoke, Store, Txn, View
 from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.text import is_number
@@ -53,11 +39,11 @@ MOST = 200  # leases that are asked for; each is a request
 # --- in words ---------------------------------------------------------------------------------------------------------
 
 
-def request_text(request: Request | None) -> str:
+def request_text(request: etcd.Request | None) -> str:
     """A request in words: for a transaction, what it writes if its compares hold. "" for an event."""
     if request is None:
         return ""
-    if isinstance(request, Grant):
+    if isinstance(request, etcd.Grant):
         return f"grant lease {request.lease} for {request.ttl:g} s"
     if isinstance(request, Revoke):
         return f"revoke lease {request.lease}"
@@ -71,20 +57,18 @@ def _value(it: Put | Node) -> str:
     return document_text(docs.parse(it.value)) if it.key.endswith("/run/version") else it.value or '""'
 
 
-def reply_text(reply: Reply | None) -> str:
+def reply_text(reply: etcd.Reply | None) -> str:
     """A reply in words. "" for an event, and for a request that has not been answered."""
     if reply is None:
         return ""
-    if isinstance(reply, NoLease):
+    if isinstance(reply, etcd.NoLease):
         return "refused: the lease does not exist"
-    if isinstance(reply, Compacted):
+    if isinstance(reply, etcd.Compacted):
         return "compacted: look again"
     return "ok" if reply.held else "refused: compare failed"
 
 
-def document_text(document: docs.Document | None) -> str:
-    if document is None:
-        return "absent"
+def document_text(document: Document) -> str:
     parts = [f"{document.status}, leader {document.leader}"]
     if document.members:
         parts.append(f"members [{' '.join(document.members)}]")
@@ -96,7 +80,7 @@ def document_text(document: docs.Document | None) -> str:
 def run_text(rules: Rules, view: View) -> str:
     """The document as it is there, and whether the run is closed."""
     found = machine.document(rules, view)
-    text = document_text(None) if found is None else f"version {found[0].created} {document_text(found[1])}"
+    text = "absent" if found is None else f"version {found[0].created} {document_text(found[1])}"
     return text + ", closed" * machine.is_closed(rules, view)
 
 
@@ -198,16 +182,10 @@ def _members(rules: Rules, seen: Look3, version: Node, document: Document) -> It
     asking = [name for name, asks in names.items() if asks and name != document.leader]
     inside = document.members or (document.leader, *asking)
     place = "member" if document.status == FINAL else "participant"
-    for rank, name in enumerate(inside):
-        yield _member(rules, seen, name, f"{place} {rank}", alive=name in names)
-    for name in asking:
-        if name not in inside:
-            yield _member(rules, seen, name, WAITING, alive=True)
-
-
-def _member(rules: Rules, seen: Look3, name: str, role: str, *, alive: bool) -> Member:
-    left, granted = seen.left.get(machine.worker_key(rules, name), (None, 0))
-    return member(name, role, alive=alive, left=left, ttl=granted)
+    roles = [(name, f"{place} {rank}") for rank, name in enumerate(inside)]
+    for name, role in roles + [(name, WAITING) for name in asking if name not in inside]:
+        left, granted = seen.left.get(base + name, (None, 0))
+        yield member(name, role, alive=name in names, left=left, ttl=granted)
 
 
 # --- what is read -----------------------------------------------------------------------------------------------------

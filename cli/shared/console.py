@@ -43,13 +43,18 @@ def spinners(console: Console) -> Progress:
     return Progress(*parts, console=console, transient=True, disable=not console.is_terminal)
 
 
-def table(title: str, heads: Sequence[str], rows: Iterable[Sequence[object]], *, lines: bool = False) -> Table:
-    """Numbers stand on the right, fractions with one decimal. No text is cut off. ``lines``: between the rows."""
+def table(
+    title: str, heads: Sequence[str], rows: Iterable[Sequence[object]], *, lines: bool = False, long_names: bool = False
+) -> Table:
+    """Numbers stand on the right, fractions with one decimal. No text is cut off. ``lines``: between the rows.
+    ``long_names``: the first column is wrapped, too."""
     made = Table(title=title, title_justify="left", show_lines=lines)
     rows = list(rows)
     for place, head in enumerate(heads):
         numbers = any(isinstance(row[place], int | float) for row in rows)
-        made.add_column(head, justify="right" if numbers else "left", overflow="fold", no_wrap=not place)
+        made.add_column(
+            head, justify="right" if numbers else "left", overflow="fold", no_wrap=not (place or long_names)
+        )
     for row in rows:
         made.add_row(*map(_cell, row))
     return made

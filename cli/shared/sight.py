@@ -5,10 +5,11 @@ May live here: which protocols are asked, and in which order. Must not live here
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import click
+from rallypoint.cli.shared.console import columns
 from rallypoint.cli.shared.options import Command, access_options
 from rallypoint.cli.shared.runs import Runs
 from rallypoint.cli.status.report import Report
@@ -17,6 +18,7 @@ from rallypoint.impl.connections import NotConnectedError
 from rallypoint.impl.etcd_http import key_segment
 from rallypoint.impl.etcd_options import OPTIONS, settings_of
 from rallypoint.model.errors import Unavailable, UnusableError
+from rallypoint.model.text import printable
 from rallypoint.spec.protocols import PROTOCOLS
 
 Answer = TypeVar("Answer")
@@ -56,6 +58,11 @@ class Sight:
     def unseen(self) -> str:
         """To end a sentence with."""
         return f"; not all could be seen: {self.refused}" if self.refused else ""
+
+    def show(self, rows: Sequence[Sequence[str]], summary: str) -> None:
+        """A list of runs; the first row has the headings."""
+        lines = columns(rows) if len(rows) > 1 else ()
+        click.echo("\n".join([f"runs in {printable(self.first.place)}", *lines, summary + printable(self.unseen)]))
 
     def close(self) -> None:
         for one in self._all:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import difflib
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NoReturn
 
 import click
-from rallypoint.cli.shared.console import columns, table, wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import json_option, write_json
 from rallypoint.cli.shared.sight import Sight, sight_options
 from rallypoint.cli.status.report import Member, Report, clock, span
@@ -23,7 +23,7 @@ from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.outlook import Prospect
 from rallypoint.model.text import printable
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -55,7 +55,9 @@ def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | No
         raise UnusableError("nothing to follow", "--watch", "give --run-id, and leave out --metrics")
     with closing(Sight(**options)) as sight:
         if watch:
-            return _follow(sight, str(run_id), json_file)
+            with suppress(KeyboardInterrupt), Live(console=wide_console(), auto_refresh=False) as live:
+                _follow(sight, str(run_id), json_file, live)
+            return 0
         all_of_it = metrics or json_file is not None
         reports = sight.reports(leases=all_of_it) if run_id is None else {run_id: _one_report(sight, run_id)}
         if metrics:
@@ -93,11 +95,8 @@ def _show_all(reports: Mapping[str, Report], sight: Sight) -> None:
         state = f"{one.state}: cannot be reached" if one.doubts and not one.broken else one.state
         since = "" if one.since is None else clock(one.since)
         rows.append((name, state, str(len(one.missing) or ""), since))
-    click.echo(f"runs in {printable(sight.first.place)}")
-    for line in columns(rows) if reports else ():
-        click.echo(line)
     shows = "; --run-id shows one" if reports else ""
-    click.echo(f"{len(reports)} run{'s' * (len(reports) != 1)}{shows}{printable(sight.unseen)}")
+    sight.show(rows, f"{len(reports)} run{'s' * (len(reports) != 1)}{shows}")
 
 
 # --- how it is shown --------------------------------------------------------------------------------------------------
@@ -123,11 +122,8 @@ def _facts(sight: Sight, run_id: str, report: Report) -> Table:
     facts.add_row("state", Text(printable(report.state), "bold"))
     if report.missing:
         more = len(report.missing) - 10
-        names = [
-            *map(printable, report.missing[:10]),
-            *([f"and {more} more (--json FILE has all)"] if more > 0 else []),
-        ]
-        facts.add_row("missing", Text("\n".join(names), "bold red"))
+        rest = f"\nand {more} more (--json FILE has all)" if more > 0 else ""
+        facts.add_row("missing", Text("\n".join(map(printable, report.missing[:10])) + rest, "bold red"))
     if report.awaited:
         facts.add_row("awaited", printable(report.awaited))
     if report.since is not None:
@@ -154,9 +150,7 @@ def _members(members: tuple[Member, ...]) -> Table:
 
 
 def _table(title: str, heads: Sequence[str], rows: Iterator[Sequence[str]]) -> Table:
-    made = table(title, heads, (list(map(printable, row)) for row in rows))
-    made.columns[0].no_wrap = False  # names can be long
-    return made
+    return table(title, heads, (list(map(printable, row)) for row in rows), long_names=True)
 
 
 def _lease(one: Member) -> str:
@@ -221,37 +215,25 @@ def _described(sight: Sight, run_id: str, report: Report) -> dict[str, Any]:
 # --- following it -----------------------------------------------------------------------------------------------------
 
 
-def _follow(sight: Sight, run_id: str, json_file: Path | None) -> int:
-    """Until Ctrl-C. On a terminal the picture is kept up to date, elsewhere each change is printed."""
-    console = wide_console()
-    try:
-        if not console.is_terminal:
-            _watch(sight, run_id, json_file, lambda shown, new: console.print(shown) if new else None, console)
-        with Live(console=console, auto_refresh=False) as live:
-            _watch(sight, run_id, json_file, lambda shown, new: live.update(shown, refresh=True), console)
-    except KeyboardInterrupt:
-        return 0
-
-
-def _watch(
-    sight: Sight, run_id: str, json_file: Path | None, show: Callable[[Group, bool], object], console: Console
-) -> NoReturn:
-    last, trouble = None, ""
+def _follow(sight: Sight, run_id: str, json_file: Path | None, live: Live) -> NoReturn:
+    """On a terminal the picture is kept up to date, elsewhere each change is printed."""
+    console, last = live.console, object()
     while True:
         started = time.monotonic()
         try:
             report, said = sight.report(run_id), f"waiting for a run '{run_id}' in {sight.first.place}{sight.unseen}"
         except UnusableError as error:
             report, said = None, str(error)
-        if report is None:
-            if said != trouble:
-                console.print(printable(f"{time.strftime('%H:%M:%S')} {said}"))
-            trouble, last = said, None
-        else:
-            trouble = ""
-            if new := report.changes != last:
-                last = report.changes
-                if json_file:
-                    write_json(json_file, _described(sight, run_id, report))
-            show(Group(Text(time.strftime("%H:%M:%S"), "dim"), _shown(sight, run_id, report)), new)
+        now = said if report is None else report.changes
+        new, last = now != last, now
+        if report is not None:
+            if new and json_file:
+                write_json(json_file, _described(sight, run_id, report))
+            shown = Group(Text(time.strftime("%H:%M:%S"), "dim"), _shown(sight, run_id, report))
+            if console.is_terminal:
+                live.update(shown, refresh=True)
+            elif new:
+                console.print(shown)
+        elif new:
+            console.print(printable(f"{time.strftime('%H:%M:%S')} {said}"))
         time.sleep(max(0.0, started + PERIOD - time.monotonic()))

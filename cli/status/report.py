@@ -58,8 +58,8 @@ class Report:
     status: str
     document: str
     text: str | None
-    keys: tuple[str, ...]
-    at: int
+    keys: tuple[str, ...] = ()
+    at: int = 0
     written: int = 0
     left: Mapping[str, int] = field(default_factory=dict)
     directory_left: int | None = None
@@ -171,25 +171,14 @@ def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -
 
 def _not_back(version: int, met: Met, here: Sequence[str]) -> Iterator[str]:
     """Who met in that version, and has nobody in its place among those who are here now."""
-    met_by, now = sorted(met.members.items()), list(here)
+    missing, now = dict(sorted(met.members.items())), list(here)
     for part in (process_of, host_of):  # whose agent was started again has another process on the same host
-        met_by, now = _unmatched(met_by, now, part)
-    for rank, name in met_by:
+        for rank, name in list(missing.items()):
+            if (same := next((one for one in now if part(one) == part(name)), None)) is not None:
+                now.remove(same)
+                del missing[rank]
+    for rank, name in missing.items():
         yield f"{host_of(name)} (was member {rank} of version {version}, which met at {clock(met.at)})"
-
-
-def _unmatched(
-    before: list[tuple[int, str]], now: list[str], part: Callable[[str], str]
-) -> tuple[list[tuple[int, str]], list[str]]:
-    """Who has no counterpart on the other side with the same part of its name."""
-    left, there = [], list(now)
-    for rank, name in before:
-        same = next((one for one in there if part(one) == part(name)), None)
-        if same is None:
-            left.append((rank, name))
-        else:
-            there.remove(same)
-    return left, there
 
 
 def clock(seconds: int) -> str:
