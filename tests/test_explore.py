@@ -11,6 +11,7 @@ import pytest
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.etcd import INVARIANTS
+from rallypoint.tla.manifest import load_manifest
 
 FAILING, HOLDING, REGISTER = "closing-upstream", "crash", "register-lost-reply-upstream"
 
@@ -138,3 +139,13 @@ def test_a_fair_graph_is_drawn_with_fair_steps(capsys: pytest.CaptureFixture[str
 def test_walks_that_miss_a_known_violation_say_so(capsys: pytest.CaptureFixture[str]) -> None:
     assert "missed the known violation" in explore(capsys, REGISTER, "--random", "1", "--depth", "1")
     assert "OwnWriteIsSuccess says: " in explore(capsys, REGISTER, "--random", "100")
+
+
+def test_the_protocol_says_whose_rules_a_configuration_follows() -> None:
+    configs = {config.name: config for config in load_manifest()}
+    for whose, names in {
+        "ours": (HOLDING, "v3-lost-reply", "register-vanished"),
+        "PyTorch's": (FAILING, REGISTER, "dynamic-crash-upstream"),
+        "PyTorch's and ours": ("mixed-lost-run", "dynamic-mixed"),
+    }.items():
+        assert {spaces.Model(configs[name]).whose() for name in names} == {whose}

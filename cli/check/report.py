@@ -28,7 +28,7 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import TRANSITIONS
 from rallypoint.spec.clauses import ROOT, Place, load_clauses
 from rallypoint.spec.protocols import PROTOCOLS
-from rallypoint.spec.sequence import STYLE, figure
+from rallypoint.spec.sequence import STYLE, Event, figure
 from rallypoint.spec.statechart import statechart
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.manifest import load_manifest
@@ -97,7 +97,7 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
         kills=[(found, found.surprises()) for found in seen.spaces if found.config.expected.verdict == "violated"],
         planted=matrix(),
         counterexamples=[(found, name) for found in seen.spaces for name in found.runs],
-        runs=[_run(number, run) for number, run in enumerate(_chosen(seen.runs), start=1)],
+        runs=[_run(run) for run in _chosen(seen.runs)],
         clauses=reviewed,
         code=list(_code(reviewed)),
         plots=list(plots(MEASURED)),
@@ -120,30 +120,21 @@ def anchor(*names: str) -> str:
 # --- the state space --------------------------------------------------------------------------------------------------
 
 
-def _actions(seen: Seen) -> Iterator[dict[str, Any]]:
-    """By action: in how many transitions of the model it was taken, in how many spaces, and how often live."""
+def _actions(seen: Seen) -> Iterator[tuple[str, str, int, int, int, int]]:
+    """Each action, what it is for, the width of its bar; in how many transitions of the model it was taken, in how
+    many spaces, and how often live."""
     tables = [*(protocol.part("model.{}.worker").TABLE for protocol in reversed(PROTOCOLS)), system.LINES]
     known = {row.action: row.about for table in tables for row in table.values()}
-    taken: Counter[str] = Counter()
-    where: Counter[str] = Counter()
-    for found in seen.spaces:
-        taken.update(found.actions)
-        where.update(found.actions.keys())
+    taken = sum((Counter(found.actions) for found in seen.spaces), Counter[str]())
     live: Counter[str] = Counter()
     for kind, count in seen.kinds.items():
         live[re.split(" > | of ", kind)[0]] += count
     live |= Counter(getattr(item, "action", "") for run in seen.runs for history in run.histories for item in history)
     most = max(taken.values(), default=1)
     for action in dict.fromkeys([*known, *sorted(taken)]):
-        share = taken[action].bit_length() / most.bit_length()
-        yield {
-            "name": action,
-            "about": known.get(action, "an event, or a fault"),
-            "taken": taken[action],
-            "spaces": where[action],
-            "live": live[action],
-            "share": round(100 * share),
-        }
+        share = round(100 * taken[action].bit_length() / most.bit_length())
+        spaces = sum(action in found.actions for found in seen.spaces)
+        yield action, known.get(action, "an event, or a fault"), share, taken[action], spaces, live[action]
 
 
 # --- live runs --------------------------------------------------------------------------------------------------------
@@ -155,21 +146,13 @@ def _chosen(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
     return [*failing, *(one for one in runs if not one.failure)][:DRAWN_RUNS]
 
 
-def _run(number: int, run: RecordedRun) -> dict[str, Any]:
+def _run(run: RecordedRun) -> tuple[RecordedRun, list[Event], int, str]:
+    """With its events, its number of workers, and its faults in words."""
     events = run.events()
     workers = len({event.worker for event in events if event.worker.startswith("worker")})
     faults = Counter(event.action if not event.lost else "reply lost" for event in events if event.fault)
-    return {
-        "number": number,
-        "workers": f"{workers} workers" if workers > 1 else "1 worker",
-        "protocol": run.protocol.title,
-        "bounds": f"min {run.rules.min_workers}, max {run.rules.max_workers}",
-        "steps": len(events),
-        "faults": ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items()),
-        "schedule": run.schedule,
-        "failure": impersonal(run.failure or ""),
-        "figure": Markup(figure(f"Live run {number}: {workers} workers, {len(events)} events", events)),
-    }
+    told = ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items())
+    return run._replace(failure=impersonal(run.failure or "")), events, workers, told
 
 
 # --- requirements and code --------------------------------------------------------------------------------------------
