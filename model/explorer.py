@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cache, partial
 from itertools import pairwise
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -118,18 +119,16 @@ class _Effect(NamedTuple):
     worker: int = 0
 
 
+@dataclass(slots=True)
 class _Moves:
     """The steps of one worker, or of the environment, in one world: their names, and the numbers to add.
 
     ``taken``: how many visited states have them.
     """
 
-    __slots__ = ("actions", "deltas", "taken")
-
-    def __init__(self, actions: tuple[str, ...], deltas: tuple[int, ...]) -> None:
-        self.actions = actions
-        self.deltas = deltas
-        self.taken = 0
+    actions: tuple[str, ...]
+    deltas: tuple[int, ...]
+    taken: int = 0
 
 
 class _Part(NamedTuple):
@@ -158,16 +157,17 @@ class Explorer:
         self._worlds: Interner[_World] = Interner()
         self._workers: Interner[Any] = Interner(WORKER)
         self._held: Interner[tuple[str, ...]] = Interner(HELD)
-        self._fields: dict[Any, int] = {}
-        self._worlds_after: dict[tuple[int, int, str | None], int] = {}
-        self._worker_effects: dict[tuple[int, int], tuple[_Effect, ...]] = {}
-        self._event_effects: dict[tuple[int, frozenset[str]], tuple[_Effect, ...]] = {}
+        self._field = cache(self._field_of)
+        self._world_after = cache(self._next_world)
+        self._worker_effects = cache(self._effects_of_worker)
+        self._event_effects = cache(self._effects_of_events)
         self._shifts = tuple(WIDTH * (slot + 1) for slot in range(config.workers))
         held = sum(HELD << shift + HELD_AT for shift in self._shifts)
         self._parts = (
-            *(_Part(FIELD | FIELD << shift, self._mover(shift), {}) for shift in self._shifts),
+            *(_Part(FIELD | FIELD << shift, partial(self._moves, shift), {}) for shift in self._shifts),
             _Part(FIELD | held, self._events, {}),
         )
+        self.start = self.encode(self._system.initial(config))
 
     # --- states ---------------------------------------------------------------------------------------------------
 
@@ -189,30 +189,22 @@ class Explorer:
             self._histories.values[world.history],
         )
 
-    def _field(self, worker: Any) -> int:
-        found = self._fields.get(worker)
-        if found is None:
-            held = self._held.number(self._system.leased(self.config, worker))
-            found = self._fields[worker] = held << HELD_AT | self._workers.number(worker)
-        return found
+    def _field_of(self, worker: Any) -> int:
+        return self._held.number(self._system.leased(self.config, worker)) << HELD_AT | self._workers.number(worker)
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
-    def _mover(self, shift: int) -> Callable[[Code], _Moves]:
-        """The function that computes the steps of the worker whose field is at ``shift``."""
-
-        def moves(code: Code) -> _Moves:
-            world, worker = code & FIELD, code >> shift & FIELD
-            effects = self._effects_of_worker(self._worlds.values[world].store, worker & WORKER)
-            return self._payable(world, effects, worker, shift)
-
-        return moves
+    def _moves(self, shift: int, code: Code) -> _Moves:
+        """The steps of the worker whose field is at ``shift``."""
+        world, worker = code & FIELD, code >> shift & FIELD
+        effects = self._worker_effects(self._worlds.values[world].store, worker & WORKER)
+        return self._payable(world, effects, worker, shift)
 
     def _events(self, code: Code) -> _Moves:
         """The steps of the environment."""
         world = code & FIELD
         held = (self._held.values[code >> shift + HELD_AT & HELD] for shift in self._shifts)
-        effects = self._effects_of_events(self._worlds.values[world].store, frozenset().union(*held))
+        effects = self._event_effects(self._worlds.values[world].store, frozenset().union(*held))
         return self._payable(world, effects)
 
     def _payable(self, world: int, effects: Sequence[_Effect], worker: int = 0, shift: int = 0) -> _Moves:
@@ -226,49 +218,26 @@ class Explorer:
         return _Moves(tuple(actions), tuple(deltas))
 
     def _effects_of_worker(self, store: int, worker: int) -> tuple[_Effect, ...]:
-        found = self._worker_effects.get((store, worker))
-        if found is None:
-            before = self._stores.values[store]
-            found = self._worker_effects[store, worker] = tuple(
-                _Effect(
-                    move.action,
-                    move.cost,
-                    store if move.store is before else self._stores.number(move.store),  # a store's hash takes long
-                    self._field(move.worker),
-                )
-                for move in self._system.moves(self.config, before, self._workers.values[worker])
-            )
-        return found
+        before, effects = self._stores.values[store], []
+        for move in self._system.moves(self.config, before, self._workers.values[worker]):
+            after = store if move.store is before else self._stores.number(move.store)  # a store's hash takes long
+            effects.append(_Effect(move.action, move.cost, after, self._field(move.worker)))
+        return tuple(effects)
 
     def _effects_of_events(self, store: int, held: frozenset[str]) -> tuple[_Effect, ...]:
-        found = self._event_effects.get((store, held))
-        if found is None:
-            events = self._system.environment(self.config.rules, self._stores.values[store], held)
-            found = self._event_effects[store, held] = tuple(
-                _Effect(event.action, event.cost, self._stores.number(event.store)) for event in events
-            )
-        return found
+        events = self._system.environment(self.config.rules, self._stores.values[store], held)
+        return tuple(_Effect(event.action, event.cost, self._stores.number(event.store)) for event in events)
 
-    def _world_after(self, world: int, store: int, cost: str | None) -> int:
+    def _next_world(self, world: int, store: int, cost: str | None) -> int:
         """The number of the world after a step, -1 if the budget for it is used up."""
-        found = self._worlds_after.get((world, store, cost))
-        if found is None:
-            before = self._worlds.values[world]
-            left = pay(self._budgets.values[before.budget], cost)
-            if left is None:
-                found = -1
-            else:
-                history = self._history_after(before, store)
-                found = self._worlds.number(_World(store, self._budgets.number(left), history))
-            self._worlds_after[world, store, cost] = found
-        return found
-
-    def _history_after(self, before: _World, store: int) -> int:
-        if store == before.store:
-            return before.history
-        old, new = self._stores.values[before.store], self._stores.values[store]
-        history = self._system.remember(self.config.rules, self._histories.values[before.history], old, new)
-        return self._histories.number(history)
+        before, budget, history = self._worlds.values[world]
+        left = pay(self._budgets.values[budget], cost)
+        if left is None:
+            return -1
+        if store != before:
+            past, old, new = self._histories.values[history], self._stores.values[before], self._stores.values[store]
+            history = self._histories.number(self._system.remember(self.config.rules, past, old, new))
+        return self._worlds.number(_World(store, self._budgets.number(left), history))
 
     def successors(self, code: Code) -> Iterator[tuple[str, Code]]:
         """(action, state) for every transition, in the order of ``steps``."""
@@ -299,7 +268,7 @@ class Explorer:
         unbroken = dict(invariants or {})
         for moves in self._known_moves():
             moves.taken = 0
-        parents: dict[Code, Code | None] = {self.encode(self._system.initial(self.config)): None}
+        parents: dict[Code, Code | None] = {self.start: None}
         try:
             for visited, (depth, code) in enumerate(self._breadth_first(parents)):
                 if len(parents) > max_states:

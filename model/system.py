@@ -1,31 +1,5 @@
 """The name under which earlier releases had ``rallypoint.model.etcd.system``; programs import it."""
 
-from rallypoint.model.etcd.system import (
-    Budget,
-    Config,
-    Event,
-    History,
-    Move,
-    State,
-    Step,
-    document,
-    environment,
-    initial,
-    moves,
-    steps,
-)
+from rallypoint.model.etcd.system import Budget, Config, State, Step, document, initial, steps
 
-__all__ = [
-    "Budget",
-    "Config",
-    "Event",
-    "History",
-    "Move",
-    "State",
-    "Step",
-    "document",
-    "environment",
-    "initial",
-    "moves",
-    "steps",
-]
+__all__ = ["Budget", "Config", "State", "Step", "document", "initial", "steps"]

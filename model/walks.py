@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -49,12 +48,11 @@ def wander(
     """
     started = time.perf_counter()
     found, explorer, choice = Wandering(), Explorer(config), random.Random(seed).choice
-    start = explorer.encode(relation(config).initial(config))
     unbroken, seen = dict(invariants), set[Code]()
     while found.walks < walks and unbroken:
         if on_progress is not None:
             on_progress(found.walks, len(seen))
-        walk = [start]
+        walk = [explorer.start]
         while True:
             if walk[-1] not in seen:
                 seen.add(walk[-1])
@@ -104,7 +102,7 @@ class Graph:
 
     def __init__(self, config: Any, max_states: int = 100_000) -> None:
         self.explorer = Explorer(config)
-        self.start = self.explorer.encode(relation(config).initial(config))
+        self.start = self.explorer.start
         self.transitions: dict[Code, list[Transition]] = {}
         found = self.explorer.explore(max_states=max_states, on_edge=self._note)
         if not found.complete:
@@ -119,14 +117,18 @@ class Graph:
 
     def reachable(self, avoid: Collection[str] = ()) -> dict[Code, Transition | None]:
         """Each state that is reached without the actions in ``avoid``, with the last transition of a shortest way."""
-        ways: dict[Code, Transition | None] = {self.start: None}
-        queue = deque([self.start])
-        while queue:
-            for step in self.transitions.get(queue.popleft(), ()):
-                if step.action not in avoid and step.target not in ways:
-                    ways[step.target] = step
+        return dict(self.around(self.start, avoid))
+
+    def around(self, start: Code, avoid: Collection[str]) -> Iterator[tuple[Code, Transition | None]]:
+        """The same from any state, the nearest first."""
+        yield start, None
+        queue, seen = [start], {start}
+        for code in queue:
+            for step in self.transitions.get(code, ()):
+                if step.action not in avoid and step.target not in seen:
+                    seen.add(step.target)
                     queue.append(step.target)
-        return ways
+                    yield step.target, step
 
 
 def covering(graph: Graph, *, avoid: Collection[str] = (), seed: int = 0) -> Iterator[tuple[Transition, ...]]:
@@ -143,20 +145,15 @@ def covering(graph: Graph, *, avoid: Collection[str] = (), seed: int = 0) -> Ite
         choice.shuffle(steps)
     goals = list(todo)
     choice.shuffle(goals)
-    while goals:
-        if goals[-1] not in todo:
-            goals.pop()
-            continue
-        walk = _way_to(goals[-1], ways)
-        for step in walk:
-            _done(todo, step)
-        here = goals[-1]
-        while (onward := _to_news(graph, here, todo, avoid)) is not None:
-            for step in onward:
-                _done(todo, step)
-            walk.extend(onward)
-            here = walk[-1].target
-        yield tuple(walk)
+    for goal in reversed(goals):
+        while goal in todo:
+            walk, onward = [], [*_way_to(goal, ways), todo[goal][-1]]
+            while onward:
+                for step in onward:
+                    _done(todo, step)
+                walk += onward
+                onward = _to_news(graph.around(walk[-1].target, avoid), todo)
+            yield tuple(walk)
 
 
 def _done(todo: dict[Code, list[Transition]], step: Transition) -> None:
@@ -175,18 +172,11 @@ def _way_to(code: Code, ways: Mapping[Code, Transition | None]) -> list[Transiti
     return way[::-1]
 
 
-def _to_news(
-    graph: Graph, here: Code, todo: Mapping[Code, list[Transition]], avoid: Collection[str]
-) -> list[Transition] | None:
-    """The shortest way on from ``here`` that ends with a transition that is still to do."""
-    ways: dict[Code, Transition | None] = {here: None}
-    queue = deque([here])
-    while queue:
-        code = queue.popleft()
+def _to_news(near: Iterable[tuple[Code, Transition | None]], todo: Mapping[Code, list[Transition]]) -> list[Transition]:
+    """The shortest way on that ends with a transition that is still to do; empty if there is none."""
+    ways = {}
+    for code, last in near:
+        ways[code] = last
         if code in todo:
             return [*_way_to(code, ways), todo[code][-1]]
-        for step in graph.transitions.get(code, ()):
-            if step.action not in avoid and step.target not in ways:
-                ways[step.target] = step
-                queue.append(step.target)
-    return None
+    return []

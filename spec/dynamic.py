@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import combinations
-from typing import TypeAlias
 
 from rallypoint.model.dynamic import agent, fair, system
 from rallypoint.model.dynamic import document as docs
@@ -16,11 +15,10 @@ from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import GONE
 from rallypoint.model.dynamic.system import Config, State
 from rallypoint.model.dynamic.worker import MEMBER, Worker
+from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
-
-Check: TypeAlias = Callable[[Config, State], bool]
 
 
 def judged(state: State) -> list[Worker]:

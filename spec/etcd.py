@@ -22,6 +22,7 @@ from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
     members_of,
+    never_at,
     never_two_versions,
     one_live_version,
     rank_unique,
@@ -33,12 +34,10 @@ from rallypoint.spec.members import (
 
 def type_ok(config: Config, state: State) -> bool:
     """The document is one that the wire format allows, and every worker is at a line of its table."""
-    text = state.store.value(machine.active(config.rules))
-    if text is not None:
-        try:
-            docs.parse(text)
-        except BrokenDocumentError:
-            return False
+    try:
+        system.document(config.rules, state.store)
+    except BrokenDocumentError:
+        return False
     return all(
         worker.pc in machine.ENDED or worker.pc in machine.table(system.rules_of(config, worker))
         for worker in state.workers
@@ -62,8 +61,7 @@ def version_never_reused(config: Config, state: State) -> bool:
 
 def closed_is_final(config: Config, state: State) -> bool:
     """Once closed, always closed: the mark may run out, but no worker replaces it or is about to delete it."""
-    document = system.document(config.rules, state.store)
-    if state.history.closed and (document is None or document.status != docs.CLOSED):
+    if state.history.closed and not _closed(config, state):
         return False
     return not any(
         worker.pc == "destroy" and docs.parse(seen_text(worker)).status == docs.CLOSED for worker in state.workers
@@ -128,8 +126,7 @@ def no_fatal_race(config: Config, state: State) -> bool:
 
 def only_members_decide(config: Config, state: State) -> bool:
     """Who gives up closes nothing, and nobody decides about a version that others have formed without it."""
-    document = system.document(config.rules, state.store)
-    if state.left.closes == config.budget.closes and document is not None and document.status == docs.CLOSED:
+    if state.left.closes == config.budget.closes and _closed(config, state):
         return False
     deciding = [(worker, docs.parse(seen_text(worker))) for worker in state.workers if worker.pc == "close"]
     return all(
@@ -170,10 +167,12 @@ INVARIANTS: dict[str, Check] = {
 # ---------------------------------------------------------------------------------------------------------- liveness
 
 
+CLOSING = ("close_read", "close", "close_create")
+
+
 def trying(worker: Worker) -> bool:
     """The worker is on its way into a version: neither member nor ended, nor about to leave or to close."""
-    closing = ("withdraw", "close_read", "close", "close_create")
-    return worker.pc not in machine.ENDED and worker.pc not in closing
+    return worker.pc not in (*machine.ENDED, "withdraw", *CLOSING)
 
 
 def live(worker: Worker) -> bool:
@@ -262,12 +261,6 @@ LIVENESS = {it.name: it for it in (EVENTUALLY_FINAL, EVENTUALLY_TOLD, EVENTUALLY
 
 # ------------------------------------------------------------------------------------------------- must be violated
 
-CLOSING = ("close_read", "close", "close_create")
-
-
-def _never_at(pc: str) -> Check:
-    return lambda config, state: all(worker.pc != pc for worker in state.workers)
-
 
 def _never_document(reached: Callable[[Config, State, Document], bool]) -> Check:
     def holds(config: Config, state: State) -> bool:
@@ -303,18 +296,18 @@ def _never_addressed(config: Config, state: State) -> bool:
 
 NEVER: dict[str, Check] = {
     "NeverFinal": _never_document(lambda config, state, document: document.status == docs.FINAL),
-    "NeverLastCall": _never_at("freeze"),
-    "NeverWaiting": _never_at("monitor"),
+    "NeverLastCall": never_at("freeze"),
+    "NeverWaiting": never_at("monitor"),
     "NeverCounted": _never_document(_counted),
-    "NeverVoid": _never_at("destroy"),
+    "NeverVoid": never_at("destroy"),
     "NeverTwoVersions": never_two_versions,
     "NeverOvertaken": _never_overtaken,
     "NeverFoundOwnSlot": _never_document(_found_own_slot),
-    "NeverWithdrawing": _never_at("withdraw"),
-    "NeverMismatch": _never_at("mismatch"),
+    "NeverWithdrawing": never_at("withdraw"),
+    "NeverMismatch": never_at("mismatch"),
     "NeverMixed": lambda config, state: not any(worker.mixed for worker in state.workers),
     "NeverReopened": _never_document(_reopened),
     "NeverAddressed": _never_addressed,
-    "NeverOverruled": _never_at("overruled"),
+    "NeverOverruled": never_at("overruled"),
 }
 """States that the checks above are about: where one is never reached, they say nothing."""

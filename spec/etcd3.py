@@ -12,7 +12,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import system
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.store import Node, View
+from rallypoint.model.etcd3.store import Node
 from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
@@ -21,6 +21,7 @@ from rallypoint.model.job import FAILED
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
     members_of,
+    never_at,
     never_two_versions,
     one_live_version,
     rank_unique,
@@ -32,10 +33,6 @@ from rallypoint.spec.members import (
 
 def _document(config: Config, state: State) -> tuple[Node, Document] | None:
     return machine.document(config.rules, state.store.keys.nodes)
-
-
-def _run(config: Config, state: State) -> View:
-    return state.store.keys.below(machine.run(config.rules))
 
 
 def _closed(config: Config, state: State) -> bool:
@@ -218,10 +215,6 @@ ever, whether anybody is alive or not; a closed run can be used again one day.""
 # ------------------------------------------------------------------------------------------------- must be violated
 
 
-def _never_at(pc: str, reached: Callable[[Config, State, Worker], bool] = lambda *_: True) -> Check:
-    return lambda config, state: not any(worker.pc == pc and reached(config, state, worker) for worker in state.workers)
-
-
 def _never_document(reached: Callable[[Document], bool]) -> Check:
     def holds(config: Config, state: State) -> bool:
         found = _document(config, state)
@@ -251,15 +244,15 @@ def _alone(config: Config, state: State, worker: Worker) -> bool:
 
 NEVER: dict[str, Check] = {
     "NeverFinal": _never_document(lambda document: document.status == docs.FINAL),
-    "NeverLastCall": _never_at("freeze", _before_all_are_in),
-    "NeverWaiting": _never_at("wait", _behind),
+    "NeverLastCall": never_at("freeze", _before_all_are_in),
+    "NeverWaiting": never_at("wait", _behind),
     "NeverCounted": _never_document(lambda document: document.waiting > 0),
-    "NeverThawed": _never_at("thaw"),
+    "NeverThawed": never_at("thaw"),
     "NeverVoid": lambda config, state: _document(config, state) is not None or not members_of(state),
     "NeverTwoVersions": never_two_versions,
-    "NeverFoundOwnKey": _never_at("join", _registered),
-    "NeverMismatch": _never_at("mismatch"),
-    "NeverOverruled": _never_at("overruled"),
-    "NeverFinishing": _never_at("closed", _alone),
+    "NeverFoundOwnKey": never_at("join", _registered),
+    "NeverMismatch": never_at("mismatch"),
+    "NeverOverruled": never_at("overruled"),
+    "NeverFinishing": never_at("closed", _alone),
 }
 """States that the checks above are about: where one is never reached, they say nothing."""

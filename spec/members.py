@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import combinations
 from typing import Any
 
+from rallypoint.model.explorer import Check
 from rallypoint.model.relation import relation
 
 
@@ -43,3 +45,8 @@ def one_live_version(config: Any, state: Any) -> bool:
 
 def never_two_versions(config: Any, state: Any) -> bool:
     return len({worker.version for worker in members_of(state)}) < 2
+
+
+def never_at(pc: str, reached: Callable[[Any, Any, Any], bool] = lambda *_: True) -> Check:
+    """No worker stands at this line, with ``reached(config, state, worker)``."""
+    return lambda config, state: not any(worker.pc == pc and reached(config, state, worker) for worker in state.workers)

@@ -29,13 +29,6 @@ def _node(status: str) -> str:
     return status.strip("()")
 
 
-def table() -> str:
-    """The rows of the transition table as Markdown."""
-    rows = ["| from | step | to | what happens |", "|---|---|---|---|"]
-    rows += [f"| {row.source} | {row.name} | {row.target} | {row.effect} |" for row in TRANSITIONS]
-    return "\n".join(rows)
-
-
 VERBS: dict[type[Request], str] = {
     Get: "read",
     Create: "create",
@@ -81,4 +74,4 @@ def worker3_table() -> str:
 
 
 if __name__ == "__main__":
-    print(mermaid(), table(), worker_table(), worker3_table(), sep="\n\n")
+    print(mermaid(), worker_table(), worker3_table(), sep="\n\n")

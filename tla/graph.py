@@ -19,24 +19,15 @@ What TLC 2.15 writes with ``-dump dot,actionlabels`` (tried):
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
 from typing import TypeAlias
 
-from rallypoint.tla.values import (
-    State,
-    UnreadableError,
-    Value,
-    changes,
-    in_order,
-    parse_assignment,
-    show,
-    split_state,
-)
+from rallypoint.tla.values import State, UnreadableError, changes, in_order, parse_state, show
 
 Edge: TypeAlias = tuple[State, str, State]
 Moves: TypeAlias = Counter[tuple[str, State]]
@@ -73,7 +64,6 @@ _NODE = re.compile(r'(-?\d+) \[label="(.*)"(,style = filled)?\];?$')
 _EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="([^"]*)",color="[^"]*",fontcolor="[^"]*"\];$')
 _DASHED = re.compile(r'-?\d+ -> -?\d+ \[style="dashed"\];$')
 _FRAME = re.compile(r'(strict )?digraph \w+ \{|nodesep=.*|subgraph .*|color="white";|\{rank = same; .*\}|\}|$')
-_ESCAPED = re.compile(r"\\(.)")
 
 
 def read_dot(path: Path) -> Graph:
@@ -103,13 +93,10 @@ def read_dot(path: Path) -> Graph:
 
 
 def _state(label: str) -> State:
-    """States differ in few variables, so variables are read once per distinct text, escapes and all."""
-    return State(dict(_assignment(chunk) for chunk in split_state(label, r"\n/\\ ", r"/\\ ")))
-
-
-@lru_cache(maxsize=1 << 18)
-def _assignment(chunk: str) -> tuple[str, Value]:
-    return parse_assignment(_ESCAPED.sub(lambda match: "\n" if match[1] == "n" else match[1], chunk))
+    try:
+        return parse_state(json.loads(f'"{label}"', strict=False))  # its escapes are JSON's, too
+    except json.JSONDecodeError as error:
+        raise UnreadableError(f"{error}: {label[:80]!r}") from error
 
 
 # ------------------------------------------------------------------------------------------------------- comparison

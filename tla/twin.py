@@ -1,4 +1,4 @@
-"""What the twins of all protocols share: the model's graph in the values of TLA+, and budgets as constants.
+"""What the twins of all protocols share: the model's workers, states and graph in the values of TLA+.
 
 A twin (``twin_PROTOCOL.py``) has ``model_config``, the model's configuration for an entry of the manifest, and
 ``tla_state``, a state of the model as TLC prints it.
@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import fields
+from dataclasses import asdict, fields
 from typing import Any
 
 from rallypoint.model.explorer import Explorer
-from rallypoint.model.relation import fair_steps, relation
+from rallypoint.model.relation import fair_steps
 from rallypoint.tla.graph import Graph
-from rallypoint.tla.values import State
+from rallypoint.tla.values import State, Value, canonical, function
 
 TTLS_RUN_OUT = {"Fair": True, "FairWithoutTtl": False}
 """The formulas whose twin is a protocol's ``fair.py``, and whether TTLs run out in them."""
@@ -25,10 +25,28 @@ def budget(kind: Any, constants: Mapping[str, Any]) -> Any:
     return kind(**{field.name: constants[field.name.title().replace("_", "")] for field in fields(kind)})
 
 
+def sizes(kind: Any, constants: Mapping[str, Any]) -> dict[str, Any]:
+    """What the configurations of all protocols have besides their rules. ``kind``: the class of the budget."""
+    others = {"others": tuple(constants["Others"]), "other_bounds": (constants["OtherMin"], constants["OtherMax"])}
+    return {"workers": constants["N"], "budget": budget(kind, constants), **others}
+
+
+def worker(it: Any, **own: object) -> Value:
+    """A worker as a record: what those of all protocols have, and the fields that are its protocol's ``own``."""
+    place = {"version": it.version or 0, "rank": -1 if it.rank is None else it.rank, "world": it.world or 0}
+    return canonical({"pc": it.pc, "outcome": it.outcome, **place, **own})
+
+
+def variables(state: Any, record: Callable[[Any], Value], **own: Value) -> State:
+    """The same for a state, in which each worker is its ``record``."""
+    workers = function(dict(enumerate(map(record, state.workers))))
+    return State({"w": workers, "left": canonical(asdict(state.left)), "hist": canonical(asdict(state.history)), **own})
+
+
 def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[str, int]]]]:
     """Every state, breadth first, with its steps: the action, and the place of its target in this order."""
     explorer, ttls = Explorer(config), TTLS_RUN_OUT.get(specification)
-    queue = [explorer.encode(relation(config).initial(config))]
+    queue = [explorer.start]
     numbers = {queue[0]: 0}
     for code in queue:
         state = explorer.decode(code)

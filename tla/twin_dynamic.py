@@ -6,20 +6,16 @@ state into TLA+ values. Must not live here: rules of the protocol.
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from functools import lru_cache
 
 from rallypoint.model.dynamic.document import PLAIN, Document
 from rallypoint.model.dynamic.store import Round, Store, View
 from rallypoint.model.dynamic.system import Budget, Config, State
-from rallypoint.model.dynamic.variants import VARIANTS
-from rallypoint.model.dynamic.worker import Rules, Worker
+from rallypoint.model.dynamic.variants import without
+from rallypoint.model.dynamic.worker import Worker
 from rallypoint.tla import manifest, twin
 from rallypoint.tla import values as tla
 from rallypoint.tla.values import Value, canonical
-
-MODULE = "Dynamic"
-"""The module whose twin is ``rallypoint.model.dynamic.system``."""
 
 UNSEEN = View(Document(round=-1))
 """The view of a node that has not looked."""
@@ -28,16 +24,12 @@ UNSEEN = View(Document(round=-1))
 def model_config(config: manifest.Config) -> Config:
     """The model's configuration with the constants of a manifest entry."""
     constants = config.constants
-    rules = type("Rules", tuple(VARIANTS[name] for name in config.without), {}) if config.without else Rules
     return Config(
-        rules(constants["Min"], constants["Max"]),
-        constants["N"],
-        twin.budget(Budget, constants),
+        without(*config.without)(constants["Min"], constants["Max"]),
         theirs=tuple(constants["Theirs"]),
         sharing=constants.get("Sharing", True),
         host=tuple(constants["Host"]),
-        others=tuple(constants["Others"]),
-        other_bounds=(constants["OtherMin"], constants["OtherMax"]),
+        **twin.sizes(Budget, constants),
     )
 
 
@@ -73,30 +65,18 @@ def _store(store: Store) -> Value:
 
 @lru_cache(maxsize=1 << 14)
 def _worker(worker: Worker) -> Value:
-    return canonical(
-        {
-            "id": _id(worker.id),
-            "pc": worker.pc,
-            "seen": _view(worker.seen),
-            "version": -1 if worker.version is None else worker.version,
-            "rank": -1 if worker.rank is None else worker.rank,
-            "world": worker.world or 0,
-            "roster": list(map(_id, worker.roster)),
-            "expected": set(map(_id, worker.expected)),
-            "address": _address(worker.address),
-            "then": worker.then,
-            "outcome": worker.outcome,
-        }
+    return twin.worker(
+        worker,
+        id=_id(worker.id),
+        seen=_view(worker.seen),
+        version=-1 if worker.version is None else worker.version,
+        roster=list(map(_id, worker.roster)),
+        expected=set(map(_id, worker.expected)),
+        address=_address(worker.address),
+        then=worker.then,
     )
 
 
 def tla_state(config: Config, state: State) -> tla.State:
     """A model state as TLC prints it, in canonical values."""
-    return tla.State(
-        {
-            "store": _store(state.store),
-            "w": tla.function(dict(enumerate(map(_worker, state.workers)))),
-            "left": canonical(asdict(state.left)),
-            "hist": canonical(asdict(state.history)),
-        }
-    )
+    return twin.variables(state, _worker, store=_store(state.store))

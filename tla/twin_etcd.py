@@ -7,7 +7,6 @@ Must not live here: rules of the protocol.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
@@ -19,8 +18,7 @@ from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.system import Budget
 from rallypoint.model.etcd.variants import VARIANTS
 from rallypoint.model.etcd.worker import Worker
-from rallypoint.tla import manifest
-from rallypoint.tla.twin import budget
+from rallypoint.tla import manifest, twin
 from rallypoint.tla.values import State, Value, canonical
 
 MODULE = "Rendezvous"
@@ -31,17 +29,9 @@ MODULES = (MODULE, "RendezvousPyTorch", "RendezvousVariants")
 def model_config(config: manifest.Config) -> system.Config:
     """The model's configuration with the constants of a manifest entry of module Rendezvous."""
     constants = config.constants
-    switches = constants["Rules"]
-    lowest, highest, workers = constants["Min"], constants["Max"], constants["N"]
-    on = {name: name in switches for name in (*machine.HARDENING, "reread")}
-    return system.Config(
-        Rules(lowest, highest, bootstrap=bool(constants["Bootstrap"]), **on),  # type: ignore[arg-type]
-        workers,
-        budget(Budget, constants),
-        tuple(constants["Theirs"]),
-        tuple(constants["Others"]),
-        (constants["OtherMin"], constants["OtherMax"]),
-    )
+    on = {name: name in constants["Rules"] for name in (*machine.HARDENING, "reread")}
+    rules = Rules(constants["Min"], constants["Max"], bootstrap=constants["Bootstrap"], **on)  # type: ignore[arg-type]
+    return system.Config(rules, theirs=tuple(constants["Theirs"]), **twin.sizes(Budget, constants))
 
 
 def replaced(rules: Rules, *, mixed: bool = False) -> Mapping[str, str]:
@@ -88,20 +78,9 @@ def _seen(worker: Worker) -> dict[str, object]:
 
 
 def _worker(worker: Worker) -> Value:
-    return canonical(
-        {
-            "id": _id(worker.id),
-            "pc": worker.pc,
-            "seen": _seen(worker),
-            "version": worker.version or 0,
-            "rank": -1 if worker.rank is None else worker.rank,
-            "world": worker.world or 0,
-            "lease": [] if worker.lease is None else _key(worker.lease),
-            "guests": [_id(guest) for guest in worker.guests],
-            "mixed": worker.mixed,
-            "outcome": worker.outcome,
-        }
-    )
+    lease = [] if worker.lease is None else _key(worker.lease)
+    guests = [_id(guest) for guest in worker.guests]
+    return twin.worker(worker, id=_id(worker.id), seen=_seen(worker), lease=lease, guests=guests, mixed=worker.mixed)
 
 
 def _store(rules: Rules, store: Store) -> Value:
@@ -123,11 +102,4 @@ def _store(rules: Rules, store: Store) -> Value:
 
 def tla_state(config: system.Config, state: system.State) -> State:
     """A model state as TLC prints it, in canonical values."""
-    return State(
-        {
-            "store": _store(config.rules, state.store),
-            "w": canonical({slot: _worker(worker) for slot, worker in enumerate(state.workers)}),
-            "left": canonical(asdict(state.left)),
-            "hist": canonical(asdict(state.history)),
-        }
-    )
+    return twin.variables(state, _worker, store=_store(config.rules, state.store))

@@ -7,7 +7,6 @@ state into TLA+ values. Must not live here: rules of the protocol.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict
 from typing import Any
 
 from rallypoint.model.etcd3 import worker as machine
@@ -15,9 +14,8 @@ from rallypoint.model.etcd3.document import Document
 from rallypoint.model.etcd3.store import Created, Delete, Node, Put, Request, Revoke, Txn, View
 from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules, Worker
-from rallypoint.tla import manifest
+from rallypoint.tla import manifest, twin
 from rallypoint.tla import values as tla
-from rallypoint.tla.twin import budget
 from rallypoint.tla.values import Value, canonical
 
 MODULE = "Rendezvous3"
@@ -30,14 +28,8 @@ NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "m
 def model_config(config: manifest.Config) -> Config:
     """The model's configuration with the constants of a manifest entry of module Rendezvous3."""
     constants = config.constants
-    switches, lowest, highest, workers = (constants[name] for name in ("Rules", "Min", "Max", "N"))
-    return Config(
-        Rules(lowest, highest, **{name: name in switches for name in SWITCHES}),  # type: ignore[arg-type]
-        workers,
-        budget(Budget, constants),
-        tuple(constants["Others"]),
-        (constants["OtherMin"], constants["OtherMax"]),
-    )
+    on: dict[str, Any] = {name: name in constants["Rules"] for name in SWITCHES}
+    return Config(Rules(constants["Min"], constants["Max"], **on), **twin.sizes(Budget, constants))
 
 
 def replaced(rules: Rules) -> Mapping[str, str]:
@@ -88,19 +80,8 @@ def _view(rules: Rules, view: View) -> dict[str, object]:
 
 
 def _worker(rules: Rules, worker: Worker) -> Value:
-    return canonical(
-        {
-            "id": _id(worker.id),
-            "pc": worker.pc,
-            "seen": UNSEEN if worker.seen is None else _view(rules, worker.seen),
-            "version": worker.version or 0,
-            "rank": -1 if worker.rank is None else worker.rank,
-            "world": worker.world or 0,
-            "lease": _id(worker.lease),
-            "then": worker.then,
-            "outcome": worker.outcome,
-        }
-    )
+    seen = UNSEEN if worker.seen is None else _view(rules, worker.seen)
+    return twin.worker(worker, id=_id(worker.id), seen=seen, lease=_id(worker.lease), then=worker.then)
 
 
 def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
@@ -136,19 +117,11 @@ def tla_state(config: Config, state: State) -> tla.State:
     """A model state as TLC prints it, in canonical values."""
     rules, keys = config.rules, state.store.keys
     closed = keys.get(machine.closed_key(rules))
-    return tla.State(
-        {
-            "store": canonical(
-                {
-                    "rev": keys.revision,
-                    "closed": (_id(closed.lease), *closed_mark(rules, keys.nodes)) if closed else (),
-                    "leases": set(map(_id, keys.leases)),
-                    **_view(rules, keys.nodes),
-                }
-            ),
-            "late": frozenset(_request(rules, request) for request in state.store.late),
-            "w": canonical({slot: _worker(rules, worker) for slot, worker in enumerate(state.workers)}),
-            "left": canonical(asdict(state.left)),
-            "hist": canonical(asdict(state.history)),
-        }
-    )
+    store = {
+        "rev": keys.revision,
+        "closed": (_id(closed.lease), *closed_mark(rules, keys.nodes)) if closed else (),
+        "leases": set(map(_id, keys.leases)),
+        **_view(rules, keys.nodes),
+    }
+    late = frozenset(_request(rules, request) for request in state.store.late)
+    return twin.variables(state, lambda worker: _worker(rules, worker), store=canonical(store), late=late)

@@ -40,16 +40,8 @@ def _value(value: str | None) -> tuple[int, ...]:
 
 
 def _client(client: Client) -> Value:
-    return canonical(
-        {
-            "pc": client.pc,
-            "token": _token(client.token),
-            "value": _value(client.value),
-            "given": _token(client.given),
-            "unsure": client.unsure,
-            "result": client.result,
-        }
-    )
+    tokens = {"token": _token(client.token), "given": _token(client.given)}
+    return canonical({**asdict(client), **tokens, "value": _value(client.value)})
 
 
 def _late(late: Late) -> Value:

@@ -21,6 +21,7 @@ difference. ``TypeOK`` is there for that.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
@@ -111,8 +112,6 @@ _TOKEN = r"""
 _TOKENS = re.compile(_TOKEN, re.VERBOSE | re.ASCII)
 _RECORDS_AND_TOKENS = re.compile(r'\[ [^\[\]"]* (?: "[^"\\\[\]]*" [^\[\]"]* )* \] |' + _TOKEN, re.VERBOSE | re.ASCII)
 """Takes a record that holds no other record as one token: few such texts come again and again, and are read once."""
-_ESCAPED = re.compile(r"\\(.)")
-_ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "f": "\f"}
 _TRUTH = {"TRUE": True, "FALSE": False}
 _END = ""
 
@@ -124,17 +123,13 @@ class UnreadableError(ValueError):
     """TLC printed something that this reader does not know; nothing is ever skipped."""
 
 
-def parse(text: str) -> Value:
-    """The canonical value of TLC's printed text. Raises UnreadableError."""
-    return _parse(text, _RECORDS_AND_TOKENS)
-
-
 @lru_cache(maxsize=1 << 16)
 def _parse_record(text: str) -> Value:
-    return _parse(text, _TOKENS)
+    return parse(text, _TOKENS)
 
 
-def _parse(text: str, tokens: re.Pattern[str]) -> Value:
+def parse(text: str, tokens: re.Pattern[str] = _RECORDS_AND_TOKENS) -> Value:
+    """The canonical value of TLC's printed text. Raises UnreadableError."""
     reader = _Reader(text, tokens)
     try:
         value = reader.value()
@@ -149,18 +144,14 @@ def _parse(text: str, tokens: re.Pattern[str]) -> Value:
 def parse_state(text: str) -> State:
     r"""The state that TLC prints as ``/\ x = 1`` lines, or as ``x = 1`` where there is one variable.
 
-    Raises UnreadableError.
+    A value never holds the start of such a line: TLC escapes its line ends. Raises UnreadableError.
     """
-    return Fn(dict(parse_assignment(chunk) for chunk in split_state(text, "\n/\\ ", "/\\ ")))
+    return Fn(dict(map(_assignment, text.strip().removeprefix("/\\ ").split("\n/\\ "))))
 
 
-def split_state(text: str, separator: str, prefix: str) -> list[str]:
-    """The ``name = value`` pieces of a printed state. A value never holds the separator: TLC escapes its line ends."""
-    return text.strip().removeprefix(prefix).split(separator)
-
-
-def parse_assignment(chunk: str) -> tuple[str, Value]:
-    """The variable and value of one ``name = value`` piece. Raises UnreadableError."""
+@lru_cache(maxsize=1 << 18)
+def _assignment(chunk: str) -> tuple[str, Value]:
+    """One ``name = value`` piece. States differ in few variables, so each distinct text is read once."""
     name, equals, text = chunk.partition(" = ")
     if not equals or not name.isidentifier():
         raise UnreadableError(f"not a variable and its value: {chunk!r}")
@@ -195,7 +186,7 @@ class _Reader:
         if first.isdecimal() or (first == "-" and len(token) > 1):
             return self._number(int(token))
         if first == '"' and len(token) > 1:
-            return _ESCAPED.sub(_unescape, token[1:-1]) if "\\" in token else token[1:-1]
+            return str(json.loads(token, strict=False)) if "\\" in token else token[1:-1]
         if first.isidentifier():
             return _TRUTH[token] if token in _TRUTH else ModelValue(token)
         if token == "<<":
@@ -242,10 +233,6 @@ class _Reader:
         key = self.value()
         self.expect(":>")
         return key, self.value()
-
-
-def _unescape(match: re.Match[str]) -> str:
-    return _ESCAPES.get(match[1], match[1])
 
 
 # ---------------------------------------------------------------------------------------------------------- writing

@@ -69,7 +69,7 @@ MOST = 10**18
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """The rendezvous document. A field that the wire text does not have is None.
+    """The rendezvous document, in the order of the wire text. A field that the text does not have is None.
 
     ``bounds``: min and max of the workers that the version was opened for. ``address``: where rank 0 will serve the
     workers' store, "host:port"; it comes with its confirmation, so a final document has it if rank 0 is one of ours.
@@ -206,29 +206,16 @@ def _check(document: Document) -> None:
         raise _broken("final without num_workers_waiting")
 
 
+_WRITTEN = tuple(name for name in Document.__annotations__ if name != "extra")
+
+
 def render(document: Document) -> str:
     """The wire text: PyTorch's fields first and in PyTorch's order, so that equal documents are equal texts."""
-    fields: dict[str, Any] = {"status": document.status}
+    fields = {name: value for name in _WRITTEN if (value := getattr(document, name)) is not None}
     if document.version is not None:
         fields["version"] = str(document.version)
-    if document.participants is not None:
-        fields["participants"] = list(document.participants)
-    if document.keep_alives is not None:
-        fields["keep_alives"] = list(document.keep_alives)
-    if document.num_workers_waiting is not None:
-        fields["num_workers_waiting"] = document.num_workers_waiting
-    if document.creator is not None:
-        fields["creator"] = document.creator
-    if document.bounds is not None:
-        fields["bounds"] = list(document.bounds)
     if document.owners is not None:
         fields["owners"] = {str(rank): owner for rank, owner in document.owners}
-    if document.waiters is not None:
-        fields["waiters"] = list(document.waiters)
-    if document.address is not None:
-        fields["address"] = document.address
-    if document.outcome is not None:
-        fields["outcome"] = document.outcome
     fields.update((name, json.loads(value)) for name, value in document.extra)
     return json.dumps(fields)
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, SETUP, Document
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
@@ -64,7 +65,7 @@ def actors(rules: Rules, store: Store) -> tuple[Actor, ...]:
 
     Raises BrokenDocumentError, as all functions here do.
     """
-    document = _document(rules, store)
+    document = system.document(rules, store)
     if document is None:
         return ()
     if document.status == SETUP and document.creator is not None:
@@ -94,7 +95,7 @@ def _actor(store: Store, name: str, role: str, key: str | None, *, ours: bool) -
 
 def awaited(rules: Rules, store: Store) -> str:
     """For whom or for what the run waits, in words; "" if for nobody."""
-    document = _document(rules, store)
+    document = system.document(rules, store)
     if document is None:
         return "a worker that starts a version"
     if document.status == SETUP:
@@ -128,7 +129,7 @@ def kept_by(rules: Rules, store: Store) -> str:
     leases = [key for key, other in store.nodes if other.ttl and key != machine.active(rules)]
     if leases:
         return f"{len(leases)} live lease{'s' if len(leases) > 1 else ''}"
-    document = _document(rules, store)
+    document = system.document(rules, store)
     if document is None or node is None:
         return ""
     if document.status == CLOSED:
@@ -142,7 +143,7 @@ def kept_by(rules: Rules, store: Store) -> str:
 
 def outlook(rules: Rules, store: Store) -> tuple[Prospect, ...]:
     """What can happen next: what each worker and a newcomer would do until the document changes, and what time does."""
-    document = _document(rules, store)
+    document = system.document(rules, store)
     text = store.value(machine.active(rules))
     found = []
     for one in actors(rules, store):
@@ -193,13 +194,8 @@ def _course(rules: Rules, store: Store, name: str, worker: Worker, lets_in: Work
 
 
 def _by_last_call(rules: Rules, store: Store) -> list[Prospect]:
-    document = _document(rules, store)
+    document = system.document(rules, store)
     if document is None or document.status != JOINABLE or docs.size(document) < rules.min_workers:
         return []
     owner = dict(document.owners or ()).get(rules.min_workers - 1, f"rank {rules.min_workers - 1}")
     return [Prospect(owner, "ends the last call", docs.render(docs.freeze(document)))]
-
-
-def _document(rules: Rules, store: Store) -> Document | None:
-    text = store.value(machine.active(rules))
-    return None if text is None else docs.parse(text)

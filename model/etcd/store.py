@@ -216,10 +216,6 @@ class Store:
         return None if node is None else node.value
 
 
-def _name(item: tuple[str, Node]) -> str:
-    return item[0]
-
-
 def _parents(key: str) -> list[str]:
     parts = key.strip("/").split("/")[:-1]
     return ["/" + "/".join(parts[: n + 1]) for n in range(len(parts))]
@@ -231,7 +227,7 @@ def _write(store: Store, key: str, value: str | None, ttl: bool) -> Store:
     for parent in _parents(key):
         nodes.setdefault(parent, Node(None, False, index))
     nodes[key] = Node(value, ttl, index)
-    return Store(tuple(sorted(nodes.items(), key=_name)), index)
+    return Store(tuple(sorted(nodes.items())), index)
 
 
 def _delete(store: Store, key: str) -> Store:

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from rallypoint.cli.explore.page import Walker
 from rallypoint.cli.shared import spaces
-from rallypoint.model.dynamic import agent, pytorch, system
+from rallypoint.model.dynamic import agent, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
@@ -101,7 +101,7 @@ def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pyt
     }.items():
         with monkeypatch.context() as patch:
             patch.setattr(*planted)
-            hasty = replace(config, rules=VARIANTS["confirmed"](1, 2))
+            hasty = replace(config, rules=variants.without("confirmed")(1, 2))
             assert name in Explorer(hasty).explore({name: INVARIANTS[name]}, stop_at_first=True).violations
 
 

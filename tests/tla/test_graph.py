@@ -143,6 +143,7 @@ HEAD = "strict digraph DiskGraph {\n"
     ("text", "reason"),
     [
         ("", "incomplete"),
+        (f'{HEAD}1 [label="x = \\q"];\n}}\n', "escape"),
         (f"{HEAD}{NODE}\n", "incomplete"),
         (f"{HEAD}{NODE}\nsomething new\n}}\n", "line 3 of graph.dot: 'something new'"),
         (f'{HEAD}{NODE}\n1 -> 2 [label="Up",color="black",fontcolor="black"];\n}}\n', "no state for node '2'"),

@@ -21,9 +21,9 @@ from rallypoint.live.replay import RejectedError, replay
 from rallypoint.live.timeline import timeline
 from rallypoint.live.trace_file import read_runs
 from rallypoint.live.trace_judge import judge_by_tlc
+from rallypoint.model.dynamic import variants
 from rallypoint.model.dynamic.document import NOTHING
 from rallypoint.model.dynamic.store import Find, Swap, View
-from rallypoint.model.dynamic.variants import VARIANTS
 
 PORT = 29400
 C10D = "rallypoint-c10d", f"127.0.0.1:{PORT}"
@@ -184,7 +184,7 @@ def test_both_judges_refuse_faults_planted_in_the_handler(tmp_path):
         "none": mock.patch.object(Register, "perform", perform),
         "never closes": mock.patch.object(Register, "perform", never_closes),
         "misreads": mock.patch.object(Register, "perform", misreads),
-        "old address": mock.patch.object(dynamic_rendezvous, "Rules", VARIANTS["address_per_round"]),
+        "old address": mock.patch.object(dynamic_rendezvous, "Rules", variants.without("address_per_round")),
     }
     for name, fault in faults.items():
         with fault:
@@ -212,7 +212,7 @@ def test_both_judges_accept_walks_of_the_model():
 def test_both_judges_refuse_walks_of_nodes_that_lack_a_rule():
     runs = {}
     for name in ("roster", "confirmed", "address_per_round", "watch", "tell_loss", "all_expected"):
-        walks = (walk(seed, VARIANTS[name]) for seed in range(200))
+        walks = (walk(seed, variants.without(name)) for seed in range(200))
         runs[name] = next(run for run in walks if by_model(run) != "holds")
     assert not [name for name, guards in by_both(runs).items() if "holds" in guards]
 
