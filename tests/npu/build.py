@@ -191,12 +191,10 @@ def _import_trouble(place: Path, torch_npu: Path | None) -> str | None:
         "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
         "RALLYPOINT_EMULATED_NPUS": "1",
     }
-    ran = subprocess.run(
-        [sys.executable, "-c", IMPORT if torch_npu else IMPORT_TORCH],
-        env=surroundings,
-        capture_output=True,
-        text=True,
-        timeout=LONGEST,
-        check=False,
-    )
+    ran = python(IMPORT if torch_npu else IMPORT_TORCH, surroundings, LONGEST)
     return ran.stderr.strip() or f"exit code {ran.returncode}" if ran.returncode else None
+
+
+def python(program: str, surroundings: dict[str, str], seconds: float) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", program]
+    return subprocess.run(command, env=surroundings, capture_output=True, text=True, timeout=seconds, check=False)

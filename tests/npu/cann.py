@@ -97,14 +97,7 @@ def _real(devices: int, torch_npu: Path) -> Cann:
     path = os.pathsep.join(filter(None, [str(torch_npu.parent), os.environ.get("PYTHONPATH")]))
     surroundings = {**os.environ, **GROUPS, "PYTHONPATH": path}
     try:
-        ran = subprocess.run(
-            [sys.executable, "-c", ASK],
-            env=surroundings,
-            capture_output=True,
-            text=True,
-            timeout=IMPORTING,
-            check=False,
-        )
+        ran = build.python(ASK, surroundings, IMPORTING)
     except subprocess.TimeoutExpired:
         raise UnusableError("the NPU does not answer", f"for {IMPORTING:g} s", "see what `npu-smi info` says") from None
     answers = [line for line in ran.stdout.splitlines() if line.startswith("NPU ")]

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import ctypes
 import datetime
-import json
 import os
-import select
 import signal
 import sys
-import time
 import warnings
 from collections.abc import Callable
+from multiprocessing.connection import Connection, Pipe
 from typing import Any, NamedTuple
 
 import torch
@@ -89,47 +87,32 @@ def _hccl(store: Store, mine: Given, timeout: datetime.timedelta) -> tuple[Any, 
 
 def _in_fork(call: Callable[[], list[Given]], timeout: float) -> list[Given]:
     """What the call returns, made in a child that is ended after ``timeout`` seconds. Raises RuntimeError."""
-    reading, writing = os.pipe()
+    reading, writing = Pipe(duplex=False)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # the child uses nothing that another thread may hold
-        parent, pid = os.getpid(), os.fork()
+        pid = os.fork()
     if pid == 0:
-        _child(call, writing, parent)
-    os.close(writing)
+        _child(call, writing)
+    writing.close()
     try:
-        answer = _read(reading, time.monotonic() + timeout)
+        result: list[Given] | str = reading.recv() if reading.poll(timeout) else f"no proof within {timeout} s"
+    except EOFError:
+        result = "the process that uses the device has ended"
     finally:
-        os.close(reading)
+        reading.close()
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-    if answer is None:
-        raise RuntimeError(f"no proof within {timeout} s")
-    if not answer:
-        raise RuntimeError("the process that uses the device has ended")
-    result = json.loads(answer)
     if isinstance(result, str):
         raise RuntimeError(result)
-    return [Given(*row) for row in result]
+    return result
 
 
-def _child(call: Callable[[], list[Given]], writing: int, parent: int) -> None:
+def _child(call: Callable[[], list[Given]], writing: Connection) -> None:
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(DEATH_SIGNAL, signal.SIGKILL)
     try:
-        result: Any = call()
+        writing.send(call())
     except BaseException as error:
-        result = f"{type(error).__name__}: {error}"
-    if os.getppid() == parent:
-        os.write(writing, json.dumps(result).encode())
-    os._exit(0)
-
-
-def _read(descriptor: int, deadline: float) -> bytes | None:
-    """All until the other end is closed; None if that is after the deadline."""
-    data = b""
-    while select.select([descriptor], [], [], max(0.0, deadline - time.monotonic()))[0]:
-        more = os.read(descriptor, 65536)
-        if not more:
-            return data
-        data += more
-    return None
+        writing.send(f"{type(error).__name__}: {error}")
+    finally:
+        os._exit(0)

@@ -43,6 +43,7 @@ enum {
 };
 
 #define DIMS 16
+#define MOST_DEVICES 64
 
 typedef struct {
   int dims, type;
@@ -84,11 +85,9 @@ int lost(void);
 
 /* device.c: -1 when this thread has chosen none */
 int current_device(void);
-int device_count(void);
-size_t device_memory(void);
 
 /* memory.c */
-size_t memory_used(int device);
+int freed(void *block);
 
 /* element.c */
 size_t element_size(int type);
@@ -106,8 +105,16 @@ int plan(uint64_t *workspace, executor **made, executor planned);
 int launch(executor *planned);
 int each_element(const executor *, element_function *);
 
-/* The second half of every operator: run what was planned. */
-#define LAUNCH(name) \
-  int name(void *workspace, uint64_t size, executor *planned, void *stream) { return launch(planned); }
+/* operators.c */
+int copy(const executor *);
+int fill(const executor *);
+
+/* Both halves of an operator: its name, its own parameters in brackets, and the fields of its executor. */
+#define LISTED(...) __VA_ARGS__
+#define OPERATOR(Name, parameters, ...)                                                         \
+  int aclnn##Name##GetWorkspaceSize(LISTED parameters, uint64_t *workspace, executor **made) { \
+    return plan(workspace, made, (executor){"aclnn" #Name, __VA_ARGS__});                       \
+  }                                                                                             \
+  int aclnn##Name(void *workspace, uint64_t size, executor *planned, void *stream) { return launch(planned); }
 
 #endif

@@ -24,32 +24,31 @@ static size_t smaller(size_t a, size_t b) { return a < b ? a : b; }
 
 static int meet(communicator *it) { return barrier(it, collective_seconds()); }
 
-enum { ALL_REDUCE = 1, REDUCE, REDUCE_SCATTER, ALL_GATHER, BROADCAST, SCATTER, ALL_TO_ALL };
-
 static int all_ask_for(communicator *it, const request *wanted) {
   for (uint32_t rank = 0; rank < it->ranks; rank++)
     if (memcmp(&it->all->asked[rank], wanted, sizeof *wanted)) return 0;
   return 1;
 }
 
-/* Every rank's part, in the order of ranks, to every rank. */
-static int gather(communicator *it, request wanted, const char *from, char *to) {
+/* Every rank's part, in the order of ranks, to every rank. ``from`` NULL: nobody looks at this one's. */
+static int gather(communicator *it, request wanted, size_t size, const char *from, char *to) {
   int error = H_OK;
   size_t done = 0;
   it->all->asked[it->rank] = wanted;
   do {
-    size_t part = smaller(wanted.size - done, SLOT);
-    memcpy(it->all->slot[it->rank], from + done, part);
+    size_t part = smaller(size - done, SLOT);
+    if (from) memcpy(it->all->slot[it->rank], from + done, part);
     if ((error = meet(it))) return error;
     if (!all_ask_for(it, &wanted)) return broken(it, H_PARAMETER, "the ranks ask for different collectives");
-    for (uint32_t rank = 0; rank < it->ranks; rank++) memcpy(to + rank * wanted.size + done, it->all->slot[rank], part);
+    for (uint32_t rank = 0; rank < it->ranks; rank++) memcpy(to + rank * size + done, it->all->slot[rank], part);
     if ((error = meet(it))) return error;
     done += part;
-  } while (done < wanted.size);
+  } while (done < size);
   return H_OK;
 }
 
-enum { SUM = 0, PRODUCT = 1, MAXIMUM = 2, MINIMUM = 3 };
+/* Those of HcclReduceOp, and two ways to take shares as they are. */
+enum { SUM = 0, PRODUCT = 1, MAXIMUM = 2, MINIMUM = 3, SIDE_BY_SIDE = 1000, OF_ROOT };
 
 #define COMBINED(a, b, how) \
   ((how) == SUM ? (a) + (b) : (how) == PRODUCT ? (a) * (b) : ((how) == MAXIMUM) == ((a) > (b)) ? (a) : (b))
@@ -70,88 +69,53 @@ static void combine(char *result, const char *part, uint64_t count, int type, in
   }
 }
 
-/* Every rank's part combined, to every rank. */
-static int reduce(communicator *it, request wanted, uint64_t count, const char *from, char *to) {
-  char *parts = malloc(wanted.size * it->ranks + 1);
+/* Any collective: all get all parts, and each takes its shares from them. ``to`` NULL: this rank takes nothing. */
+static int collect(communicator *it, request wanted, const char *from, char *to) {
+  if (!is_known(wanted.name, wanted.type)) return H_PARAMETER;
+  size_t size = bytes_of(wanted.count, wanted.type), part = wanted.is_split ? size * it->ranks : size;
+  char *parts = malloc(part * it->ranks + 1);
   if (!parts) return H_MEMORY;
-  int error = gather(it, wanted, from, parts);
-  if (!error) {
-    memcpy(to, parts, wanted.size);
-    for (uint32_t rank = 1; rank < it->ranks; rank++)
-      combine(to, parts + rank * wanted.size, count, element_type(wanted.type), wanted.how);
+  int error = gather(it, wanted, part, from, parts);
+  uint32_t first = wanted.how == OF_ROOT ? wanted.root : 0;
+  for (uint32_t rank = first; to && !error && rank < it->ranks; rank++) {
+    const char *share = parts + rank * part + (wanted.is_split ? it->rank * size : 0);
+    if (wanted.how == SIDE_BY_SIDE) memcpy(to + rank * size, share, size);
+    else if (rank == first) memcpy(to, share, size);
+    else if (wanted.how != OF_ROOT) combine(to, share, wanted.count, element_type(wanted.type), wanted.how);
   }
   free(parts);
   return error;
 }
 
 int HcclAllReduce(void *from, void *to, uint64_t count, int type, int how, communicator *it, void *stream) {
-  if (!is_known("HcclAllReduce", type)) return H_PARAMETER;
-  return reduce(it, (request){ALL_REDUCE, type, how, 0, bytes_of(count, type)}, count, from, to);
+  return collect(it, (request){"HcclAllReduce", count, type, how}, from, to);
 }
 
 int HcclReduce(void *from, void *to, uint64_t count, int type, int how, uint32_t root, communicator *it, void *stream) {
-  if (!is_known("HcclReduce", type)) return H_PARAMETER;
-  size_t size = bytes_of(count, type);
-  char *result = malloc(size + 1);
-  int error = reduce(it, (request){REDUCE, type, how, root, size}, count, from, result);
-  if (!error && it->rank == root) memcpy(to, result, size);
-  free(result);
-  return error;
+  return collect(it, (request){"HcclReduce", count, type, how, root}, from, it->rank == root ? to : NULL);
 }
 
 int HcclReduceScatter(void *from, void *to, uint64_t count, int type, int how, communicator *it, void *stream) {
-  if (!is_known("HcclReduceScatter", type)) return H_PARAMETER;
-  size_t size = bytes_of(count, type), all = size * it->ranks;
-  char *result = malloc(all + 1);
-  int error = reduce(it, (request){REDUCE_SCATTER, type, how, 0, all}, count * it->ranks, from, result);
-  if (!error) memcpy(to, result + it->rank * size, size);
-  free(result);
-  return error;
+  return collect(it, (request){"HcclReduceScatter", count, type, how, .is_split = 1}, from, to);
 }
 
 int HcclAllGather(void *from, void *to, uint64_t count, int type, communicator *it, void *stream) {
-  if (!is_known("HcclAllGather", type)) return H_PARAMETER;
-  return gather(it, (request){ALL_GATHER, type, 0, 0, bytes_of(count, type)}, from, to);
-}
-
-/* The root's part, to every rank. */
-static int spread(communicator *it, request wanted, char *data) {
-  char *parts = malloc(wanted.size * it->ranks + 1);
-  int error = gather(it, wanted, data, parts);
-  if (!error) memcpy(data, parts + wanted.root * wanted.size, wanted.size);
-  free(parts);
-  return error;
+  return collect(it, (request){"HcclAllGather", count, type, SIDE_BY_SIDE}, from, to);
 }
 
 int HcclBroadcast(void *data, uint64_t count, int type, uint32_t root, communicator *it, void *stream) {
-  if (!is_known("HcclBroadcast", type)) return H_PARAMETER;
-  return spread(it, (request){BROADCAST, type, 0, root, bytes_of(count, type)}, data);
+  return collect(it, (request){"HcclBroadcast", count, type, OF_ROOT, root}, data, data);
 }
 
 int HcclScatter(void *from, void *to, uint64_t count, int type, uint32_t root, communicator *it, void *stream) {
-  if (!is_known("HcclScatter", type)) return H_PARAMETER;
-  size_t size = bytes_of(count, type), all = size * it->ranks;
-  char *parts = calloc(all + 1, 1);
-  if (it->rank == root) memcpy(parts, from, all);
-  int error = spread(it, (request){SCATTER, type, 0, root, all}, parts);
-  if (!error) memcpy(to, parts + it->rank * size, size);
-  free(parts);
-  return error;
+  request wanted = {"HcclScatter", count, type, OF_ROOT, root, .is_split = 1};
+  return collect(it, wanted, it->rank == root ? from : NULL, to);
 }
 
 int HcclAlltoAll(void *from, uint64_t count, int type, void *to, uint64_t other_count, int other_type, communicator *it,
                  void *stream) {
-  if (!is_known("HcclAlltoAll", type)) return H_PARAMETER;
-  size_t size = bytes_of(count, type), row = size * it->ranks;
-  char *rows = malloc(row * it->ranks + 1);
-  int error = gather(it, (request){ALL_TO_ALL, type, 0, 0, row}, from, rows);
-  for (uint32_t rank = 0; !error && rank < it->ranks; rank++)
-    memcpy((char *)to + rank * size, rows + rank * row + it->rank * size, size);
-  free(rows);
-  return error;
+  return collect(it, (request){"HcclAlltoAll", count, type, SIDE_BY_SIDE, .is_split = 1}, from, to);
 }
-
-int HcclBarrier(communicator *it, void *stream) { return meet(it); }
 
 /* Send and receive: a letter at a time, each put when the one before it was taken. */
 int HcclSend(void *data, uint64_t count, int type, uint32_t to, communicator *it, void *stream) {

@@ -8,8 +8,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define MOST_DEVICES 64
-#define HBM ((size_t)64 << 30)
 #define CANN_VERSION "8.5.0" /* new enough for every function that the supported versions of torch_npu ask for */
 #define DRIVER_VERSION "25.0.0"
 
@@ -21,14 +19,13 @@ static context contexts[MOST_DEVICES];
 static int in_use[MOST_DEVICES];
 static __thread context *current;
 
-int device_count(void) {
+static int device_count(void) {
   const char *wanted = getenv("RALLYPOINT_EMULATED_NPUS");
   int count = wanted ? atoi(wanted) : 0;
   return count < 0 ? 0 : count > MOST_DEVICES ? MOST_DEVICES : count;
 }
 
 int current_device(void) { return current ? current->device : -1; }
-size_t device_memory(void) { return HBM; }
 
 static int exists(int32_t device) { return device >= 0 && device < device_count(); }
 
@@ -65,17 +62,7 @@ int aclrtResetDevice(int32_t device) {
   if (current == &contexts[device]) current = NULL;
   return OK;
 }
-int aclrtResetDeviceForce(int32_t device) { return aclrtResetDevice(device); }
 
-int aclrtCreateContext(void **made, int32_t device) {
-  int error = aclrtSetDevice(device);
-  if (!error) *made = current;
-  return error;
-}
-int aclrtDestroyContext(void *old) {
-  if (current == old) current = NULL;
-  return OK;
-}
 int aclrtGetCurrentContext(void **found) {
   if (!current) return E_CONTEXT;
   *found = current;
@@ -116,17 +103,9 @@ int aclrtGetDeviceInfo(uint32_t device, int what, int64_t *value) {
   *value = what == 201 ? 48 : 24;
   return OK;
 }
-int aclrtGetRunMode(int *mode) {
-  *mode = 1; /* the program runs on the host */
-  return OK;
-}
 
 /* Settings that change no result of what is emulated: accepted. */
 int aclrtSetDeviceSatMode(int mode) { return OK; }
-int aclrtGetDeviceSatMode(int *mode) {
-  *mode = 1;
-  return OK;
-}
 int aclrtSetOpExecuteTimeOut(uint32_t seconds) { return OK; }
 int aclrtSetOpExecuteTimeOutV2(uint64_t wanted, uint64_t *actual) {
   *actual = wanted;
@@ -145,7 +124,6 @@ int aclrtGetSysParamOpt(int which, int64_t *value) {
   return OK;
 }
 int aclrtCtxSetSysParamOpt(int which, int64_t value) { return aclrtSetSysParamOpt(which, value); }
-int aclrtCtxGetSysParamOpt(int which, int64_t *value) { return aclrtGetSysParamOpt(which, value); }
 int aclSetCompileopt(int which, const char *value) { return OK; }
 size_t aclGetCompileoptSize(int which) { return sizeof "disable"; }
 int aclGetCompileopt(int which, char *value, size_t size) {
@@ -170,11 +148,5 @@ int aclsysGetCANNVersion(int package, package_version *found) {
 }
 int aclsysGetVersionStr(char *package, char *version) {
   strcpy(version, CANN_VERSION);
-  return OK;
-}
-int aclsysGetVersionNum(char *package, int32_t *version) {
-  int major, minor, release;
-  sscanf(CANN_VERSION, "%d.%d.%d", &major, &minor, &release);
-  *version = major * 10000000 + minor * 100000 + release * 1000;
   return OK;
 }

@@ -157,21 +157,4 @@ int HcclGetCommName(communicator *it, char *name) {
   strcpy(name, it->name);
   return H_OK;
 }
-int HcclGetRankSize(communicator *it, uint32_t *ranks) {
-  *ranks = it->ranks;
-  return H_OK;
-}
-int HcclGetRankId(communicator *it, uint32_t *rank) {
-  *rank = it->rank;
-  return H_OK;
-}
 int HcclSetConfig(void) { return H_OK; }
-
-const char *HcclGetErrorString(int code) {
-  switch (code) {
-    case H_OK: return "emulated HCCL: no error";
-    case H_TIMEOUT: return "emulated HCCL: timeout";
-    case H_REMOTE: return "emulated HCCL: another rank has ended or failed";
-    default: return "emulated HCCL: error";
-  }
-}

@@ -18,10 +18,12 @@ typedef struct {
   char data[LETTER];
 } letter;
 
-/* What a rank asks for in a collective: all must ask for the same. ``size``: bytes from each rank. */
+/* What a rank asks for in a collective: all must ask for the same. ``how``: what a rank makes of the shares that it gets.
+   ``is_split``: a rank gives each a share of its own, not all the same one. ``count``: elements in a share. */
 typedef struct {
-  uint32_t collective, type, how, root;
-  uint64_t size;
+  char name[24];
+  uint64_t count;
+  uint32_t type, how, root, is_split;
 } request;
 
 /* The memory that all ranks see; it begins as zeros. */

@@ -40,10 +40,7 @@ buffer *aclCreateDataBuffer(void *data, size_t size) {
   *made = (buffer){data, size};
   return made;
 }
-int aclDestroyDataBuffer(buffer *old) {
-  free(old);
-  return OK;
-}
+int aclDestroyDataBuffer(buffer *old) { return freed(old); }
 
 /* Attributes: none of the operators below has one. */
 void *aclopCreateAttr(void) { return malloc(1); }

@@ -25,16 +25,10 @@ static void copy_one(const executor *it, char *out, const char *a, const char *b
   else if (is_whole(from)) store_whole(out, to, load_whole(a, from));
   else store_number(it, out, load_real(a, from));
 }
-static int copy(const executor *it) { return each_element(it, copy_one); }
+int copy(const executor *it) { return each_element(it, copy_one); }
 
-int aclnnInplaceCopyGetWorkspaceSize(tensor *out, tensor *a, uint64_t *workspace, executor **made) {
-  return plan(workspace, made, (executor){.name = "aclnnInplaceCopy", .run = copy, .out = out, .a = a});
-}
-LAUNCH(aclnnInplaceCopy)
-int aclnnCastGetWorkspaceSize(tensor *a, int type, tensor *out, uint64_t *workspace, executor **made) {
-  return plan(workspace, made, (executor){.name = "aclnnCast", .run = copy, .out = out, .a = a});
-}
-LAUNCH(aclnnCast)
+OPERATOR(InplaceCopy, (tensor *out, tensor *a), copy, out, a)
+OPERATOR(Cast, (tensor *a, int type, tensor *out), copy, out, a)
 
 static void fill_one(const executor *it, char *out, const char *a, const char *b) {
   const scalar *number = it->number;
@@ -42,20 +36,11 @@ static void fill_one(const executor *it, char *out, const char *a, const char *b
   else if (it->out->type == INT64 && is_whole(number->type)) store_whole(out, INT64, number->whole);
   else store_number(it, out, number->real);
 }
-static int fill(const executor *it) { return each_element(it, fill_one); }
+int fill(const executor *it) { return each_element(it, fill_one); }
 
-int aclnnInplaceZeroGetWorkspaceSize(tensor *out, uint64_t *workspace, executor **made) {
-  return plan(workspace, made, (executor){.name = "aclnnInplaceZero", .run = fill, .out = out});
-}
-LAUNCH(aclnnInplaceZero)
-int aclnnInplaceOneGetWorkspaceSize(tensor *out, uint64_t *workspace, executor **made) {
-  return plan(workspace, made, (executor){.name = "aclnnInplaceOne", .run = fill, .out = out, .constant = 1});
-}
-LAUNCH(aclnnInplaceOne)
-int aclnnInplaceFillScalarGetWorkspaceSize(tensor *out, scalar *number, uint64_t *workspace, executor **made) {
-  return plan(workspace, made, (executor){.name = "aclnnInplaceFillScalar", .run = fill, .out = out, .number = number});
-}
-LAUNCH(aclnnInplaceFillScalar)
+OPERATOR(InplaceZero, (tensor *out), fill, out)
+OPERATOR(InplaceOne, (tensor *out), fill, out, .constant = 1)
+OPERATOR(InplaceFillScalar, (tensor *out, scalar *number), fill, out, .number = number)
 
 /* Truth values, whole numbers, reals. */
 static int kind(int type) { return type == BOOL ? 0 : is_whole(type) ? 1 : 2; }
@@ -115,47 +100,21 @@ static void multiply_one(const executor *it, char *out, const char *a, const cha
 }
 static int multiply(const executor *it) { return calculate(it, multiply_one); }
 
-/* aclnn<name> and aclnnInplace<name> with a tensor, aclnn<name>s and aclnnInplace<name>s with a number. */
-#define ADDITION(Name, sign)                                                                                        \
-  static int plan_##Name(tensor *a, tensor *b, scalar *number, scalar *alpha, tensor *out, uint64_t *workspace,     \
-                         executor **made) {                                                                         \
-    return plan(workspace, made,                                                                                    \
-                (executor){.name = "aclnn" #Name, .run = add, .out = out, .a = a, .b = b, .number = number,         \
-                           .alpha = alpha, .constant = sign});                                                      \
-  }                                                                                                                 \
-  int aclnn##Name##GetWorkspaceSize(tensor *a, tensor *b, scalar *alpha, tensor *out, uint64_t *w, executor **made) { \
-    return plan_##Name(a, b, NULL, alpha, out, w, made);                                                            \
-  }                                                                                                                 \
-  int aclnn##Name##sGetWorkspaceSize(tensor *a, scalar *b, scalar *alpha, tensor *out, uint64_t *w, executor **made) { \
-    return plan_##Name(a, NULL, b, alpha, out, w, made);                                                            \
-  }                                                                                                                 \
-  int aclnnInplace##Name##GetWorkspaceSize(tensor *a, tensor *b, scalar *alpha, uint64_t *w, executor **made) {     \
-    return plan_##Name(a, b, NULL, alpha, a, w, made);                                                              \
-  }                                                                                                                 \
-  int aclnnInplace##Name##sGetWorkspaceSize(tensor *a, scalar *b, scalar *alpha, uint64_t *w, executor **made) {    \
-    return plan_##Name(a, NULL, b, alpha, a, w, made);                                                              \
-  }                                                                                                                 \
-  LAUNCH(aclnn##Name) LAUNCH(aclnn##Name##s) LAUNCH(aclnnInplace##Name) LAUNCH(aclnnInplace##Name##s)
-ADDITION(Add, 1)
-ADDITION(Sub, -1)
+/* With a tensor, and with a number (the names with an s); into a new tensor, and in place. */
+OPERATOR(Add, (tensor *a, tensor *b, scalar *by, tensor *out), add, out, a, b, .alpha = by, .constant = 1)
+OPERATOR(Adds, (tensor *a, scalar *b, scalar *by, tensor *out), add, out, a, .number = b, .alpha = by, .constant = 1)
+OPERATOR(InplaceAdd, (tensor *a, tensor *b, scalar *by), add, a, a, b, .alpha = by, .constant = 1)
+OPERATOR(InplaceAdds, (tensor *a, scalar *b, scalar *by), add, a, a, .number = b, .alpha = by, .constant = 1)
 
-static int plan_product(tensor *a, tensor *b, scalar *number, tensor *out, uint64_t *workspace, executor **made) {
-  return plan(workspace, made,
-              (executor){.name = "aclnnMul", .run = multiply, .out = out, .a = a, .b = b, .number = number});
-}
-int aclnnMulGetWorkspaceSize(tensor *a, tensor *b, tensor *out, uint64_t *workspace, executor **made) {
-  return plan_product(a, b, NULL, out, workspace, made);
-}
-int aclnnMulsGetWorkspaceSize(tensor *a, scalar *b, tensor *out, uint64_t *workspace, executor **made) {
-  return plan_product(a, NULL, b, out, workspace, made);
-}
-int aclnnInplaceMulGetWorkspaceSize(tensor *a, tensor *b, uint64_t *workspace, executor **made) {
-  return plan_product(a, b, NULL, a, workspace, made);
-}
-int aclnnInplaceMulsGetWorkspaceSize(tensor *a, scalar *b, uint64_t *workspace, executor **made) {
-  return plan_product(a, NULL, b, a, workspace, made);
-}
-LAUNCH(aclnnMul) LAUNCH(aclnnMuls) LAUNCH(aclnnInplaceMul) LAUNCH(aclnnInplaceMuls)
+OPERATOR(Sub, (tensor *a, tensor *b, scalar *by, tensor *out), add, out, a, b, .alpha = by, .constant = -1)
+OPERATOR(Subs, (tensor *a, scalar *b, scalar *by, tensor *out), add, out, a, .number = b, .alpha = by, .constant = -1)
+OPERATOR(InplaceSub, (tensor *a, tensor *b, scalar *by), add, a, a, b, .alpha = by, .constant = -1)
+OPERATOR(InplaceSubs, (tensor *a, scalar *b, scalar *by), add, a, a, .number = b, .alpha = by, .constant = -1)
+
+OPERATOR(Mul, (tensor *a, tensor *b, tensor *out), multiply, out, a, b)
+OPERATOR(Muls, (tensor *a, scalar *b, tensor *out), multiply, out, a, .number = b)
+OPERATOR(InplaceMul, (tensor *a, tensor *b), multiply, a, a, b)
+OPERATOR(InplaceMuls, (tensor *a, scalar *b), multiply, a, a, .number = b)
 
 /* Of whole numbers the lower bits are left, as when torch brings a number to a narrower type. */
 static int64_t wrapped(int64_t value, int type) {
@@ -173,14 +132,8 @@ static int64_t wrapped(int64_t value, int type) {
                     : rounded(load_real(a, it->a->type), type) sign rounded(real_operand(it, b), type));            \
   }                                                                                                                 \
   static int Name(const executor *it) { return each_element(it, Name##_one); }                                      \
-  int aclnn##Name##TensorGetWorkspaceSize(tensor *a, tensor *b, tensor *out, uint64_t *workspace, executor **made) { \
-    return plan(workspace, made, (executor){.name = "aclnn" #Name "Tensor", .run = Name, .out = out, .a = a, .b = b}); \
-  }                                                                                                                 \
-  int aclnn##Name##ScalarGetWorkspaceSize(tensor *a, scalar *b, tensor *out, uint64_t *workspace, executor **made) { \
-    return plan(workspace, made,                                                                                    \
-                (executor){.name = "aclnn" #Name "Scalar", .run = Name, .out = out, .a = a, .number = b});          \
-  }                                                                                                                 \
-  LAUNCH(aclnn##Name##Tensor) LAUNCH(aclnn##Name##Scalar)
+  OPERATOR(Name##Tensor, (tensor *a, tensor *b, tensor *out), Name, out, a, b)                                      \
+  OPERATOR(Name##Scalar, (tensor *a, scalar *b, tensor *out), Name, out, a, .number = b)
 COMPARISON(Eq, ==)
 COMPARISON(Ne, !=)
 COMPARISON(Lt, <)

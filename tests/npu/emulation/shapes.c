@@ -4,18 +4,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* operators.c */
-int aclnnInplaceCopyGetWorkspaceSize(tensor *out, tensor *a, uint64_t *workspace, executor **made);
-int aclnnInplaceFillScalarGetWorkspaceSize(tensor *out, scalar *number, uint64_t *workspace, executor **made);
-
-/* Copy ``part`` into the window of ``out`` that ``view`` describes. */
-static int copy_into(tensor view, const tensor *part) {
-  executor *planned;
-  uint64_t workspace;
-  int error = aclnnInplaceCopyGetWorkspaceSize(&view, (tensor *)part, &workspace, &planned);
-  return error ? error : launch(planned);
-}
-
 static int fits(const tensor *part, const tensor *out, int64_t along, int64_t start) {
   if (part->dims != out->dims || start + part->size[along] > out->size[along]) return 0;
   for (int i = 0; i < out->dims; i++)
@@ -34,22 +22,16 @@ static int concatenate(const executor *it) {
     view.offset += start * view.stride[along];
     memcpy(view.size, part->size, sizeof view.size);
     start += part->size[along];
-    error = copy_into(view, part);
+    error = copy(&(executor){it->name, .out = &view, .a = part});
   }
   return error;
 }
-int aclnnCatGetWorkspaceSize(tensor_list *parts, int64_t along, tensor *out, uint64_t *workspace, executor **made) {
-  return plan(workspace, made,
-              (executor){.name = "aclnnCat", .run = concatenate, .out = out, .tensors = parts, .constant = along});
-}
-LAUNCH(aclnnCat)
+OPERATOR(Cat, (tensor_list *parts, int64_t along, tensor *out), concatenate, out, .tensors = parts, .constant = along)
 
 /* ``numbers``: how many elements to put before and after, in pairs, the last dimension first. torch_npu pads what it
    gathers to a multiple of the device's line. */
 static int pad(const executor *it) {
   tensor view = *it->out;
-  executor *filling;
-  uint64_t workspace;
   for (int i = 0; i < it->a->dims; i++) {
     uint64_t pair = 2 * (uint64_t)(it->a->dims - 1 - i);
     int64_t before = pair < it->numbers->count ? it->numbers->value[pair] : 0;
@@ -58,16 +40,11 @@ static int pad(const executor *it) {
     view.offset += before * view.stride[i];
     view.size[i] = it->a->size[i];
   }
-  int error = aclnnInplaceFillScalarGetWorkspaceSize((tensor *)it->out, (scalar *)it->number, &workspace, &filling);
-  if (!error) error = launch(filling);
-  return error ? error : copy_into(view, it->a);
+  int error = fill(&(executor){it->name, .out = it->out, .number = it->number});
+  return error ? error : copy(&(executor){it->name, .out = &view, .a = it->a});
 }
-int aclnnConstantPadNdGetWorkspaceSize(tensor *a, int_array *pairs, scalar *value, tensor *out, uint64_t *workspace,
-                                       executor **made) {
-  return plan(workspace, made,
-              (executor){.name = "aclnnConstantPadNd", .run = pad, .out = out, .a = a, .numbers = pairs, .number = value});
-}
-LAUNCH(aclnnConstantPadNd)
+OPERATOR(ConstantPadNd, (tensor *a, int_array *pairs, scalar *value, tensor *out), pad, out, a, .numbers = pairs,
+         .number = value)
 
 static void accumulate_one(const executor *it, char *out, const char *a, const char *b) {
   char *total = (char *)b;
@@ -99,13 +76,8 @@ static int sum(const executor *it) {
   totals.data = results.data = calloc(count + 1, 8);
   executor step_by_step = {.name = it->name, .out = it->a, .a = it->a, .b = &totals, .constant = it->out->type};
   int error = each_element(&step_by_step, accumulate_one);
-  if (!error) error = copy_into(*it->out, &results);
+  if (!error) error = copy(&(executor){it->name, .out = it->out, .a = &results});
   free(totals.data);
   return error;
 }
-int aclnnReduceSumGetWorkspaceSize(tensor *a, int_array *along, int keep, int type, tensor *out, uint64_t *workspace,
-                                   executor **made) {
-  return plan(workspace, made,
-              (executor){.name = "aclnnReduceSum", .run = sum, .out = out, .a = a, .numbers = along});
-}
-LAUNCH(aclnnReduceSum)
+OPERATOR(ReduceSum, (tensor *a, int_array *along, int keep, int type, tensor *out), sum, out, a, .numbers = along)

@@ -1,7 +1,6 @@
 /* Streams, events and host callbacks. Work is done when it is asked for, so each of them is complete at once. */
 #include "cann.h"
 
-#include <pthread.h>
 #include <stdlib.h>
 #include <time.h>
 
@@ -24,10 +23,7 @@ static int make_stream(void **made) {
 }
 int aclrtCreateStream(void **made) { return make_stream(made); }
 int aclrtCreateStreamWithConfig(void **made, uint32_t priority, uint32_t flags) { return make_stream(made); }
-int aclrtDestroyStream(void *old) {
-  free(old);
-  return OK;
-}
+int aclrtDestroyStream(void *old) { return freed(old); }
 int aclrtDestroyStreamForce(void *old) { return aclrtDestroyStream(old); }
 int aclrtSynchronizeStream(void *one) { return lost(); }
 int aclrtSynchronizeStreamWithTimeout(void *one, int32_t milliseconds) { return lost(); }
@@ -52,13 +48,9 @@ static int make_event(void **made) {
   *made = calloc(1, sizeof(event));
   return *made ? OK : E_MEMORY;
 }
-int aclrtCreateEvent(void **made) { return make_event(made); }
 int aclrtCreateEventWithFlag(void **made, uint32_t flags) { return make_event(made); }
 int aclrtCreateEventExWithFlag(void **made, uint32_t flags) { return make_event(made); }
-int aclrtDestroyEvent(void *old) {
-  free(old);
-  return OK;
-}
+int aclrtDestroyEvent(void *old) { return freed(old); }
 int aclrtRecordEvent(void *one, void *on) {
   clock_gettime(CLOCK_MONOTONIC, &((event *)one)->at);
   return lost();
@@ -73,7 +65,6 @@ int aclrtQueryEventWaitStatus(void *one, int *status) {
   return lost();
 }
 int aclrtSynchronizeEvent(void *one) { return lost(); }
-int aclrtSynchronizeEventWithTimeout(void *one, int32_t milliseconds) { return lost(); }
 int aclrtEventElapsedTime(float *milliseconds, void *from, void *to) {
   const event *start = from, *end = to;
   *milliseconds = (end->at.tv_sec - start->at.tv_sec) * 1e3f + (end->at.tv_nsec - start->at.tv_nsec) / 1e6f;

@@ -19,10 +19,7 @@ tensor *aclCreateTensor(const int64_t *size, uint64_t dims, int type, const int6
   }
   return made;
 }
-int aclDestroyTensor(tensor *old) {
-  free(old);
-  return OK;
-}
+int aclDestroyTensor(tensor *old) { return freed(old); }
 
 scalar *aclCreateScalar(void *value, int type) {
   scalar *made = calloc(1, sizeof *made);
@@ -35,10 +32,7 @@ scalar *aclCreateScalar(void *value, int type) {
   }
   return made;
 }
-int aclDestroyScalar(scalar *old) {
-  free(old);
-  return OK;
-}
+int aclDestroyScalar(scalar *old) { return freed(old); }
 
 int_array *aclCreateIntArray(const int64_t *values, uint64_t count) {
   int_array *made = malloc(sizeof *made + count * sizeof *values);
@@ -46,10 +40,7 @@ int_array *aclCreateIntArray(const int64_t *values, uint64_t count) {
   if (count) memcpy(made->value, values, count * sizeof *values);
   return made;
 }
-int aclDestroyIntArray(int_array *old) {
-  free(old);
-  return OK;
-}
+int aclDestroyIntArray(int_array *old) { return freed(old); }
 
 tensor_list *aclCreateTensorList(tensor *const *tensors, uint64_t count) {
   tensor_list *made = malloc(sizeof *made + count * sizeof *tensors);
