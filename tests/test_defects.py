@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator
 from importlib.metadata import version
+from multiprocessing import Pipe
 from pathlib import Path
 
 import pytest
@@ -136,8 +136,8 @@ def test_what_upstream_has_repaired_is_no_failure(
 
 def test_without_a_network_of_its_own_a_row_is_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
-    reading, writing = os.pipe()
-    with open(reading, "rb") as orders, open(writing, "wb"):
+    orders, other_end = Pipe()
+    with orders, other_end:
         outcome = runners._play("C-A", OURS, 30, orders)
     row = defects.Row(DEFECTS["C-A"], outcome, outcome)
     assert (row.on_ours, row.on_upstream, row.good) == ("not checked", "not checked", False)

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 import base64
-import importlib
 import sys
 import types
 from functools import partial
 from typing import Any
 
 from rallypoint.defects.record import Observation, of_etcd_v2
-from rallypoint.defects.stage import PACKAGES, Attempt, Stage, parameters
+from rallypoint.defects.stage import PACKAGES, Attempt, Stage, parameters, tried
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.proxy import Fault, FaultProxy, is_any
 
 STATE = "/torch/elastic/rendezvous"
 
 
-def _backend(stage: Stage, run_id: str = "job") -> Any:
-    return stage.side.backend.EtcdRendezvousBackend(stage.client(), run_id, STATE)
-
-
-def _called(error: BaseException | None, otherwise: object) -> str:
-    return repr(otherwise) if error is None else type(error).__name__
+def backend_of(stage: Stage, run_id: str = "job", endpoint: str = "") -> Any:
+    return stage.side.module("etcd_rendezvous_backend").EtcdRendezvousBackend(
+        stage.client(endpoint=endpoint), run_id, STATE
+    )
 
 
 @of_etcd_v2("B-B", "a token of 0 creates the state", "a token never creates", 1)
 def token_of_zero(stage: Stage) -> Observation:
     """A token that never was one, and no state."""
-    backend = _backend(stage)
+    backend = backend_of(stage)
     made = []
     for token in (0, "", b""):
         reply = backend.set_state(b"x", token)
@@ -46,7 +43,7 @@ def foreign_state(stage: Stage) -> Observation:
     """Text that no backend has written."""
     from torch.distributed.elastic.rendezvous import RendezvousStateError
 
-    backend = _backend(stage)
+    backend = backend_of(stage)
     taken = []
     for text in ("@@@@", "", "YQ==%0A", "Y!Q=="):
         stage.raw("PUT", f"{STATE}/job", f"value={text}")
@@ -61,8 +58,8 @@ def foreign_state(stage: Stage) -> Observation:
 def alike_run_ids(stage: Stage) -> Observation:
     """Run ids with characters that mean something in a URL."""
     for run_id in ("job?1", "job?2", "job#3"):
-        _backend(stage, run_id).set_state(run_id.encode())
-    states = [_backend(stage, run_id).get_state()[0].decode() for run_id in ("job?1", "job?2", "job#3")]
+        backend_of(stage, run_id).set_state(run_id.encode())
+    states = [backend_of(stage, run_id).get_state()[0].decode() for run_id in ("job?1", "job?2", "job#3")]
     ok = states == ["job?1", "job?2", "job#3"]
     return Observation(ok, f"job?1, job?2 and job#3 hold {', '.join(states)}")
 
@@ -71,24 +68,21 @@ def alike_run_ids(stage: Stage) -> Observation:
 def escaping_run_id(stage: Stage) -> Observation:
     """A run id that leads out of the prefix."""
     try:
-        _backend(stage, "../../other/k").set_state(b"x")
+        backend_of(stage, "../../other/k").set_state(b"x")
     except ValueError:
         return Observation(True, "refused at construction")
-    outside = stage.node("/torch/other/k") is not None
+    outside = bool(stage.node("/torch/other/k"))
     return Observation(not outside, f"the state is at {'/torch/other/k' if outside else 'a key of its own'}")
 
 
 @of_etcd_v2("B-H", "a state that vanished is a connection error, for ever", "a token for a vanished key gives None", 1)
 def vanished_state(stage: Stage) -> Observation:
     """The state's key is gone while a token for it is held."""
-    backend = _backend(stage)
+    backend = backend_of(stage)
     _, token, _ = backend.set_state(b"x")
     stage.raw("DELETE", f"{STATE}/job")
-    try:
-        reply, error = backend.set_state(b"y", token), None
-    except Exception as caught:
-        reply, error = None, caught
-    return Observation(error is None and reply is None, f"set_state with the old token: {_called(error, reply)}")
+    attempt = tried(lambda: backend.set_state(b"y", token), 20)
+    return Observation(attempt.returned(0) and attempt.value is None, f"set_state with the old token: {attempt.result}")
 
 
 @of_etcd_v2(
@@ -115,9 +109,11 @@ def options(stage: Stage) -> Observation:
 )
 def life_time(stage: Stage) -> Observation:
     """How long a closed state blocks its run id can be said."""
-    backend, _ = stage.side.backend.create_backend(parameters("etcd-v2", stage.direct, ttl=60))
+    backend, _ = stage.side.module("etcd_rendezvous_backend").create_backend(
+        parameters("etcd-v2", stage.direct, ttl=60)
+    )
     backend.set_state(b"closed")
-    ttl = (stage.node(f"{STATE}/job") or {}).get("ttl", 0)
+    ttl = stage.node(f"{STATE}/job").get("ttl", 0)
     return Observation(0 < ttl <= 60, f"ttl=60: the state stays for {ttl} s")
 
 
@@ -136,8 +132,7 @@ def _reasons(error: BaseException | None) -> str:
 def no_v2_api(stage: Stage) -> Observation:
     """An etcd whose v2 API is off, as it is by default."""
     with EtcdServer(enable_v2=False) as server:
-        attempt = Attempt(lambda: stage.side.registered("etcd-v2", f"127.0.0.1:{server.get_port()}"))
-        attempt.ended(20)
+        attempt = tried(lambda: stage.side.registered("etcd-v2", f"127.0.0.1:{server.get_port()}"), 20)
         reasons = _reasons(attempt.error)
         return Observation("v2 API" in reasons, reasons[:160])
 
@@ -147,8 +142,7 @@ def no_v2_api(stage: Stage) -> Observation:
 )
 def endpoints(stage: Stage) -> Observation:
     """An IPv6 address without a port, and several endpoints of which the first is away."""
-    ipv6 = Attempt(lambda: stage.side.registered("etcd-v2", "::1", read_timeout=1))
-    ipv6.ended(10)
+    ipv6 = tried(lambda: stage.side.registered("etcd-v2", "::1", read_timeout=1), 10)
     named = "[::1]:2379" in _reasons(ipv6.error) or ipv6.returned(0)
     several = Attempt(partial(stage.side.registered, "etcd-v2", f"127.0.0.1:1,{stage.direct}", read_timeout=5))
     served = several.returned(10)
@@ -168,14 +162,9 @@ def user_and_password(stage: Stage) -> Observation:
     client._get_headers = lambda: {"authorization": f"Basic {credentials}"}
     no_guest = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
     client.api_execute_json("/v2/auth/roles/guest", "PUT", params=no_guest)
-    attempt = Attempt(
-        lambda: stage.side.registered("etcd-v2", stage.direct, username="root", password=secret).is_closed()
-    )
-    entered = attempt.returned(10)
-    other_names = Attempt(
-        lambda: stage.side.registered("etcd-v2", "127.0.0.1:1", protocol="https", cacert="/nowhere/ca.pem")
-    )
-    other_names.ended(10)
+    make = partial(stage.side.registered, "etcd-v2", stage.direct)
+    entered = Attempt(lambda: make(username="root", password=secret).is_closed()).returned(10)
+    other_names = tried(lambda: make(protocol="https", cacert="/nowhere/ca.pem"), 10)
     read = "/nowhere/ca.pem" in _reasons(other_names.error)
     seen = f"user and password: {'let in' if entered else 'not let in'}; cacert= is {'read' if read else 'dropped'}"
     return Observation(entered and read, seen)
@@ -190,8 +179,7 @@ def user_and_password(stage: Stage) -> Observation:
 def changed_advertisement(stage: Stage) -> Observation:
     """etcd advertises another address than before, and a connection is cut."""
     with FaultProxy(("127.0.0.1", stage.server.get_port())) as front:
-        client = stage.client(endpoint=front.endpoint)
-        backend = stage.side.backend.EtcdRendezvousBackend(client, "job", STATE)
+        backend = backend_of(stage, endpoint=front.endpoint)
         backend.set_state(b"x")
         stage.server.kill()
         stage.server._extra_args = ["--advertise-client-urls", f"http://localhost:{stage.server.get_port()}"]
@@ -218,7 +206,7 @@ def foreign_module(stage: Stage) -> Observation:
     for name in [name for name in sys.modules if name.startswith(f"{PACKAGES[stage.side.name]}.etcd_")]:
         del sys.modules[name]
     try:
-        importlib.import_module(f"{PACKAGES[stage.side.name]}.etcd_rendezvous_backend")
+        stage.side.module("etcd_rendezvous_backend")
     except Exception as error:
         return Observation(False, f"the import fails: {_reasons(error)}")
     endpoint = stage.direct
@@ -233,10 +221,7 @@ def no_id(stage: Stage) -> Observation:
 
     given = str(get_args_parser().get_default("rdzv_id"))
     try:
-        one, other = (
-            stage.side.registered("etcd-v2", stage.direct, run_id=given),
-            stage.side.registered("etcd-v2", stage.direct, run_id=given),
-        )
+        one, other = (stage.side.registered("etcd-v2", stage.direct, run_id=given) for _ in range(2))
     except ValueError as error:
         return Observation(True, f"refused: {error}"[:100])
     assert one.is_closed() is False

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from rallypoint.defects.backends import STATE
 from rallypoint.defects.record import Observation, of_etcd_v2
-from rallypoint.defects.stage import Attempt, Stage, becomes
+from rallypoint.defects.stage import Attempt, Stage, becomes, tried
 
 SHORT = {"keep_alive_interval": 1, "keep_alive_max_attempt": 2, "last_call_timeout": 1, "read_timeout": 2}
 """A node counts as lost 2 s after its last heartbeat."""
@@ -92,16 +92,11 @@ def foreign_text(stage: Stage) -> Observation:
     handler = _handler(stage, keep_alive_max_attempt=15)
     assert Attempt(handler.next_rendezvous).returned(20)
     node = stage.node(f"{STATE}/job")
-    assert node is not None
     stage.raw("PUT", f"{STATE}/job", "value=@@@@")
     time.sleep(2.2)
     stage.raw("PUT", f"{STATE}/job", f"value={quote(node['value'], safe='')}")
-    restored = (stage.node(f"{STATE}/job") or {})["modifiedIndex"]
-
-    def renewed() -> bool:
-        return bool((stage.node(f"{STATE}/job") or {}).get("modifiedIndex", 0) > restored)
-
-    alive = becomes(renewed, 5)
+    restored = stage.node(f"{STATE}/job")["modifiedIndex"]
+    alive = becomes(lambda: stage.node(f"{STATE}/job").get("modifiedIndex", 0) > restored, 5)
     return Observation(alive, f"the member's heartbeats {'go on' if alive else 'have ended for good'}")
 
 
@@ -112,11 +107,7 @@ def hung_server(stage: Stage) -> Observation:
     assert Attempt(handler.next_rendezvous).returned(20)
     time.sleep(1.2)  # upstream answers from what it has read within the last second
     stage.server.pause()
-    try:
-        attempt = Attempt(handler.num_nodes_waiting)
-        attempt.ended(20)
-    finally:
-        stage.server.resume()
+    attempt = tried(handler.num_nodes_waiting, 20)
     return Observation(attempt.ended(0) and attempt.seconds < 3, f"num_nodes_waiting: {attempt.told()}")
 
 
@@ -137,7 +128,6 @@ def foreign_pickle(stage: Stage) -> Observation:
         path = os.path.join(place, "ran")
         text = base64.b64encode(pickle.dumps(_Marker(path))).decode()
         stage.raw("PUT", f"{STATE}/job", f"value={quote(text, safe='')}")
-        attempt = Attempt(_handler(stage).is_closed)
-        attempt.ended(10)
+        attempt = tried(_handler(stage).is_closed, 10)
         ran = os.path.exists(path)
         return Observation(not ran, "is_closed ran the code" if ran else f"is_closed: {attempt.told()}")

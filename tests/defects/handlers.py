@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 from rallypoint.defects.record import Observation, of_legacy
-from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, becomes, writes
+from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, becomes, tried, writes
 from rallypoint.live.proxy import Fault
 
 
@@ -21,9 +21,8 @@ def close_first(stage: Stage) -> Observation:
     from torch.distributed.elastic.rendezvous import RendezvousClosedError
 
     handler = stage.handler(1, 1)
-    closing = Attempt(handler.set_closed)
-    closing.ended(10)
-    late = Attempt(stage.handler(1, 1)._rdzv_impl.rendezvous_barrier)
+    closing = tried(handler.set_closed, 10)
+    late = stage.meeting(1, 1)
     late.ended(10)
     ok = closing.error is None and isinstance(late.error, RendezvousClosedError)
     closed = "set_closed done" if closing.error is None else f"set_closed: {type(closing.error).__name__}"
@@ -35,8 +34,7 @@ def away(stage: Stage) -> Observation:
     """etcd is down, and the handler is asked and made."""
     from torch.distributed.elastic.rendezvous import RendezvousError
 
-    handler = stage.handler(1, 1)
-    handler._rdzv_impl.rendezvous_barrier()
+    handler = stage.member(1, 1)
     stage.server.kill()
     calls = {
         "is_closed": Attempt(handler.is_closed),
@@ -45,7 +43,7 @@ def away(stage: Stage) -> Observation:
     }
     assert all(attempt.ended(25) for attempt in calls.values())
     raw = [name for name, one in calls.items() if one.error and not isinstance(one.error, RendezvousError)]
-    seen = ", ".join(f"{name}: {type(one.error).__name__ if one.error else one.value}" for name, one in calls.items())
+    seen = ", ".join(f"{name}: {one.result}" for name, one in calls.items())
     return Observation(not raw, seen)
 
 
@@ -74,7 +72,7 @@ def unequal_maximum(stage: Stage) -> Observation:
     """Two workers of one run were started with different maxima."""
     from torch.distributed.elastic.rendezvous import RendezvousTimeoutError
 
-    Attempt(stage.handler(2, 3, keep_alive_ttl=1)._rdzv_impl.rendezvous_barrier)
+    stage.meeting(2, 3, keep_alive_ttl=1)
     assert becomes(lambda: stage.document().get("participants") == [0], 10)
     other = stage.handler(1, 1, endpoint=stage.proxy.endpoint, timeout=8, keep_alive_ttl=1)
     before = len(stage.proxy.seen())
@@ -96,10 +94,10 @@ def unequal_minimum(stage: Stage) -> Observation:
     from torch.distributed.elastic.rendezvous import RendezvousStateError
 
     ttls: dict[str, Any] = {"joinable_ttl": 2, "last_call_timeout": 1, "keep_alive_ttl": 1}
-    first = Attempt(stage.handler(2, 4, **ttls)._rdzv_impl.rendezvous_barrier)
+    first = stage.meeting(2, 4, **ttls)
     assert becomes(lambda: stage.document().get("participants") == [0], 10)
     version = stage.document()["version"]
-    second = Attempt(stage.handler(1, 4, **ttls)._rdzv_impl.rendezvous_barrier)
+    second = stage.meeting(1, 4, **ttls)
     if second.ended(5) and isinstance(second.error, RendezvousStateError):
         return Observation(True, f"the second is told: {second.told()}")
     met = first.returned(6) and second.returned(1)
@@ -112,19 +110,18 @@ def extra_data(stage: Stage) -> Observation:
     """Extra data that nobody publishes, awaited for 1 s."""
     rendezvous = stage.handler(1, 1)._rdzv_impl
     version = rendezvous.rendezvous_barrier()[0]
-    attempt = Attempt(lambda: rendezvous.load_extra_data(version, "key", timeout=1))
-    attempt.ended(4)
+    attempt = tried(lambda: rendezvous.load_extra_data(version, "key", timeout=1), 4)
     return Observation(attempt.error is not None and attempt.seconds < 3, f"timeout=1: {attempt.told()}")
 
 
 @of_legacy("L-U", "a step of the wall clock ends a rendezvous", "only monotonic time inside one host", 3)
 def clock_step(stage: Stage) -> Observation:
     """The wall clock is put forward by an hour while a worker waits for its peer (injected: time.time)."""
-    first = Attempt(stage.handler(2, 2)._rdzv_impl.rendezvous_barrier)
+    first = stage.meeting(2, 2)
     assert becomes(lambda: stage.document().get("participants") == [0], 10)
     now = time.time
     with mock.patch("time.time", side_effect=lambda: now() + 3600):
-        second = Attempt(stage.handler(2, 2)._rdzv_impl.rendezvous_barrier)
+        second = stage.meeting(2, 2)
         met = first.returned(8) and second.returned(2)
     return Observation(met, f"timeout 20 s, the clock steps: {'both met' if met else first.told()}")
 
@@ -139,14 +136,12 @@ def clock_step(stage: Stage) -> Observation:
 def advertised_address(stage: Stage) -> Observation:
     """etcd advertises an address that cannot be reached from here, and is away for a moment."""
     stage.advertised = "http://127.0.0.1:9"
-    handler = stage.handler(1, 2)
-    handler._rdzv_impl.rendezvous_barrier()
+    handler = stage.member(1, 2)
     stage.server.kill()
     during = Attempt(handler.is_closed)
     assert during.ended(25)
     stage.server.start()
-    after = Attempt(handler.num_nodes_waiting)
-    after.ended(15)
+    after = tried(handler.num_nodes_waiting, 15)
     count = after.value if after.error is None else after.told()
     return Observation(after.error is None, f"etcd is back at the configured address: num_nodes_waiting = {count}")
 
@@ -167,7 +162,7 @@ def contended(stage: Stage) -> Observation:
         number = 0
         while not over.wait(0.03):
             number += 1
-            stage.request("PUT", ACTIVE, f"value={json.dumps({**text, 'number': number})}")
+            stage.raw("PUT", ACTIVE, f"value={json.dumps({**text, 'number': number})}")
 
     busy = Attempt(change)
     try:
@@ -191,7 +186,7 @@ def contended(stage: Stage) -> Observation:
 def missing_key(stage: Stage) -> Observation:
     """The directory of the running version has been removed, and a worker comes."""
     version = stage.handler(1, 2, last_call_timeout=0)._rdzv_impl.rendezvous_barrier()[0]
-    stage.request("DELETE", f"{RUN}/rdzv/v_{version}", recursive=True)
+    stage.raw("DELETE", f"{RUN}/rdzv/v_{version}", recursive=True)
     late = stage.handler(1, 2, endpoint=stage.proxy.endpoint, timeout=4, last_call_timeout=0)
     attempt = Attempt(late._rdzv_impl.rendezvous_barrier)
     assert attempt.ended(12)
@@ -213,7 +208,7 @@ def woken_by_store(stage: Stage) -> Observation:
     version = member._rdzv_impl.rendezvous_barrier()[0]
     store = member._rdzv_impl.setup_kv_store(version)
     store.set("key", "0")
-    Attempt(stage.handler(1, 2, endpoint=stage.proxy.endpoint)._rdzv_impl.rendezvous_barrier)
+    stage.meeting(1, 2, endpoint=stage.proxy.endpoint)
     assert becomes(lambda: bool(member.num_nodes_waiting() == 1), 10)
     assert becomes(lambda: stage.proxy.seen()[-1].form.get("wait") == "true", 5)
     before = len(stage.proxy.seen())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from typing import Any
 
@@ -23,7 +22,7 @@ def run_directory(stage: Stage) -> Observation:
     member = stage.handler(1, 2, run_ttl=2)
     first = member._rdzv_impl.rendezvous_barrier()
     time.sleep(4.5)  # etcd sweeps directories every 0.5 s; upstream's thread would have renewed it four times
-    newcomer = Attempt(stage.handler(1, 2, run_ttl=60)._rdzv_impl.rendezvous_barrier)
+    newcomer = stage.meeting(1, 2, run_ttl=60)
     told = becomes(lambda: bool(member.num_nodes_waiting() > 0), 3)
     newcomer.ended(1)
     if newcomer.value is not None:
@@ -39,11 +38,10 @@ def run_directory(stage: Stage) -> Observation:
 )
 def foreign_run_directory(stage: Stage) -> Observation:
     """The same, but the directory was made by an upstream worker, so that it does expire."""
-    stage.request("PUT", RUN, "dir=true&ttl=6&prevExist=false")  # long enough to meet on a busy machine
+    stage.raw("PUT", RUN, "dir=true&ttl=6&prevExist=false")  # long enough to meet on a busy machine
     member = stage.handler(1, 2, run_ttl=60)
     first = member._rdzv_impl.rendezvous_barrier()
-    gone = becomes(lambda: stage.node(ACTIVE) is None, 12)
-    assert gone
+    assert becomes(lambda: not stage.node(ACTIVE), 12)
     told = member.num_nodes_waiting() > 0
     again = Attempt(member._rdzv_impl.rendezvous_barrier)
     numbered_above = again.returned(8) and int(again.value[0]) > int(first[0])
@@ -59,8 +57,7 @@ def foreign_run_directory(stage: Stage) -> Observation:
 def dead_waiter(stage: Stage) -> Observation:
     """A waiting worker is killed."""
     waiter = stage.participant()
-    member = stage.handler(1, 2, keep_alive_ttl=2)
-    member._rdzv_impl.rendezvous_barrier()
+    member = stage.member(1, 2, keep_alive_ttl=2)
     waiter.order("rendezvous_barrier", stage.direct, 1, 2, keep_alive_ttl=2)
     assert becomes(lambda: bool(member.num_nodes_waiting() == 1), 10)
     waiter.kill()
@@ -79,11 +76,9 @@ def dead_waiter(stage: Stage) -> Observation:
 )
 def spare(stage: Stage) -> Observation:
     """A worker waits for which there is no room; is the healthy member called back to meet again?"""
-    member = stage.handler(1, 1)
-    member._rdzv_impl.rendezvous_barrier()
-    waiting = Attempt(stage.handler(1, 1)._rdzv_impl.rendezvous_barrier)
-    announced = becomes(lambda: stage.document().get("num_workers_waiting") == 1, 10)
-    assert announced
+    member = stage.member(1, 1)
+    waiting = stage.meeting(1, 1)
+    assert becomes(lambda: stage.document().get("num_workers_waiting") == 1, 10)
     assert not waiting.returned(0)
     count = member.num_nodes_waiting()
     return Observation(count == 0, f"all places are taken, one worker waits: num_nodes_waiting = {count}")
@@ -94,10 +89,9 @@ def spare(stage: Stage) -> Observation:
 )
 def closed_mark(stage: Stage) -> Observation:
     """How long a closed run keeps its id from being used again."""
-    handler = stage.handler(1, 1)
-    handler._rdzv_impl.rendezvous_barrier()
+    handler = stage.member(1, 1)
     handler.set_closed()
-    ttl = (stage.node(ACTIVE) or {}).get("ttl")
+    ttl = stage.node(ACTIVE).get("ttl")
     return Observation(ttl is not None, f"the closed mark has {'no TTL' if ttl is None else f'a TTL of {ttl} s'}")
 
 
@@ -116,7 +110,7 @@ def given_up(stage: Stage) -> Observation:
             alone.next_rendezvous()
         finally:
             alone.shutdown()
-    attempts = [Attempt(stage.handler(2, 2)._rdzv_impl.rendezvous_barrier) for _ in range(2)]
+    attempts = [stage.meeting(2, 2) for _ in range(2)]
     met = all(attempt.returned(20) for attempt in attempts)
     return Observation(met, f"of the two that came later, one had {attempts[0].told()}")
 
@@ -136,10 +130,10 @@ def dead_participant(stage: Stage) -> Observation:
     assert becomes(lambda: stage.document().get("participants") == [0], 10)
     early.kill()
     time.sleep(3.5)
-    first = Attempt(stage.handler(2, 2, **ttls)._rdzv_impl.rendezvous_barrier)
+    first = stage.meeting(2, 2, **ttls)
     time.sleep(1)
     ghost = stage.document().get("participants") == [0, 1]
-    second = Attempt(stage.handler(2, 2, **ttls)._rdzv_impl.rendezvous_barrier)
+    second = stage.meeting(2, 2, **ttls)
     met = first.returned(15) and second.returned(5)
     seen = f"{'one live worker froze the version with the dead one; ' if ghost else ''}two met {second.told()}"
     return Observation(met and not ghost and second.seconds < 3, seen)
@@ -173,9 +167,8 @@ def voluntary_restart(stage: Stage) -> Observation:
 )
 def outage(stage: Stage) -> Observation:
     """etcd is killed right after a renewal and comes back before the keep-alive (TTL 5 s) runs out."""
-    member = stage.handler(1, 1, endpoint=stage.proxy.endpoint, keep_alive_ttl=5)
-    member._rdzv_impl.rendezvous_barrier()
-    key = json.loads((stage.node(ACTIVE) or {})["value"])["keep_alives"][0]
+    _member = stage.member(1, 1, endpoint=stage.proxy.endpoint, keep_alive_ttl=5)  # a forgotten one would leave
+    key = stage.document()["keep_alives"][0]
     before = len(stage.proxy.seen())
     stage.proxy.await_seen(
         lambda one: (
@@ -186,9 +179,8 @@ def outage(stage: Stage) -> Observation:
         )
     )
     stage.restart(2.8)
-    here = stage.node(key) is not None
-    assert here
-    lost = becomes(lambda: stage.node(key) is None, 7)
+    assert stage.node(key)
+    lost = becomes(lambda: not stage.node(key), 7)
     again = f"the keep-alive {'is gone 5 s later' if lost else 'is still renewed 7 s later'}"
     return Observation(not lost, f"outage of 3 s survived by the key; {again}")
 
@@ -206,7 +198,7 @@ def superseded(stage: Stage) -> Observation:
     member.order("rendezvous_barrier", stage.direct, 1, 2, keep_alive_ttl=2)
     first = member.answer(10)
     member.pause()
-    newcomer = Attempt(stage.handler(1, 2, keep_alive_ttl=2)._rdzv_impl.rendezvous_barrier)
+    newcomer = stage.meeting(1, 2, keep_alive_ttl=2)
     assert newcomer.returned(10)
     member.resume()
     member.order("num_nodes_waiting")
@@ -241,7 +233,7 @@ def lost_before_bootstrap(stage: Stage) -> Observation:
 @of_legacy("L-X", "if a watch times out in the last call, a lone worker joins twice", "a join takes effect once", 3)
 def last_call(stage: Stage) -> Observation:
     """A worker waits out the last call alone, on an etcd that advertises the very address it was given."""
-    attempt = Attempt(stage.handler(1, 2, endpoint=stage.proxy.endpoint)._rdzv_impl.rendezvous_barrier)
+    attempt = stage.meeting(1, 2, endpoint=stage.proxy.endpoint)
     attempt.ended(14)
     ranks = stage.document().get("participants", [])
     seen = f"one worker, participants {ranks}: {attempt.told()}"
@@ -258,7 +250,7 @@ def late_worker(stage: Stage) -> Observation:
     """With a prefix without slash, a late worker looks whether the members are alive."""
     member = stage.handler(1, 2, etcd_prefix="jobs")
     first = member._rdzv_impl.rendezvous_barrier()
-    late = Attempt(stage.handler(1, 2, etcd_prefix="jobs")._rdzv_impl.rendezvous_barrier)
+    late = stage.meeting(1, 2, etcd_prefix="jobs")
     late.ended(4)
     if late.value is not None:
         return Observation(False, f"version {first[0]} is healthy, yet version {late.value[0]} formed beside it")
@@ -278,7 +270,7 @@ def returning_member(stage: Stage) -> Observation:
     handlers = [stage.handler(2, 3, keep_alive_ttl=2, last_call_timeout=0) for _ in range(2)]
     attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
     assert all(attempt.returned(10) for attempt in attempts)
-    Attempt(stage.handler(2, 3, keep_alive_ttl=2, last_call_timeout=0)._rdzv_impl.rendezvous_barrier)
+    stage.meeting(2, 3, keep_alive_ttl=2, last_call_timeout=0)
     assert becomes(lambda: bool(handlers[1].num_nodes_waiting() == 1), 10)
     Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)
     more = becomes(lambda: bool(handlers[1].num_nodes_waiting() > 1), 1.5)

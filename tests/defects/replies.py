@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import datetime
-
+from rallypoint.defects.backends import backend_of
 from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy, of_store
 from rallypoint.defects.stage import Attempt, Stage, becomes, writes
-from rallypoint.live.proxy import Exchange, Fault, FaultProxy
+from rallypoint.defects.stores import store_of
+from rallypoint.live.proxy import Exchange, Fault, FaultProxy, Predicate
 from rallypoint.model.etcd.participant import READY
 
 SETTLING = 2.0  # seconds for the repetition of a request whose reply was lost
@@ -75,35 +75,28 @@ def lost_counter(stage: Stage) -> Observation:
     return Observation(attempt.returned(10) and _dropped(stage), attempt.told())
 
 
+def _waiters_after(stage: Stage, fault: Fault, picks: Predicate, times: int) -> int:
+    """How many a member counts when one worker waits, whose requests have met a fault so many times."""
+    member, waiter = stage.member(1, 2), stage.handler(1, 2, endpoint=stage.proxy.endpoint)
+    stage.proxy.order(fault, picks, times=times)
+    Attempt(waiter._rdzv_impl.rendezvous_barrier)
+    assert becomes(lambda: sum(one.fault is not None for one in stage.proxy.seen()) == times, 15)
+    becomes(lambda: bool(member.num_nodes_waiting() > 1), SETTLING)
+    return int(member.num_nodes_waiting())
+
+
 @of_legacy("L-M", "a lost reply counts one waiter twice", "a waiter counts once", 4)
 def lost_announcement(stage: Stage) -> Observation:
     """A waiting worker announces itself, and does not get the reply."""
-    member = stage.handler(1, 2)
-    member._rdzv_impl.rendezvous_barrier()
-    waiter = stage.handler(1, 2, endpoint=stage.proxy.endpoint)
-    stage.proxy.order(Fault.DROP_REPLY, writes("active_version", '"num_workers_waiting": 1'))
-    Attempt(waiter._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: _dropped(stage), 10)
-    becomes(lambda: bool(member.num_nodes_waiting() > 1), SETTLING)
-    count = member.num_nodes_waiting()
+    count = _waiters_after(stage, Fault.DROP_REPLY, writes("active_version", '"num_workers_waiting": 1'), 1)
+    assert _dropped(stage)
     return Observation(count == 1, f"one waiter, num_nodes_waiting = {count}")
 
 
 @of_legacy("L-C", "a waiter whose connection is cut is counted again", "a waiter counts once", 5)
 def cut_waiter(stage: Stage) -> Observation:
     """The connection of a waiting worker is cut while it watches, more often than the client itself retries."""
-    member = stage.handler(1, 2)
-    member._rdzv_impl.rendezvous_barrier()
-    waiter = stage.handler(1, 2, endpoint=stage.proxy.endpoint)
-
-    def watches(exchange: Exchange) -> bool:
-        return exchange.form.get("wait") == "true"
-
-    stage.proxy.order(Fault.DROP_REQUEST, watches, times=8)
-    Attempt(waiter._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: sum(one.fault is not None for one in stage.proxy.seen()) == 8, 15)
-    becomes(lambda: bool(member.num_nodes_waiting() > 1), SETTLING)
-    count = member.num_nodes_waiting()
+    count = _waiters_after(stage, Fault.DROP_REQUEST, lambda one: one.form.get("wait") == "true", 8)
     return Observation(count == 1, f"one waiter, 8 cut connections, num_nodes_waiting = {count}")
 
 
@@ -127,7 +120,7 @@ def late_counter(stage: Stage) -> Observation:
 @of_store("S-B", "a lost reply makes add() count twice", "an addition takes effect once", 1, reports=("R28",))
 def lost_addition(stage: Stage) -> Observation:
     """The replies to two additions are lost, the first of which creates the key."""
-    store = stage.side.store.EtcdStore(stage.client(endpoint=stage.proxy.endpoint), "/store")
+    store = store_of(stage, seconds=300, endpoint=stage.proxy.endpoint)
     stage.proxy.order(Fault.DROP_REPLY, times=1)
     first = store.add("n", 1)
     stage.proxy.order(Fault.DROP_REPLY, times=1)
@@ -138,8 +131,7 @@ def lost_addition(stage: Stage) -> Observation:
 @of_etcd_v2("B-A", "a lost reply: set_state denies its own write", "an own write that is seen again is a success", 1)
 def lost_state(stage: Stage) -> Observation:
     """The reply to a write of the state is lost."""
-    client = stage.client(endpoint=stage.proxy.endpoint)
-    backend = stage.side.backend.EtcdRendezvousBackend(client, "job", "/state")
+    backend = backend_of(stage, endpoint=stage.proxy.endpoint)
     _, token, _ = backend.set_state(b"one")
     stage.proxy.order(Fault.DROP_REPLY)
     state, _, was_set = backend.set_state(b"two", token)
@@ -155,9 +147,7 @@ def lost_state(stage: Stage) -> Observation:
 )
 def late_key(stage: Stage) -> Observation:
     """The first key of a store is set between a reader's look and its watch."""
-    limit = datetime.timedelta(seconds=3)
-    reader = stage.side.store.EtcdStore(stage.client(endpoint=stage.proxy.endpoint), "/store", limit)
-    writer = stage.side.store.EtcdStore(stage.client(), "/store", limit)
+    reader, writer = store_of(stage, seconds=3, endpoint=stage.proxy.endpoint), store_of(stage, seconds=3)
     seen = len(stage.proxy.seen())
     stage.proxy.order(Fault.DELAY_REPLY, lambda one: one.method == "GET" and bool(one.key), seconds=0.7)
     attempt = Attempt(lambda: reader.get("k"))

@@ -7,9 +7,7 @@ live here: processes and bounds. Must not live here: scenarios, and what their o
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -18,7 +16,7 @@ import tempfile
 import time
 from dataclasses import astuple, dataclass
 from multiprocessing.connection import Connection, wait
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 from rallypoint.defects.record import C10D, Defect, Observation
 from rallypoint.defects.scenarios import DEFECTS
@@ -49,49 +47,39 @@ class Runner:
 
     def __init__(self) -> None:
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  (closed by ``close``)
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", __name__],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=self._log,
-            env={**os.environ, **ENVIRONMENT},
-        )
+        self._line, theirs = FORK.Pipe()
+        with theirs:
+            command, log = [sys.executable, "-m", __name__], self._log
+            self._process = subprocess.Popen(
+                command, stdin=theirs.fileno(), stdout=log, stderr=log, env=os.environ | ENVIRONMENT
+            )
         try:
-            self._line(READY)
+            self._report(READY)
         except UnusableError:
             self.close()
             raise
 
     def run(self, defect_id: str, side: str, bound: float) -> Outcome:
         """Play one scenario, for ``bound`` seconds at most."""
-        assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps([defect_id, side, bound]).encode() + b"\n")
-        self._process.stdin.flush()
-        return Outcome(*self._line(bound + MARGIN))
+        self._line.send((defect_id, side, bound))
+        return Outcome(*self._report(bound + MARGIN))
 
-    def _line(self, seconds: float) -> Any:
-        """The next report (whole lines only are written)."""
-        assert self._process.stdout is not None
-        if select.select([self._process.stdout], [], [], seconds)[0]:
-            line = self._process.stdout.readline()
-            if line:
-                return json.loads(line)
+    def _report(self, seconds: float) -> Any:
+        with contextlib.suppress(EOFError, OSError):
+            if self._line.poll(seconds):
+                return self._line.recv()
         self._log.seek(0)
         tail = self._log.read()[-500:].decode(errors="replace").strip()
         raise UnusableError("the scenarios' process gave no answer", tail or f"{seconds} s", "see its output")
 
     def close(self) -> None:
         """End the process and what it runs."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        with contextlib.suppress(OSError):
-            self._process.stdin.close()
-        try:
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            self._line.send(None)  # to close it would tell nothing while another thread waits there
             self._process.wait(MARGIN)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._process.stdout.close()
+        self._process.kill()
+        self._process.wait()
+        self._line.close()
         self._log.close()
 
     def __enter__(self) -> Self:
@@ -122,8 +110,8 @@ def _child(defect: Defect, side: str, place: str, report: Connection) -> None:
         report.send((None, f"{type(error).__name__}: {last[:200]}", True))
 
 
-def _play(defect_id: str, side: str, bound: float, orders: IO[bytes]) -> Outcome:
-    """Fork, wait, sweep. No order is due meanwhile: if one can be read, they have been closed."""
+def _play(defect_id: str, side: str, bound: float, orders: Connection) -> Outcome:
+    """Fork, wait, sweep. No order is due meanwhile: if one can be read, it is the end."""
     started = time.monotonic()
     reading, writing = FORK.Pipe()
     place = tempfile.mkdtemp(prefix="rallypoint-defect-")
@@ -151,18 +139,16 @@ def _emptied(place: str) -> None:
 
 
 def serve() -> None:
-    """Play what is ordered on stdin until it is closed."""
+    """Play what is ordered on stdin, which is a socket, until None comes or it is closed."""
     import torch.distributed.run  # noqa: F401  (this and what follows: once for all children)
     from rallypoint.impl import dynamic_rendezvous, etcd_rendezvous, etcd_rendezvous_backend  # noqa: F401
     from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs  # noqa: F401
 
-    orders = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115
-    reports = os.dup(1)
-    os.dup2(2, 1)  # what scenarios print is no report
-    os.write(reports, b"[]\n")
-    while line := orders.readline():
-        defect_id, side, bound = json.loads(line)
-        os.write(reports, json.dumps(astuple(_play(defect_id, side, bound, orders))).encode() + b"\n")
+    with Connection(os.dup(0)) as line, contextlib.suppress(EOFError, ConnectionError):
+        line.send(())
+        while order := line.recv():
+            defect_id, side, bound = order
+            line.send(astuple(_play(defect_id, side, bound, line)))
 
 
 if __name__ == "__main__":

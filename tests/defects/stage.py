@@ -13,13 +13,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import cached_property
-from http.client import HTTPConnection
 from multiprocessing.connection import Connection
 from typing import Any
 from urllib.parse import quote
 
+from rallypoint.impl.connections import Connections
+from rallypoint.impl.etcd_http import FORM
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
 from rallypoint.live.proxy import Exchange, FaultProxy, Predicate
 from rallypoint.live.torchrun_agents import FORK
@@ -47,24 +48,12 @@ class Side:
         self.name = name
         self.is_upstream = name == UPSTREAM
 
-    def _module(self, name: str) -> Any:
-        return importlib.import_module(f"{PACKAGES[self.name]}.{name}")
-
     @property
     def rendezvous(self) -> Any:
-        return self._module("etcd_rendezvous")
+        return self.module("etcd_rendezvous")
 
-    @property
-    def backend(self) -> Any:
-        return self._module("etcd_rendezvous_backend")
-
-    @property
-    def store(self) -> Any:
-        return self._module("etcd_store")
-
-    @property
-    def server(self) -> Any:
-        return self._module("etcd_server")
+    def module(self, name: str) -> Any:
+        return importlib.import_module(f"{PACKAGES[self.name]}.{name}")
 
     def handler(self, endpoint: str, min_nodes: int, max_nodes: int, **options: Any) -> Any:
         """A handler for the run "job", made as torch makes it. TTLs that are not scaled here stay at their defaults."""
@@ -121,6 +110,11 @@ class Attempt:
         """The call is over and raised nothing."""
         return self.ended(seconds) and self.error is None
 
+    @property
+    def result(self) -> Any:
+        """The value, or the name of the error."""
+        return self.value if self.error is None else type(self.error).__name__
+
     def told(self) -> str:
         """How it went, in a few words."""
         if not self._ended.is_set():
@@ -129,6 +123,13 @@ class Attempt:
             words = " ".join(str(self.error).split())[:80]
             return f"{type(self.error).__name__} after {self.seconds:.1f} s{': ' + words if words else ''}"
         return f"{self.value!r} after {self.seconds:.1f} s"
+
+
+def tried(call: Callable[[], Any], seconds: float) -> Attempt:
+    """The call when it is over, or after so many seconds."""
+    attempt = Attempt(call)
+    attempt.ended(seconds)
+    return attempt
 
 
 def writes(key: str, *texts: str) -> Predicate:
@@ -225,6 +226,16 @@ class Stage(ExitStack):
     def handler(self, min_nodes: int, max_nodes: int, *, endpoint: str = "", **options: Any) -> Any:
         return self.side.handler(endpoint or self.direct, min_nodes, max_nodes, **options)
 
+    def member(self, *nodes: int, **options: Any) -> Any:
+        """A handler that has met alone."""
+        handler = self.handler(*nodes, **options)
+        handler._rdzv_impl.rendezvous_barrier()
+        return handler
+
+    def meeting(self, *nodes: int, **options: Any) -> Attempt:
+        """A new worker on its way to meet."""
+        return Attempt(self.handler(*nodes, **options)._rdzv_impl.rendezvous_barrier)
+
     def client(self, *, endpoint: str = "", read_timeout: float = 10) -> Any:
         """A python-etcd client as the constructors of both sides take it."""
         import etcd
@@ -232,29 +243,19 @@ class Stage(ExitStack):
         host, port = (endpoint or self.direct).split(":")
         return etcd.Client(host, int(port), read_timeout=read_timeout, allow_reconnect=True)
 
-    def request(self, method: str, key: str, form: str = "", *, recursive: bool = False) -> dict[str, Any]:
-        """One request of the harness itself, straight to etcd; the decoded reply."""
-        return dict(json.loads(self.raw(method, key, form, recursive=recursive)))
-
     def raw(self, method: str, key: str, form: str = "", *, recursive: bool = False) -> bytes:
-        connection = HTTPConnection("127.0.0.1", self.server.get_port(), timeout=5)
-        try:
-            headers = {"Content-Type": "application/x-www-form-urlencoded"}
-            path = f"/v2/keys{quote(key)}{'?recursive=true' if recursive else ''}"
-            connection.request(method, path, form, headers)
-            return connection.getresponse().read()
-        finally:
-            connection.close()
+        """One request of the harness itself, straight to etcd."""
+        path = f"/v2/keys{quote(key)}{'?recursive=true' if recursive else ''}"
+        with closing(Connections("127.0.0.1", self.server.get_port(), None)) as etcd:
+            return etcd.ask(method, path, FORM, form.encode(), time.monotonic() + 5).content
 
-    def node(self, key: str) -> dict[str, Any] | None:
-        """The key as etcd shows it, None if it is absent."""
-        found: dict[str, Any] | None = self.request("GET", key).get("node")
-        return found
+    def node(self, key: str) -> dict[str, Any]:
+        """The key as etcd shows it; {} if it is absent."""
+        return dict(json.loads(self.raw("GET", key)).get("node", {}))
 
     def document(self) -> dict[str, Any]:
         """The shared document; {} if there is none."""
-        node = self.node(ACTIVE)
-        return dict(json.loads(node["value"])) if node else {}
+        return dict(json.loads(self.node(ACTIVE).get("value", "{}")))
 
     def restart(self, away: float) -> None:
         """etcd killed, and back on its data after so many seconds."""

@@ -8,18 +8,22 @@ from collections.abc import Callable
 from typing import Any
 
 from rallypoint.defects.record import Observation, of_store
-from rallypoint.defects.stage import Attempt, Stage, parameters
+from rallypoint.defects.stage import Attempt, Stage, parameters, tried
 
 
-def _store(stage: Stage, prefix: str = "/store", seconds: float = 2, **client: Any) -> Any:
+def store_of(stage: Stage, prefix: str = "/store", seconds: float = 2, **client: Any) -> Any:
     limit = datetime.timedelta(seconds=seconds)
-    return stage.side.store.EtcdStore(stage.client(**client), prefix, limit)
+    return stage.side.module("etcd_store").EtcdStore(stage.client(**client), prefix, limit)
+
+
+def _set_and_get(store: Any, key: str | bytes) -> Attempt:
+    return tried(lambda: store.set(key, b"v") or store.get(key), 5)
 
 
 @of_store("S-A", "with a prefix without leading slash nothing is found again", "documented examples run", 1)
 def plain_prefix(stage: Stage) -> Observation:
     """A prefix without leading slash."""
-    store = _store(stage, "jobs/store")
+    store = store_of(stage, "jobs/store")
     store.set("k", "v")
     there = store.check(["k"])
     return Observation(there, f"set, then check: {there}")
@@ -28,30 +32,19 @@ def plain_prefix(stage: Stage) -> Observation:
 @of_store("S-F", "keys whose base64 holds a slash are lost, or cannot be set", "each key is a key of its own", 2)
 def slash_in_base64(stage: Stage) -> Observation:
     """Keys whose base64 holds a slash."""
-    store = _store(stage, seconds=1)
-    seen = []
-    for key in (b"ab?", b"\xff\xff\xff"):
-        attempt = Attempt(lambda key=key: (store.set(key, b"v"), store.get(key))[1])  # type: ignore[misc]
-        attempt.ended(5)
-        seen.append((key, attempt))
-    ok = all(attempt.value == b"v" for _, attempt in seen)
-    return Observation(
-        ok,
-        "set and get of "
-        + ", ".join(
-            f"{key!r}: {attempt.value if attempt.error is None else type(attempt.error).__name__}"
-            for key, attempt in seen
-        ),
-    )
+    store = store_of(stage, seconds=1)
+    got = {key: _set_and_get(store, key).result for key in (b"ab?", b"\xff\xff\xff")}
+    seen = ", ".join(f"{key!r}: {result}" for key, result in got.items())
+    return Observation(set(got.values()) == {b"v"}, f"set and get of {seen}")
 
 
 @of_store("S-I", "each get reads the whole directory", "a get reads its key", 3, reports=("R26", "R27"))
 def cost_of_get(stage: Stage) -> Observation:
     """What one get reads from a store of 300 keys of 1 kB."""
-    writer = _store(stage, seconds=30)
+    writer = store_of(stage, seconds=30)
     for number in range(300):
         writer.set(f"k{number}", b"x" * 1000)
-    reader = _store(stage, endpoint=stage.proxy.endpoint)
+    reader = store_of(stage, endpoint=stage.proxy.endpoint)
     before = len(stage.proxy.seen())
     assert len(reader.get("k7")) == 1000
     reads = [one.key for one in stage.proxy.seen()[before:] if one.key]
@@ -64,14 +57,7 @@ def prefix_store(stage: Stage) -> Observation:
     """An EtcdStore that only a PrefixStore refers to."""
     from torch.distributed.distributed_c10d import PrefixStore
 
-    store = PrefixStore("p", _store(stage))
-
-    def set_and_get() -> Any:
-        store.set("k", "v")
-        return store.get("k")
-
-    attempt = Attempt(set_and_get)
-    attempt.ended(5)
+    attempt = _set_and_get(PrefixStore("p", store_of(stage)), "k")
     return Observation(attempt.value == b"v", f"set and get through PrefixStore: {attempt.told()}")
 
 
@@ -80,14 +66,11 @@ def hung_server(stage: Stage) -> Observation:
     """etcd is stopped (SIGSTOP) under a store with a timeout of 1 s."""
     import torch.distributed as dist
 
-    store = _store(stage, seconds=1, read_timeout=2)
+    store = store_of(stage, seconds=1, read_timeout=2)
     store.set("k", "v")
     stage.server.pause()
-    try:
-        attempt = Attempt(lambda: store.get("k"))
-        assert attempt.ended(20)
-    finally:
-        stage.server.resume()
+    attempt = Attempt(lambda: store.get("k"))
+    assert attempt.ended(20)
     ok = attempt.seconds < 2.5 and isinstance(attempt.error, dist.DistStoreError)
     return Observation(ok, f"timeout 1 s: {type(attempt.error).__name__} after {attempt.seconds:.1f} s")
 
@@ -95,7 +78,7 @@ def hung_server(stage: Stage) -> Observation:
 @of_store("S-M", "half of Store's methods are missing", "the whole interface", 1)
 def whole_interface(stage: Stage) -> Observation:
     """The methods that other stores have."""
-    store = _store(stage)
+    store = store_of(stage)
     store.set("a", "1")
     calls: dict[str, Callable[[], Any]] = {
         "compare_set": lambda: store.compare_set("a", "1", "2"),
@@ -105,12 +88,7 @@ def whole_interface(stage: Stage) -> Observation:
         "delete_key": lambda: store.delete_key("a"),
         "queue_push": lambda: store.queue_push("q", "1"),
     }
-    missing = []
-    for name, call in calls.items():
-        try:
-            call()
-        except (RuntimeError, NotImplementedError, AttributeError):
-            missing.append(name)
+    missing = [name for name, call in calls.items() if not Attempt(call).returned(5)]
     return Observation(not missing, f"missing: {', '.join(missing)}" if missing else "all of them work")
 
 
@@ -124,7 +102,7 @@ def kinds_of_text(stage: Stage) -> Observation:
     class Data(bytes):
         __slots__ = ()
 
-    store, refused = _store(stage), []
+    store, refused = store_of(stage), []
     for text in (Name("a"), Data(b"b"), bytearray(b"c")):
         try:
             store.set(text, text)
@@ -143,12 +121,12 @@ def old_run(stage: Stage) -> Observation:
     from torch.distributed.distributed_c10d import PrefixStore
 
     asked = parameters("etcd-v2", stage.direct, read_timeout=10)
-    backend, whole = stage.side.backend.create_backend(asked)
+    backend, whole = stage.side.module("etcd_rendezvous_backend").create_backend(asked)
     backend.set_state(b"round 0 of the first run")
     PrefixStore("torch.rendezvous.job.0", whole).set("MASTER_ADDR", "192.0.2.1")
     stage.raw("DELETE", "/torch/elastic/rendezvous/job")
     time.sleep(0.05)
-    backend, again = stage.side.backend.create_backend(asked)
+    backend, again = stage.side.module("etcd_rendezvous_backend").create_backend(asked)
     backend.set_state(b"round 0 of the second run")
     stale = PrefixStore("torch.rendezvous.job.0", again).check(["MASTER_ADDR"])
     return Observation(not stale, f"the second run finds the first one's MASTER_ADDR: {stale}")
