@@ -5,22 +5,30 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-import weakref
-from http.client import HTTPConnection, HTTPException
 from typing import TYPE_CHECKING
 
 from rallypoint.impl.etcd_http import bracketed
-from rallypoint.impl.etcd_process import Supervised, await_ready
-from rallypoint.impl.etcd_server import (
-    EtcdStartTimeout,
-    etcd_command,
-    find_free_port,
-    temporary_directory,
-)
+from rallypoint.impl.etcd_process import page
+from rallypoint.impl.etcd_server import EtcdServer, EtcdStartTimeout, etcd_command, find_free_port
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+
+class _Member(EtcdServer):
+    """A server on given ports, which is started in two steps: it serves only when a majority runs."""
+
+    def __init__(self, name: str, ports: tuple[str, int, int], cluster: str, enable_v2: bool) -> None:
+        super().__init__()
+        self._address, self._port, self._peer_port = ports
+        self._command = etcd_command(name, f"{self._temporary}/0", ports, cluster, enable_v2=enable_v2, durable=False)
+
+    def launch(self) -> None:
+        self._launch(self._command, [self._port, self._peer_port])
+
+    def await_serving(self, deadline: float) -> None:
+        self._await(self._port, deadline)
 
 
 class EtcdCluster:
@@ -38,67 +46,48 @@ class EtcdCluster:
             address = sockets[0].getsockname()[0]
             ports = [sock.getsockname()[1] for sock in sockets]
         clients, peers = ports[:size], ports[size:]
-        self._ports = [[(address, client), (address, peer)] for client, peer in zip(clients, peers, strict=True)]
         host = bracketed(address)
         cluster = ",".join(f"member{i}=http://{host}:{peer}" for i, peer in enumerate(peers))
         self.endpoints: tuple[tuple[str, int], ...] = tuple((address, port) for port in clients)
-        self._directories = [temporary_directory() for _ in range(size)]
-        self._commands = [
-            etcd_command(
-                f"member{i}",
-                f"{directory}/0",
-                (address, clients[i], peers[i]),
-                cluster,
-                enable_v2=enable_v2,
-                durable=False,
-            )
-            for i, directory in enumerate(self._directories)
+        self._members = [
+            _Member(f"member{i}", (address, clients[i], peers[i]), cluster, enable_v2) for i in range(size)
         ]
-        self._members: list[Supervised | None] = [None] * size
         self._pid = os.getpid()
-        weakref.finalize(self, _Closer(self._members))
 
     def start(self, timeout: float = 60) -> None:
         """Start all members and wait until they serve. Raises as ``EtcdServer.start``, and in a fork."""
-        deadline = time.monotonic() + timeout
         try:
-            for number in range(len(self._members)):
-                self._launch(number)
-            for number in range(len(self._members)):
-                self._await(number, deadline)
+            self._start(self._members, timeout)
         except UnusableError:
             self.stop()
             raise
 
     def kill(self, number: int) -> None:
         """SIGKILL one member; its data stays."""
-        self._member(number).kill()
+        self._members[number].kill()
 
     def restart(self, number: int, timeout: float = 60) -> None:
         """Start a killed member again on its data and wait until it serves (which needs a majority)."""
-        self._launch(number)
-        self._await(number, time.monotonic() + timeout)
+        self._start([self._members[number]], timeout)
 
     def pid(self, number: int) -> int:
         """The process id of a running member."""
-        pid = self._member(number).pid
-        if pid is None or self._member(number).ended() is not None:
-            raise UnusableError("this member does not run", f"member {number}", "restart it")
-        return pid
+        return self._members[number].pid
 
     def leader(self, timeout: float = 10) -> int:
         """The number of the member that leads, as it says itself. Raises EtcdStartTimeout if there is none in time."""
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            for number, member in enumerate(self._members):
-                if member is not None and member.ended(0.02) is None and self._leads(number):
+            for number, (host, port) in enumerate(self.endpoints):
+                if b"\netcd_server_is_leader 1\n" in page(host, port, "/metrics", 1):
                     return number
+            time.sleep(0.05)
         raise EtcdStartTimeout("the cluster has no leader", str(self.endpoints), "keep a majority of members running")
 
     def stop(self) -> None:
         """End all members and remove their data. A second call does nothing. In a fork the members go on."""
-        _Closer(self._members)()
-        self._members[:] = [None] * len(self._members)
+        for member in self._members:
+            member.stop()
 
     def __enter__(self) -> Self:
         self.start()
@@ -107,45 +96,11 @@ class EtcdCluster:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _member(self, number: int) -> Supervised:
-        member = self._members[number]
-        if member is None:
-            raise UnusableError("this member does not run", f"member {number}", "start the cluster first")
-        return member
-
-    def _launch(self, number: int) -> None:
+    def _start(self, members: list[_Member], timeout: float) -> None:
         if self._pid != os.getpid():
-            raise UnusableError("this cluster is the parent's", f"member {number}", "make an EtcdCluster in the fork")
-        before = self._members[number]
-        self._members[number] = Supervised(
-            self._commands[number], directory=self._directories[number], ports=self._ports[number]
-        )
-        if before is not None:
-            before.release()
-
-    def _await(self, number: int, deadline: float) -> None:
-        host, port = self.endpoints[number]
-        if not await_ready(self._member(number), host, port, deadline):
-            raise EtcdStartTimeout("a member was not ready in time", f"{bracketed(host)}:{port}", "allow more time")
-
-    def _leads(self, number: int) -> bool:
-        connection = HTTPConnection(*self.endpoints[number], timeout=1)
-        try:
-            connection.request("GET", "/metrics")
-            return b"\netcd_server_is_leader 1\n" in connection.getresponse().read()
-        except (OSError, HTTPException):
-            return False
-        finally:
-            connection.close()
-
-
-class _Closer:
-    """Ends the members of a list; knows the list and not the cluster, so that the cluster can be collected."""
-
-    def __init__(self, members: list[Supervised | None]) -> None:
-        self._members = members
-
-    def __call__(self) -> None:
-        for member in self._members:
-            if member is not None:
-                member.close()
+            raise UnusableError("this cluster is the parent's", str(self.endpoints), "make an EtcdCluster in the fork")
+        deadline = time.monotonic() + timeout
+        for member in members:
+            member.launch()
+        for member in members:
+            member.await_serving(deadline)

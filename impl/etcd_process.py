@@ -14,10 +14,10 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import IO
 
+from rallypoint.impl.connections import Connections
 from rallypoint.impl.etcd_http import bracketed
 from rallypoint.model.errors import UnusableError
 
@@ -59,6 +59,7 @@ class Supervised:
         with contextlib.ExitStack() as reserved:
             self._reaper = subprocess.Popen(
                 [*head, "tail" if keep_tail else "inherit", *command],
+                bufsize=0,  # what is not read yet is in the pipe, where select sees it
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL if keep_tail else stderr,
@@ -67,27 +68,24 @@ class Supervised:
                 start_new_session=True,  # Ctrl-C is for the creator to handle
                 pass_fds=[sock.fileno() for sock in map(reserved.enter_context, _reserved(ports))],
             )
+        assert self._reaper.stdin is not None
+        assert self._reaper.stdout is not None
+        self._orders, self._reports = self._reaper.stdin, self._reaper.stdout
         self._creator = os.getpid()
         self._directory = directory
         self._lock = threading.Lock()
-        self._unread = b""
         self._end: End | None = None
         self.pid: int | None = None
-        with self._lock:
-            self._read(time.monotonic() + PATIENCE, until_started=True)
-
-    @property
-    def stderr(self) -> IO[bytes] | None:
-        """The reading end, when ``stderr`` was PIPE."""
-        return self._reaper.stderr
+        self._hear(PATIENCE)
 
     def ended(self, timeout: float = 0.0) -> End | None:
         """How it ended, waiting at most ``timeout`` seconds; None while it runs."""
         if self.in_fork():
             return self._end  # what the reaper reports is for the creator to read
+        deadline = time.monotonic() + timeout
         with self._lock:
-            if self._end is None:
-                self._read(time.monotonic() + timeout, until_started=False)
+            while self._end is None and self._hear(deadline - time.monotonic()):
+                pass
             return self._end
 
     def kill(self) -> None:
@@ -115,9 +113,8 @@ class Supervised:
         return os.getpid() != self._creator
 
     def _order(self, order: bytes) -> None:
-        if self._reaper.stdin is not None and not self._reaper.stdin.closed:
-            with contextlib.suppress(OSError):
-                os.write(self._reaper.stdin.fileno(), order)
+        with contextlib.suppress(OSError, ValueError):  # the reaper has ended; the pipe is closed
+            self._orders.write(order)
 
     def _finish(self, order: bytes) -> None:
         self._order(order)
@@ -127,29 +124,21 @@ class Supervised:
             self._reaper.kill()  # its program dies with it
             self._reaper.wait()
         self.ended()
-        for pipe in (self._reaper.stdin, self._reaper.stdout):
-            if pipe is not None:
-                with contextlib.suppress(OSError):
-                    pipe.close()
+        self._orders.close()
+        self._reports.close()
 
-    def _read(self, deadline: float, *, until_started: bool) -> None:
-        """Take the reaper's reports until the program ended (or started), or the deadline."""
-        pipe = self._reaper.stdout
-        assert pipe is not None
-        while self._end is None and not (until_started and self.pid is not None):
-            if pipe.closed or not select.select([pipe], [], [], max(0.0, deadline - time.monotonic()))[0]:
-                return
-            data = os.read(pipe.fileno(), 65536)
-            if not data:
-                self._end = End(None, "the process that supervised it was ended")
-                return
-            *lines, self._unread = (self._unread + data).split(b"\n")
-            for line in lines:
-                report = json.loads(line)
-                if "pid" in report:
-                    self.pid = int(report["pid"])
-                else:
-                    self._end = End(report["code"], report["tail"])
+    def _hear(self, seconds: float) -> bool:
+        """Take the reaper's next report, which it writes at once. False: there is none in time."""
+        if self._reports.closed or not select.select([self._reports], [], [], max(0.0, seconds))[0]:
+            return False
+        line = self._reports.readline()
+        if not line.endswith(b"\n"):
+            self._end = End(None, "the process that supervised it was ended")
+        elif "pid" in (report := json.loads(line)):
+            self.pid = report["pid"]
+        else:
+            self._end = End(**report)
+        return True
 
 
 def _reserved(ports: Iterable[tuple[str, int]]) -> Iterator[socket.socket]:
@@ -179,14 +168,14 @@ def await_ready(process: Supervised, host: str, port: int, deadline: float) -> b
 
 def is_healthy(host: str, port: int, timeout: float) -> bool:
     """Does an etcd answer on this (plain HTTP) address, and does it know a leader?"""
-    connection = HTTPConnection(host, port, timeout=timeout)
-    try:
-        connection.request("GET", "/health")
-        return b'"true"' in connection.getresponse().read()
-    except (OSError, HTTPException):
-        return False
-    finally:
-        connection.close()
+    return b'"true"' in page(host, port, "/health", timeout)
+
+
+def page(host: str, port: int, path: str, timeout: float) -> bytes:
+    """What a server shows there; nothing if it does not answer."""
+    with contextlib.suppress(OSError), contextlib.closing(Connections(host, port, None)) as server:
+        return server.ask("GET", path, {}, b"", time.monotonic() + timeout).content
+    return b""
 
 
 def start_failure(end: End, where: str) -> UnusableError:

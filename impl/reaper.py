@@ -49,49 +49,41 @@ class Program:
     """The program that is looked after, and the end of its output."""
 
     def __init__(self, command: list[str], *, keep_tail: bool) -> None:
-        output = subprocess.PIPE if keep_tail else 2
         self.process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
+            stdout=subprocess.PIPE if keep_tail else 2,
+            stderr=subprocess.STDOUT,
             preexec_fn=_prepare,  # noqa: PLW1509  (this process has one thread)
         )
-        pipes = [pipe.fileno() for pipe in (self.process.stdout, self.process.stderr) if pipe]
-        for pipe in pipes:
-            os.set_blocking(pipe, False)
-        self.pipes = pipes
+        self.pipes = [self.process.stdout.fileno()] if self.process.stdout else []
         self.tail = b""
         self.reported = False
 
-    def read(self, pipe: int) -> None:
-        """Take what is there: an unread pipe would stop the program."""
-        with contextlib.suppress(BlockingIOError):
+    def look(self) -> None:
+        """Take what it has printed, as an unread pipe would stop it, and report its end once."""
+        ended = self.process.poll() is not None
+        for pipe in select.select(self.pipes, [], [], 0)[0]:
             data = os.read(pipe, 65536)
             self.tail = (self.tail + data)[-TAIL:]
             if not data:
                 self.pipes.remove(pipe)
-
-    def look(self) -> None:
-        """Report the end once."""
-        if not self.reported and self.process.poll() is not None:
-            for pipe in list(self.pipes):
-                self.read(pipe)
+        if ended and not self.reported:
             self.reported = True
             _report(code=self.process.returncode, tail=self.tail.decode(errors="replace"))
 
     def end(self, patience: float) -> None:
         """SIGTERM (a stopped program is woken up for it), then SIGKILL."""
-        if self.process.poll() is None and patience > 0:
+        if patience > 0:
             self.process.terminate()
             self.process.send_signal(signal.SIGCONT)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(patience)
-        if self.process.poll() is None:
-            self.process.kill()
+        self.process.kill()
         self.process.wait()
         with contextlib.suppress(ProcessLookupError):  # what it started, and left
             os.killpg(self.process.pid, signal.SIGKILL)
+        self.look()
 
 
 def _wake_on_signals() -> int:
@@ -99,8 +91,7 @@ def _wake_on_signals() -> int:
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     signal.set_wakeup_fd(writing)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
     return reading
 
@@ -109,18 +100,14 @@ def _supervise(program: Program, creator: int, wake: int) -> bool:
     """Until told to end. True: the directory stays."""
     while os.getppid() == creator:
         readable = select.select([0, wake, *program.pipes], [], [], LOOK_AROUND / 1000)[0]
-        for pipe in [pipe for pipe in program.pipes if pipe in readable]:
-            program.read(pipe)
         if wake in readable and set(os.read(wake, 64)) - {signal.SIGCHLD}:
             return False
         program.look()
         if 0 in readable:
             order = os.read(0, 1)
-            if order == b"K":
-                program.end(0)
-                program.look()
-            else:
+            if order != b"K":
                 return order == b"R"
+            program.end(0)
     return False
 
 
@@ -139,7 +126,6 @@ def main(arguments: list[str]) -> int:
         _report(pid=program.process.pid)
         stays = _supervise(program, creator, wake)
         program.end(patience)
-        program.look()
     finally:
         if directory and not stays:
             shutil.rmtree(directory, ignore_errors=True)

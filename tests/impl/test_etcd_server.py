@@ -441,7 +441,7 @@ def test_extra_arguments_and_no_v2() -> None:
 
 def test_a_cluster_survives_its_leader() -> None:
     with EtcdCluster() as cluster:
-        directories = list(cluster._directories)
+        directories = [member._temporary for member in cluster._members]
         leader = cluster.leader()
         pid = cluster.pid(leader)
         cluster.kill(leader)
@@ -463,7 +463,7 @@ def test_a_cluster_that_cannot_start_leaves_nothing(tmp_path: Path, monkeypatch:
     cluster = EtcdCluster()
     with pytest.raises(UnusableError, match="exit code 4"):
         cluster.start()
-    assert not any(os.path.exists(directory) for directory in cluster._directories)
+    assert not any(os.path.exists(member._temporary) for member in cluster._members)
 
 
 def test_etcd_says_why_it_does_not_start() -> None:
