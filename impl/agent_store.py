@@ -22,7 +22,7 @@ class AgentStore:
     """
 
     def __init__(self, endpoint: tuple[str, int], local_addr: str | None, *, serves: bool) -> None:
-        self._host = local_addr or _unnamed(*endpoint) or socket.getfqdn()
+        self._host = local_addr or _own_name(*endpoint)
         self._serves = serves
         self._server: TCPStore | None = None
 
@@ -44,14 +44,15 @@ class AgentStore:
         self._server = None
 
 
-def _unnamed(host: str, port: int) -> str | None:
-    """The address by which this host reaches another, if its own name leads nowhere (R53); None: the name will do."""
+def _own_name(host: str, port: int) -> str:
+    """This host's name; if that leads nowhere (R53), the address by which it reaches another host."""
+    name = socket.getfqdn()
     with contextlib.suppress(OSError):
-        socket.getaddrinfo(socket.getfqdn(), None)
-        return None
+        socket.getaddrinfo(name, None)
+        return name
     with contextlib.suppress(OSError):
         family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
             probe.connect(address)  # sends nothing
             return str(probe.getsockname()[0])
-    return None
+    return name

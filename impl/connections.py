@@ -13,7 +13,6 @@ import os
 import select
 import socket
 import ssl
-import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -62,19 +61,14 @@ class Connections:
         self._address = (host, port)
         self._name = f"[{host}]" if ":" in host else host
         self._tls = tls
-        self._open()
-
-    def _open(self) -> None:
-        self._idle: list[socket.socket] = []
-        self._lock = threading.Lock()
-        self._pid = os.getpid()
+        self._idle: list[tuple[int, socket.socket]] = []
+        """Each with its process: a fork that used its parent's connection would read the parent's replies."""
 
     def close(self) -> None:
         """Close all idle connections. The object stays usable."""
-        self._disown()
-        with self._lock:
-            while self._idle:
-                self._idle.pop().close()
+        with suppress(IndexError):
+            while True:
+                self._idle.pop()[1].close()
 
     def ask(
         self,
@@ -88,20 +82,16 @@ class Connections:
         """One request and its reply. ``on_head`` gets the reply's headers before there is content; it may raise."""
         line = self._take(deadline)
         try:
-            _send(line, self._request(method, path, headers, body, "1.1"), deadline)
-            incoming = _Incoming(line, deadline)
-            incoming.read_head()
+            incoming = _ask(line, self._request(method, path, headers, body, "1.1"), deadline)
             if on_head is not None:
                 on_head(incoming.headers)
             reply = incoming.whole()
         except BaseException:
             line.close()
             raise
-        with self._lock:
-            kept = incoming.stays_open and len(self._idle) < IDLE
-            if kept:
-                self._idle.append(line)
-        if not kept:
+        if incoming.stays_open and len(self._idle) < IDLE:
+            self._idle.append((os.getpid(), line))
+        else:
             line.close()
         return reply
 
@@ -110,9 +100,7 @@ class Connections:
         line = self._connect(deadline)
         try:
             # In HTTP/1.0 the content is what comes until the connection ends: there is no other framing to wait for.
-            _send(line, self._request("POST", path, headers, body, "1.0"), deadline)
-            incoming = _Incoming(line, deadline)
-            incoming.read_head()
+            incoming = _ask(line, self._request("POST", path, headers, body, "1.0"), deadline)
             if incoming.status == OK:
                 return Stream(line, incoming.begun())
             reply = incoming.whole()
@@ -127,25 +115,14 @@ class Connections:
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
         return f"{method} {path} HTTP/{version}\r\n{lines}\r\n".encode("latin-1") + body
 
-    def _disown(self) -> None:
-        """Whoever used the parent's connections would read the parent's replies, and the parent the fork's."""
-        if self._pid != os.getpid():
-            inherited = self._idle
-            self._open()
-            for line in inherited:
-                line.close()
-
     def _take(self, deadline: float) -> socket.socket:
         """An idle connection that the server has not closed, or a new one."""
-        self._disown()
-        while True:
-            with self._lock:
-                if not self._idle:
-                    break
-                line = self._idle.pop()
-            if not _readable(line, 0):
-                return line
-            line.close()
+        with suppress(IndexError):  # there is none, or another thread has taken the last
+            while True:
+                pid, line = self._idle.pop()
+                if pid == os.getpid() and not _readable(line, 0):
+                    return line
+                line.close()
         return self._connect(deadline)
 
     def _connect(self, deadline: float) -> socket.socket:
@@ -216,6 +193,8 @@ class _Incoming:
         self._parser = HttpResponseParser(self)
         self._content = bytearray()
         self._has_head = self._is_whole = False
+        while not self._has_head:
+            self._receive()
 
     @property
     def status(self) -> int:
@@ -233,10 +212,6 @@ class _Incoming:
     def on_message_complete(self) -> None:
         self._is_whole = self._has_head
         self.stays_open = self._parser.should_keep_alive()
-
-    def read_head(self) -> None:
-        while not self._has_head:
-            self._receive()
 
     def begun(self) -> bytes:
         """The first of the content; nothing if there is none."""
@@ -275,11 +250,13 @@ def _readable(line: socket.socket, seconds: float) -> bool:
     return bool(poll.poll(1000 * seconds))
 
 
-def _send(line: socket.socket, request: bytes, deadline: float) -> None:
+def _ask(line: socket.socket, request: bytes, deadline: float) -> _Incoming:
+    """The reply, as soon as its head is there."""
     line.settimeout(_left(deadline))
     # Who refuses a request need not read all of it: the reply says why.
     with suppress(BrokenPipeError, ConnectionResetError):
         line.sendall(request)
+    return _Incoming(line, deadline)
 
 
 def _left(deadline: float) -> float:

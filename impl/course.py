@@ -215,7 +215,6 @@ class Course(Generic[R, W]):
 
     def _tell(self, worker: W) -> None:
         """Each change of what is waited for, once."""
-        reason = self.reason(worker)
-        if reason != self._told:
+        if logger.isEnabledFor(logging.INFO) and (reason := self.reason(worker)) != self._told:
             self._told = reason
             logger.info("worker %s: %s", worker.id, reason)

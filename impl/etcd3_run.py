@@ -27,9 +27,7 @@ from rallypoint.model.etcd3 import store as requests
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import Standing
-from torch.distributed.elastic.rendezvous import (
-    RendezvousStoreInfo,
-)
+from torch.distributed.elastic.rendezvous import RendezvousStoreInfo
 
 STORE_TTL = 600.0  # seconds that a store outlives the last of its writers
 

@@ -110,6 +110,7 @@ class Endpoints:
         self.attempt_timeout = attempt_timeout
         tls = tls_of(access)
         self._connections = [Connections(host, port, tls) for host, port in access.endpoints]
+        self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
         self.turn = 0
 
     def close(self) -> None:
@@ -120,7 +121,7 @@ class Endpoints:
     @property
     def endpoint(self) -> str:
         """The current endpoint, for messages."""
-        return self._name(self.turn)
+        return self._names[self.turn % len(self._names)]
 
     def first(self, ask: Callable[[], _Kind]) -> _Kind:
         """The first answer, with one attempt on each endpoint. Raises what the last one does."""
@@ -136,28 +137,20 @@ class Endpoints:
             raise EtcdUnavailable("the deadline has passed", maybe_applied=False)
         return min(remaining, self.attempt_timeout + size / SLOWEST)
 
-    def _name(self, turn: int) -> str:
-        host, port = self.access.endpoints[turn % len(self.access.endpoints)]
-        return f"{self.access.protocol}://{bracketed(host)}:{port}"
-
     @contextlib.contextmanager
     def _exchanging(self) -> Iterator[tuple[Connections, str]]:
         """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
         turn = self.turn
-        where = self._name(turn)
+        where = self._names[turn % len(self._names)]
         connections = self._connections[turn % len(self._connections)]
         try:
             yield connections, where
-        except OSError as error:
+        except (OSError, EtcdUnavailable, UnusableError) as error:
+            self.turn = max(self.turn, turn + 1)  # several threads that find this at once all do the same
+            if not isinstance(error, OSError):
+                raise
             connections.close()  # a proxy that has forgotten this one without a word has forgotten the idle ones, too
-            self._leave(turn)
             raise trouble(error, where) from error
-        except (EtcdUnavailable, UnusableError):
-            self._leave(turn)
-            raise
-
-    def _leave(self, failed: int) -> None:
-        self.turn = max(self.turn, failed + 1)  # several threads that find this at once all do the same
 
 
 class EtcdHttp(Endpoints):
@@ -287,7 +280,7 @@ def bracketed(host: str) -> str:
 def checked_key(key: str) -> str:
     """The key ("" and "/": the root), if it is one that reaches etcd as it is. Raises ValueError otherwise."""
     first, *parts = key.split("/")
-    if first or (key != "/" and any(part in {"", ".", ".."} for part in parts)):
+    if first or (key != "/" and not {"", ".", ".."}.isdisjoint(parts)):
         raise ValueError(f"not a usable etcd key: {key!r}")
     return key
 
@@ -311,7 +304,7 @@ def key_segment(name: str) -> str:
 
 def joined_key(*parts: str) -> str:
     """An absolute key from parts that may have any number of slashes at their ends (defects L-H, S-A)."""
-    return "/" + "/".join(segment for part in parts for segment in part.split("/") if segment)
+    return "/" + "/".join(filter(None, "/".join(parts).split("/")))
 
 
 def check_access(access: Access) -> None:

@@ -231,19 +231,14 @@ def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool
     """
     params = rendezvous_parameters(params) if isinstance(params, str) else params
     with failure_recorded(params, "create_rdzv_handler"):
-        return EtcdRendezvousHandler(
-            EtcdRendezvous(*_run_of(params, EtcdHttp), ttls=_ttls(params, TTLS)),
-            params.local_addr,
-            backend=params.backend,
-            agent_store=agent_store,
-        )
+        rendezvous = _run_of(params, EtcdRendezvous, EtcdHttp, TTLS)
+        return EtcdRendezvousHandler(rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store)
 
 
 def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = False) -> Etcd3RendezvousHandler:
     """As ``create_rdzv_handler``, over etcd's v3 API: with a protocol of its own, which only its like understand."""
     with failure_recorded(params, "create_etcd3_handler"):
-        ttls = _ttls(params, ("keep_alive_ttl", "closed_ttl"))
-        rendezvous = Etcd3Rendezvous(*_run_of(params, Etcd3Http), ttls=ttls)
+        rendezvous = _run_of(params, Etcd3Rendezvous, Etcd3Http, ("keep_alive_ttl", "closed_ttl"))
         return Etcd3RendezvousHandler(rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store)
 
 
@@ -256,9 +251,10 @@ def create_handler(
     And where there is v2, workers of PyTorch's own class may be in the run, which know nothing else.
     """
     with failure_recorded(params, "create_handler"):
-        http, prefix, _, _, _, timeout, _ = _run_of(params, EtcdHttp)
+        settings = settings_of(params.config)
+        http, prefix = _connected(params, settings["protocol"], EtcdHttp), settings["etcd_prefix"]
         with rendezvous_errors("cannot use etcd"), contextlib.closing(http):
-            deadline = time.monotonic() + min(ANSWER, timeout)
+            deadline = time.monotonic() + min(ANSWER, settings["timeout"])
             offered = answered(lambda: http.offered(prefix, deadline), deadline)
             if offered and is_open(http, prefix, deadline):
                 logger.warning(OPEN, params.run_id, http.endpoint)
@@ -277,26 +273,15 @@ def failure_recorded(params: RendezvousParameters, call: str) -> Iterator[None]:
         raise
 
 
-def _ttls(params: RendezvousParameters, names: Iterable[str]) -> dict[str, Any]:
-    settings = settings_of(params.config)
-    return {name: settings[name] for name in names}
-
-
-def _run_of(
-    params: RendezvousParameters, connect: Callable[..., _Http]
-) -> tuple[_Http, str, str, int, int, float, float]:
-    """What both kinds of run are made of."""
-    settings = settings_of(params.config)
-    access = access_of(params, settings["protocol"])
+def _connected(params: RendezvousParameters, protocol: str, api: Callable[..., _Http]) -> _Http:
+    access = access_of(params, protocol)
     with rendezvous_errors("cannot use etcd"):
         # Endpoints that hang, or whose machines are off, leave time for the last one.
-        http = connect(access, attempt_timeout=ANSWER / (len(access.endpoints) + 1))
-    return (
-        http,
-        settings["etcd_prefix"],
-        params.run_id,
-        params.min_nodes,
-        params.max_nodes,
-        settings["timeout"],
-        settings["last_call_timeout"],
-    )
+        return api(access, attempt_timeout=ANSWER / (len(access.endpoints) + 1))
+
+
+def _run_of(params: RendezvousParameters, kind: Callable[..., _Run], api: type, ttls: Iterable[str]) -> _Run:
+    settings = settings_of(params.config)
+    place = _connected(params, settings["protocol"], api), settings["etcd_prefix"], params.run_id
+    times = settings["timeout"], settings["last_call_timeout"]
+    return kind(*place, params.min_nodes, params.max_nodes, *times, ttls={name: settings[name] for name in ttls})

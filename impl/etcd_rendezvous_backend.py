@@ -12,7 +12,8 @@ import re
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rallypoint.impl.access import access_of
@@ -99,24 +100,20 @@ class EtcdRendezvousBackend(RendezvousBackend):
         """
         with _rendezvous_errors():
             deadline = self._deadline()
-            if token is None:
-                return self._create(state, deadline)
-            index = _index_of(token)
-            reply = self._write(state, (index, index), deadline) if index else None
-            if isinstance(reply, Answer):
+            was = self._vacancy(deadline) if token is None else _meant_by(token)
+            if was is not None and isinstance(reply := self._write(state, was, deadline), Answer):
                 return state, reply.node.modified, True
-            return self._refused(deadline)
+            current = self._read(deadline)
+            return None if current is None else (*current, False)
 
-    def _create(self, state: bytes, deadline: float) -> tuple[bytes, int, bool] | None:
+    def _vacancy(self, deadline: float) -> tuple[int, int] | None:
+        """The absence of a state, as ``write_once`` takes it; None: there is one."""
         before = insist(self._http, "GET", self._key, {}, deadline).reply
         if not is_absent(before):
-            return self._refused(deadline)
+            return None
         if self._before_creation is not None:
             self._before_creation(before.index, deadline)
-        reply = self._write(state, (0, before.index), deadline)
-        if isinstance(reply, Answer):
-            return state, reply.node.modified, True
-        return self._refused(deadline)
+        return 0, before.index
 
     def _write(self, state: bytes, was: tuple[int, int], deadline: float) -> Answer | Refusal:
         params = {"value": _encoded(state), "ttl": str(self._ttl)}
@@ -126,10 +123,6 @@ class EtcdRendezvousBackend(RendezvousBackend):
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
             raise RendezvousStateError(f"etcd refuses the key {self._key}: {reply.cause}")
         return reply
-
-    def _refused(self, deadline: float) -> tuple[bytes, int, bool] | None:
-        current = self._read(deadline)
-        return None if current is None else (*current, False)
 
     def _read(self, deadline: float) -> Current | None:
         reply = insist(self._http, "GET", self._key, {}, deadline).reply
@@ -198,22 +191,16 @@ def _sweeper(space: KeyValue, run_id: str) -> Callable[[int, float], None]:
     nobody can still want them.
     """
     of_this_run = re.compile(rb"torch\.rendezvous\." + re.escape(run_id.encode()) + rb"\.[0-9]+/")
-
-    def sweep(index: int, deadline: float) -> None:
-        space.remove_older(lambda key: of_this_run.match(key) is not None, index, deadline)
-
-    return sweep
+    return partial(space.remove_older, lambda key: of_this_run.match(key) is not None)
 
 
-def _index_of(token: object) -> int:
-    """The modifiedIndex that a token stands for; 0 for what cannot be one."""
-    if isinstance(token, bool) or not isinstance(token, int | str | bytes):
-        return 0
-    try:
-        index = int(token)
-    except ValueError:
-        return 0
-    return index if 0 < index < 1 << 63 else 0
+def _meant_by(token: object) -> tuple[int, int] | None:
+    """The state that a token stands for, as ``write_once`` takes it; None for what cannot be a modifiedIndex."""
+    if isinstance(token, int | str | bytes) and not isinstance(token, bool):
+        with suppress(ValueError):
+            if 0 < (index := int(token)) < 1 << 63:
+                return index, index
+    return None
 
 
 def _encoded(state: bytes) -> str:

@@ -66,6 +66,7 @@ class Driver(Course[Rules, Worker]):
         for key in keys:
             with contextlib.suppress(EtcdUnavailable, UnusableError):
                 self.client.perform(requests.Delete(key), time.monotonic() + GRACE)
+        self.client.http.close()
 
     def _interrupted(self, worker: Worker) -> Worker | None:
         if self.agent_store is not None and machine.lacks_address(worker):
@@ -73,7 +74,7 @@ class Driver(Course[Rules, Worker]):
         return None
 
     def _perform(self, worker: Worker, until: float) -> requests.Reply | None:
-        if isinstance(machine.want(self.rules, worker), requests.Cas | requests.Cad):
+        if self._refusals and isinstance(machine.want(self.rules, worker), requests.Cas | requests.Cad):
             self._pace(until)
         reply: requests.Reply | None = super()._perform(worker, until)
         if reply == requests.Failed(requests.COMPARE_FAILED):
@@ -84,19 +85,7 @@ class Driver(Course[Rules, Worker]):
 
     def _pace(self, until: float) -> None:
         """After refused compare-and-swaps, wait a little longer each time before the next: others are at it, too."""
-        if self._refusals:
-            pause = random.uniform(0, 0.002 * 2**self._refusals)
-            rest(pause, until)
-
-
-def _says_closed(text: str | None) -> bool:
-    return text is not None and docs.parse(text).status == docs.CLOSED
-
-
-def _forget(driver: Driver, http: EtcdHttp) -> None:
-    """The run's object is gone, or the process ends."""
-    driver.abandon()
-    http.close()
+        rest(random.uniform(0, 0.002 * 2**self._refusals), until)
 
 
 class EtcdRendezvous(Run[Worker]):
@@ -138,7 +127,7 @@ class EtcdRendezvous(Run[Worker]):
         self._endpoint = self._http.access.endpoints[0]
         self._seen: str | None = None
         self._cut_off = False  # etcd did not answer the last look for rank 0's address
-        weakref.finalize(self, _forget, self._driver, self._http)
+        weakref.finalize(self, self._driver.abandon)
         with contextlib.ExitStack() as unfinished, self._errors():
             unfinished.callback(self._http.close)
             self._text(time.monotonic() + self._answer)
@@ -154,25 +143,22 @@ class EtcdRendezvous(Run[Worker]):
         super()._note(worker)
 
     def standing(self) -> Standing:
-        deadline = time.monotonic() + POLL
-        with self._errors():
-            return self._standing(self._text(deadline), deadline)
-
-    def _standing(self, text: str | None, deadline: float) -> Standing:
-        document = None if text is None else docs.parse(text)
-        keys = self._keys(document, deadline)
+        text, document, keys = self._look(time.monotonic() + POLL)
         self._driver.worker = machine.notice(self.rules, self._worker, text)
         if self._worker.pc in (machine.MEMBER, "closed"):
             return machine.standing(self.rules, self._worker, text, keys)
         final = document is not None and document.status == docs.FINAL
         return Standing(machine.waiting(self.rules, document, keys) if document and final else 0, False, "")
 
-    def _keys(self, document: docs.Document | None, deadline: float) -> tuple[str, ...]:
-        """What is in the directory of the document's version."""
-        if document is None or document.version is None:
-            return ()
-        listing = self._asking.once(requests.List(machine.directory(self.rules, document.version)), deadline)
-        return listing.keys if isinstance(listing, requests.Listing) else ()
+    def _look(self, deadline: float) -> tuple[str | None, docs.Document | None, tuple[str, ...]]:
+        """The document's text, the document, and what is in the directory of its version."""
+        with self._errors():
+            text = self._text(deadline)
+            document = None if text is None else docs.parse(text)
+            if document is None or document.version is None:
+                return text, document, ()
+            listing = self._asking.once(requests.List(machine.directory(self.rules, document.version)), deadline)
+            return text, document, listing.keys if isinstance(listing, requests.Listing) else ()
 
     def _text(self, deadline: float) -> str | None:
         reply = self._asking.once(requests.Get(machine.active(self.rules)), deadline)
@@ -183,7 +169,8 @@ class EtcdRendezvous(Run[Worker]):
     def is_closed(self) -> bool:
         with self._errors():
             text = self._text(time.monotonic() + POLL)
-            if closed := _says_closed(text):
+            closed = text is not None and docs.parse(text).status == docs.CLOSED
+            if closed:
                 self._driver.worker = machine.notice(self.rules, self._worker, text)
             return closed
 
@@ -290,12 +277,8 @@ class EtcdRendezvous(Run[Worker]):
 
     def _look_after(self, version: str) -> None:
         """Between two looks for rank 0's address: is the version still worth waiting for?"""
-        deadline = min(time.monotonic() + POLL, self._deadline)
         try:
-            with self._errors():
-                text = self._text(deadline)
-                document = None if text is None else docs.parse(text)
-                keys = self._keys(document, deadline)
+            text, document, keys = self._look(min(time.monotonic() + POLL, self._deadline))
         except RendezvousConnectionError as error:
             if not self._cut_off:
                 logger.warning("%s; still waiting for the address of rank 0", error)

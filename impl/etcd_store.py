@@ -105,15 +105,14 @@ class EtcdStore(Store):
 
     def get(self, key: Text) -> bytes:
         """The value of the key, waiting for it if need be."""
-        with self._call("get", key):
-            return self._await(key, _Wait(self._seconds()))
+        return self._values("get", [key], self._seconds())[0]
 
     def add(self, key: Text, num: SupportsIndex) -> int:
         """Add to the decimal number that the key holds (0 if absent) and return the sum, as a signed 64-bit number."""
         amount = operator.index(num)
         if not -INT64 <= amount < INT64:
             raise TypeError(f"the amount to add must be a 64-bit integer, not {num!r}")
-        return int(self._update("add", key, lambda old: b"%d" % _wrapped(int(old or b"0") + amount)))
+        return int(self._update("add", key, lambda old: b"%d" % _wrapped(int(old or b"0") + amount)) or 0)
 
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
@@ -126,24 +125,15 @@ class EtcdStore(Store):
         Returns what the key holds then; if it is absent, ``expected_value``.
         """
         expected, desired = _bytes(expected_value), _bytes(desired_value)
-
-        def change(old: bytes | None) -> bytes | None:
-            return desired if (old == expected if old is not None else not expected) else None
-
-        with self._call("compare_set", key):
-            value = self._kv.update(self._names(key), change, self._deadline())
-            return expected if value is None else value
+        value = self._update("compare_set", key, lambda old: desired if (old or b"") == expected else None)
+        return expected if value is None else value
 
     def wait(self, keys: Iterable[Text], override_timeout: datetime.timedelta | None = None) -> None:
         """Wait until all keys are there."""
         if not isinstance(override_timeout, datetime.timedelta | None):
             raise TypeError(f"a timeout must be a timedelta, not {override_timeout!r}")
         seconds = self._seconds() if override_timeout is None else override_timeout.total_seconds()
-        wanted = _listed(keys)
-        with self._call("wait", *wanted):
-            wait = _Wait(seconds)
-            for key in wanted:
-                self._await(key, wait)
+        self._values("wait", keys, seconds)
 
     def check(self, keys: Iterable[Text]) -> bool:
         """Are all keys there now?"""
@@ -169,10 +159,7 @@ class EtcdStore(Store):
 
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
         """The values of several keys, waiting for all of them."""
-        wanted = _listed(keys)
-        with self._call("multi_get", *wanted):
-            wait = _Wait(self._seconds())
-            return [self._await(key, wait) for key in wanted]
+        return self._values("multi_get", keys, self._seconds())
 
     def multi_set(self, keys: Iterable[Text], values: Iterable[Text]) -> None:
         """Write several keys, one after the other."""
@@ -236,10 +223,14 @@ class EtcdStore(Store):
     def _deadline(self) -> float:
         return time.monotonic() + max(GRACE, self._seconds())
 
-    def _update(self, what: str, key: Text, change: Callable[[bytes | None], bytes | None]) -> bytes:
+    def _update(self, what: str, key: Text, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
         with self._call(what, key):
-            value = self._kv.update(self._names(key), change, self._deadline())
-            return b"" if value is None else value
+            return self._kv.update(self._names(key), change, self._deadline())
+
+    def _values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
+        wanted, wait = _listed(keys), _Wait(seconds)
+        with self._call(what, *wanted):
+            return [self._await(key, wait) for key in wanted]
 
     def _await(self, key: Text, wait: _Wait) -> bytes:
         names, in_vain = self._names(key), False

@@ -9,13 +9,13 @@ seconds, for as long as it is held. It is lost only when etcd says that the key 
 
 from __future__ import annotations
 
-import heapq
 import itertools
 import logging
+import math
 import os
 import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 from rallypoint.model.errors import Unavailable, UnusableError
@@ -40,16 +40,13 @@ class Renewing(Protocol):
 
 @dataclass
 class _Held:
-    """A lease in hand. ``client``: the etcd that it lives on; ``attempt`` bounds one renewal, in seconds."""
+    """A lease in hand. ``client``: the etcd that it lives on; ``due``: its next renewal, in monotonic seconds."""
 
     client: Renewing
     lease: Lease
-    lost: threading.Event = field(default_factory=threading.Event)
+    due: float
+    lost: bool = False
     cut_off: bool = False
-
-    @property
-    def attempt(self) -> float:
-        return max(0.5, self.lease.ttl / 2)
 
 
 class LeaseKeeper:
@@ -63,15 +60,13 @@ class LeaseKeeper:
         """Start anew: in a forked child there is no keeper thread, and the leases are its parent's."""
         self._condition = threading.Condition()
         self._held: dict[int, _Held] = {}
-        self._due: list[tuple[float, int]] = []
         self._thread: threading.Thread | None = None
 
     def hold(self, client: Renewing, lease: Lease) -> int:
         """Keep ``lease`` alive from now on; the key was written just now. Returns a ticket for ``release``."""
         with self._condition:
             ticket = next(self._numbers)
-            self._held[ticket] = _Held(client, lease)
-            heapq.heappush(self._due, (time.monotonic() + lease.ttl / 3, ticket))
+            self._held[ticket] = _Held(client, lease, time.monotonic() + lease.ttl / 3)
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="rallypoint-leases", daemon=True)
                 self._thread.start()
@@ -87,42 +82,37 @@ class LeaseKeeper:
     def lost(self, ticket: int) -> bool:
         """Etcd has said that the key is gone."""
         held = self._held.get(ticket)
-        return held is not None and held.lost.is_set()
+        return held is not None and held.lost
 
     def _run(self) -> None:
         while (task := self._next()) is not None:
             ticket, held = task
             wait = self._renew(ticket, held)
-            with self._condition:
-                if ticket in self._held and wait is not None:
-                    heapq.heappush(self._due, (time.monotonic() + wait, ticket))
+            held.due = time.monotonic() + wait
 
     def _next(self) -> tuple[int, _Held] | None:
         """The next lease that is due; None when nothing is held any more."""
         with self._condition:
-            while True:
-                while self._due and self._due[0][1] not in self._held:
-                    heapq.heappop(self._due)
-                if not self._held:
-                    self._thread = None
-                    return None
-                wait = self._due[0][0] - time.monotonic() if self._due else LONGEST_WAIT
+            while leases := self._held.copy():  # the finalizer of a run can release one at any time, in this thread
+                ticket, held = min(leases.items(), key=lambda item: item[1].due)
+                wait = held.due - time.monotonic()
                 if wait <= 0:
-                    ticket = heapq.heappop(self._due)[1]
-                    return ticket, self._held[ticket]
+                    return ticket, held
                 self._condition.wait(min(wait, LONGEST_WAIT))
+            self._thread = None
+            return None
 
-    def _renew(self, ticket: int, held: _Held) -> float | None:
+    def _renew(self, ticket: int, held: _Held) -> float:
         """One renewal; the seconds until the next.
 
         A loss is told after RETRY only: who gives up a lease has it revoked, and then releases it.
         """
         lease = held.lease
-        if held.lost.is_set():
+        if held.lost:
             logger.warning("lease of %s is lost: etcd says that it is gone", lease[0])
-            return None
+            return math.inf
         try:
-            alive = held.client.renew(lease, time.monotonic() + held.attempt)
+            alive = held.client.renew(lease, time.monotonic() + max(0.5, lease.ttl / 2))
         except (Unavailable, UnusableError) as error:
             if not held.cut_off and ticket in self._held:
                 logger.warning("lease of %s not renewed, trying again: %s", lease[0], error)
@@ -134,7 +124,7 @@ class LeaseKeeper:
             return RETRY
         held.cut_off = False
         if not alive:
-            held.lost.set()
+            held.lost = True
             return RETRY
         return lease.ttl / 3
 

@@ -30,39 +30,37 @@ def soon() -> float:
 def test_a_child_never_sends_on_its_parents_connection(http: EtcdHttp, prefix: str) -> None:
     """On a shared connection each may read the reply that is the other's, as a value of the wrong key."""
     http.call("PUT", prefix, {"value": "v"}, soon())
-    [inherited] = http._connections[0]._idle
+    [(pid, inherited)] = http._connections[0]._idle
     port = inherited.getsockname()[1]
 
     def renewed() -> bool:
         http.call("GET", prefix, {}, soon())
-        [own] = http._connections[0]._idle
+        [(_, own)] = http._connections[0]._idle
         return own is not inherited and own.getsockname()[1] != port
 
     assert in_fork(renewed) == "True"
     http.call("GET", prefix, {}, soon())
-    assert http._connections[0]._idle == [inherited]
+    assert http._connections[0]._idle == [(pid, inherited)]
 
 
-def test_a_lock_held_at_the_fork_does_not_stop_the_child(http: EtcdHttp, prefix: str) -> None:
+def test_a_request_under_way_at_the_fork_does_not_stop_the_child(http: EtcdHttp, prefix: str) -> None:
     http.call("PUT", prefix, {"value": "v"}, soon())
 
-    def fail_over() -> str:
+    def ask() -> str:
         http.call("GET", prefix, {}, soon())
-        http._leave(0)
         http.close()
         return "done"
 
     held, over = threading.Event(), threading.Event()
 
-    def hold() -> None:
-        with http._connections[0]._lock:
-            held.set()
-            over.wait(BOUND)
+    def hold(_: object) -> None:
+        held.set()
+        over.wait(BOUND)
 
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(hold)
-        held.wait(BOUND)
-        child = start(fail_over)
+        pool.submit(http._connections[0].ask, "GET", "/health", {}, b"", soon(), hold)
+        assert held.wait(BOUND)
+        child = start(ask)
         over.set()
     assert result(child) == "'done'"
 
