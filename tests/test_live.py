@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -152,12 +153,11 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
 
 def test_the_nursery_has_one_thread_and_leaves_no_process() -> None:
     job = {"kind": OURS, "fault": None, "environment": {}}  # it waits for its first order
-    with Nursery() as nursery:
+    with closing(Nursery()) as nursery:
         assert nursery.threads == 1
         (pid, sock), (other, others) = (nursery.start(worker.main, job) for _ in range(2))
         assert os.getsid(pid) != os.getsid(0)  # or a shell that ends would hang up on stopped workers
-        nursery.end(other)
-        assert nursery.exits == {other: -signal.SIGKILL}
+        assert nursery.end(other) == -signal.SIGKILL
     sock.close()
     others.close()
     for one in (pid, other):

@@ -42,7 +42,7 @@ def played(session: Session, one: Script) -> tuple[Finding | None, Counter[str]]
 
 @pytest.fixture(scope="module")
 def session() -> Iterator[Session]:
-    with Nursery() as nursery, closing(LiveEtcd(1, nursery)) as etcd:
+    with closing(Nursery()) as nursery, closing(LiveEtcd(1, nursery)) as etcd:
         yield Session(etcd, nursery, Jobs())
 
 
@@ -249,8 +249,7 @@ def test_a_cluster_that_loses_its_leader(backend: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd-v2"])
 def test_the_machine_finds_what_breaks_jobs_upstream(backend: str) -> None:
-    found = hunt(backend, 600.0, seed=0, enough=LEAST[backend])
-    for find in found.finds:
-        print(find.line())
-    assert len(found.breaking()) >= LEAST[backend]
-    assert set(found.breaking()) <= set(BREAKING)
+    breaking, account = hunt(backend, 600.0, seed=0, enough=LEAST[backend])
+    print(*account, sep="\n")
+    assert len(breaking) >= LEAST[backend]
+    assert set(breaking) <= set(BREAKING)

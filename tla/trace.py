@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -110,24 +110,16 @@ def validate(
     states, seconds = result.states + second.states, result.seconds + second.seconds
     if second.verdict != "holds":
         return Validated((), states, seconds, second.reason or f"TLC: {second.verdict}")
-    reasons = dict(zip(left, _refusals(second.printed, len(left)), strict=True))
+    said: list[Any] = [parse(line.removeprefix("wrong ")) for line in second.printed if line.startswith("wrong ")]
+    reasons = {number: _refusal([it[1:] for it in said if it[0] == at]) for at, number in enumerate(left, 1)}
     return Validated(tuple(reasons.get(number) for number in range(len(traces))), states, seconds)
 
 
-def _refusals(printed: Iterable[str], count: int) -> list[Refusal]:
-    """Of each trace the refusals of its furthest item, from all the ways that lead there."""
-    found = [Refusal(0, "", ()) for _ in range(count)]
-    for line in printed:
-        if line.startswith("wrong "):
-            said: Any = parse(line.removeprefix("wrong "))
-            number, position, at, wrong = said
-            best = found[number - 1]
-            new = Refusal(position - 1, at, tuple(sorted(wrong)))
-            if not best.wrong or new.place > best.place:
-                found[number - 1] = new
-            elif new.place == best.place:
-                found[number - 1] = replace(best, wrong=tuple(sorted({*best.wrong, *new.wrong})))
-    return found
+def _refusal(said: Sequence[tuple[int, str, Iterable[str]]]) -> Refusal:
+    """Of a trace's furthest item, from all the ways that lead there."""
+    furthest, line, _ = max(said, key=lambda it: it[0], default=(1, "", ()))
+    wrong = {name for position, _, names in said if position == furthest for name in names}
+    return Refusal(furthest - 1, line, tuple(sorted(wrong)))
 
 
 def _run(

@@ -7,7 +7,7 @@ the specification; a counter that was made holds the highest number so far, and 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from rallypoint.model.errors import BrokenDocumentError
@@ -25,7 +25,6 @@ UNKNOWN = "99.0"  # a participant whose trace is not there
 ANY = -9
 _KEY = re.compile(r"/v_(\d{1,18})/(alive|waiter|rank)_([^/]+)")
 _DIRECTORY = re.compile(r"/v_(\d{1,18})")
-NO_DOCUMENT = canonical(_document(None))
 
 
 class _Translation:
@@ -40,11 +39,6 @@ class _Translation:
         self._next: dict[int, int] = {}  # by worker: the number that follows from what it was told of the counter
         self._floor = 0
         self._known: dict[str | None, str] = {}  # by the text of a document; its numbers are known once it is there
-
-    def events(self) -> Iterator[Mapping[str, str]]:
-        for item in self._trace.items:
-            self._count(item)
-            yield self._event(item)
 
     # --- version numbers -------------------------------------------------------------------------------------------
 
@@ -91,17 +85,12 @@ class _Translation:
 
     def _document(self, text: str | None) -> str:
         if text not in self._known:
-            self._known[text] = self._tables.document(self._document_value(text))
+            try:
+                value = _document(None if text is None else self._renamed(docs.parse(text)))
+            except BrokenDocumentError:
+                value = {**_document(None), "status": "broken"}
+            self._known[text] = self._tables.document(canonical(value))
         return self._known[text]
-
-    def _document_value(self, text: str | None) -> Value:
-        if text is None:
-            return NO_DOCUMENT
-        try:
-            document = docs.parse(text)
-        except BrokenDocumentError:
-            return canonical({**_document(None), "status": "broken"})
-        return canonical(_document(self._renamed(document)))
 
     def _renamed(self, document: Document) -> Document:
         return replace(
@@ -115,19 +104,31 @@ class _Translation:
 
     # --- events ----------------------------------------------------------------------------------------------------
 
-    def _event(self, item: Item) -> Mapping[str, str]:
-        ok, none, document, number, keys = self._answer(item)
-        crowd = item.reply.crowd if isinstance(item.reply, etcd.Snapshot) else ()
-        guests = self._guests(item.request, crowd) if isinstance(item.request, etcd.Await) else ()
+    def event(self, item: Item) -> Mapping[str, str]:
+        """Of a reply: it was carried out ("ok"), found "none", or has read a "doc", a number ("n") or "keys"."""
+        self._count(item)
+        request, reply = item.request, item.reply
+        text, number, keys, crowd = None, 0, tuple[str, ...](), tuple[str, ...]()
+        match request, reply:
+            case _, etcd.Snapshot():
+                text, keys, crowd = reply.value, reply.missing, reply.crowd
+            case _, etcd.Listing():
+                keys = tuple(key for key in reply.keys if _KEY.fullmatch(key.removeprefix(self._root)))
+            case etcd.Get(), etcd.Failed():
+                number = -1
+            case etcd.Get(self._counter), etcd.Done():
+                number = self._number(reply.value)
+            case etcd.Get(), etcd.Done():
+                text = reply.value
         return {
             "ask": self._ask(item),
-            "ok": show(ok),
-            "none": show(none),
-            "doc": document,
+            "ok": show(not isinstance(reply, etcd.Failed | None)),
+            "none": show(isinstance(reply, etcd.Failed) and reply.code == etcd.NOT_FOUND),
+            "doc": self._document(text),
             "n": str(number),
-            "keys": show(keys),
+            "keys": show(frozenset(map(self._leased, keys))),
             "crowd": show(frozenset(map(self._leased, crowd))),
-            "guests": show(guests),
+            "guests": show(self._guests(request, crowd) if isinstance(request, etcd.Await) else ()),
             "version": str(self._version(item.met[0] or None) or 0),
         }
 
@@ -165,33 +166,12 @@ class _Translation:
             f"ttl |-> {show(ttl)}]"
         )
 
-    def _answer(self, item: Item) -> tuple[bool, bool, str, int, Value]:
-        """(carried out, key not found, document that was read, number that was read, keys)."""
-        request, reply = item.request, item.reply
-        nothing = self._document(None)
-        none: Value = frozenset()
-        if request is None or reply is None:
-            return False, False, nothing, 0, none
-        if isinstance(reply, etcd.Failed):
-            number = -1 if isinstance(request, etcd.Get) else 0
-            return False, reply.code == etcd.NOT_FOUND, nothing, number, none
-        if isinstance(reply, etcd.Listing):
-            leased = [key for key in reply.keys if _KEY.fullmatch(key.removeprefix(self._root))]
-            return True, False, nothing, 0, frozenset(map(self._leased, leased))
-        if isinstance(reply, etcd.Snapshot):
-            return True, False, self._document(reply.value), 0, frozenset(map(self._leased, reply.missing))
-        if isinstance(request, etcd.Get) and request.key == self._counter:
-            return True, False, nothing, self._number(reply.value), none
-        if isinstance(request, etcd.Get):
-            return True, False, self._document(reply.value), 0, none
-        return True, False, nothing, 0, none
-
 
 ETCD = Specification(
     "Rendezvous",
     "store, w, left, hist, trace, pos, owed",
     {"Others": "{}", "Bootstrap": "FALSE", "Theirs": "{}", **generous(Budget)},
     lambda trace: {**bounds(trace), "Strict": not trace.rules.reread},
-    lambda trace, tables: _Translation(trace, tables).events(),
+    lambda trace, tables: map(_Translation(trace, tables).event, trace.items),
     replaced,
 )

@@ -33,9 +33,6 @@ class _Translation:
         self._items = trace.items
         self._revisions = sorted(set(self._written()))
 
-    def events(self) -> Iterator[Mapping[str, str]]:
-        return map(self._event, self._items)
-
     def _written(self) -> Iterator[int]:
         """The revisions of the document's writes, also of those without a reply."""
         for item in self._items:
@@ -109,7 +106,7 @@ class _Translation:
         )
         return _request(self.rules, Txn(compare, tuple(map(self._write, request.then))))
 
-    def _event(self, item: Item) -> Mapping[str, str]:
+    def event(self, item: Item) -> Mapping[str, str]:
         values = {
             "ask": self._asked(item.request),
             "all": isinstance(item.request, Await) and item.request.prefix == machine.everything(self.rules),
@@ -126,6 +123,6 @@ ETCD3 = Specification(
     "store, late, w, left, hist, trace, pos, past",
     generous(Budget),
     lambda trace: {**bounds(trace), "Others": frozenset(trace.others)},
-    lambda trace, _: _Translation(trace).events(),
+    lambda trace, _: map(_Translation(trace).event, trace.items),
     replaced,
 )

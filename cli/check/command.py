@@ -233,7 +233,7 @@ def _torchrun(devices: Devices, no_network: str, tell: Progressing) -> Iterator[
         with _checking("torchrun", what, "2 agents, 2 workers") as found:
             found.detail = run_job(
                 backend, endpoint, f"check-{backend}", timeout=seconds, device=devices.kind, environment=environment
-            ).complaint(2)
+            )
         return found
 
     tell("torchrun: two agents on each backend")

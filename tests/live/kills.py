@@ -12,16 +12,15 @@ from __future__ import annotations
 import secrets
 import tempfile
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.faults import planted, unlogged
-from rallypoint.live.record import History
 from rallypoint.live.scenes import Scene
 from rallypoint.live.trace_file import Run
 from rallypoint.live.trace_judge import Judged, Judgement, judge_runs
-from rallypoint.live.trace_mutants import mutants
+from rallypoint.live.trace_mutants import TRACE_MUTANTS, mutated
 from rallypoint.live.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rich.console import Console
 from rich.table import Table
@@ -57,26 +56,14 @@ def implementation_kills(server: EtcdServer, folder: Path, names: Sequence[str |
     """The job with each fault (None: without any), and the traces of the first of them."""
     played = [(name or NONE, *record(server, folder, name)) for name in names]
     judged = iter(judge_runs([run for _, _, runs in played for run in runs]))
-    kills = []
-    for name, seen, runs in played:
-        mine = [next(judged) for _ in runs]
-        kills.append(_kill(name, seen or "", mine))
+    kills = [_kill(name, seen or "", [next(judged) for _ in runs]) for name, seen, runs in played]
     return kills, played[0][2]
 
 
 def trace_kills(run: Run) -> list[Kill]:
     """Every change to a recorded run."""
-    named = [(name, _with(run, histories)) for name, histories in mutants(run.histories)]
-    judged = judge_runs([one for _, one in named])
-    return [_kill(name, None, [one]) for (name, _), one in zip(named, judged, strict=True)]
-
-
-def _with(run: Run, histories: Sequence[History]) -> Run:
-    changed = [
-        replace(source, history=history, lines=[0] * len(history))
-        for source, history in zip(run.sources, histories, strict=True)
-    ]
-    return Run(run.rules, changed)
+    judged = judge_runs([mutated(run, name) for name in TRACE_MUTANTS])
+    return [_kill(name, None, [one]) for name, one in zip(TRACE_MUTANTS, judged, strict=True)]
 
 
 def _kill(name: str, seen: str | None, judged: Sequence[Judged]) -> Kill:
@@ -112,10 +99,10 @@ def play_faults(names: Sequence[str], console: Console) -> str:
     of_traces = trace_kills(runs[0])
     console.print(table("faults in the implementation", kills))
     console.print(table("changes to a recorded run", of_traces))
-    mutated = [*kills[1:], *of_traces]
-    alive = [kill.name for kill in mutated if not kill.killed]
+    mutants = [*kills[1:], *of_traces]
+    alive = [kill.name for kill in mutants if not kill.killed]
     sound = not kills[0].killed and not kills[0].unjudged
-    verdict = f"{len(mutated) - len(alive)} of {len(mutated)} mutants killed"
+    verdict = f"{len(mutants) - len(alive)} of {len(mutants)} mutants killed"
     verdict += f"; alive: {', '.join(alive)}" if alive else ""
     console.print(verdict + ("" if sound else "; the job without a fault is refused"), highlight=False)
     if any(kill.unjudged for kill in (*kills, *of_traces)):

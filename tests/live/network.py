@@ -11,17 +11,15 @@ import ctypes
 import fcntl
 import functools
 import os
-import pickle
 import platform
-import select
 import signal
 import socket
 import struct
 import sys
 import tempfile
-import time
 import traceback
 from collections.abc import Callable
+from multiprocessing.connection import Connection, Pipe
 from typing import NoReturn, ParamSpec, TypeVar
 
 from rallypoint.model.errors import UnusableError
@@ -68,58 +66,44 @@ def lacking() -> str:
 def _apart(call: Callable[[], Result], seconds: float) -> Result:
     if platform.system() != "Linux":
         raise NoNetworkError("no network of its own", platform.system(), "run this on Linux")
-    reading, writing = os.pipe()
+    reading, writing = Pipe(duplex=False)
     sys.stdout.flush()
     sys.stderr.flush()
     with tempfile.TemporaryDirectory(prefix="rallypoint-network-", ignore_cleanup_errors=True) as place:
         os.chmod(place, 0o755)
         pid = os.fork()
         if pid == 0:
-            os.close(reading)
+            reading.close()
             _keep(call, writing, place)
-        os.close(writing)
+        writing.close()
         try:
-            data = _read(reading, time.monotonic() + seconds)
+            if not reading.poll(seconds):
+                raise TimeoutError(f"not done after {seconds:g} s")
+            error, value = reading.recv()
+            reading.poll(seconds)  # until it is closed: then all in there have ended
+        except EOFError:
+            raise AssertionError("its process was ended") from None
         finally:
-            os.close(reading)
+            reading.close()
             os.kill(pid, signal.SIGTERM)
             os.waitpid(pid, 0)
-    if data is None:
-        raise TimeoutError(f"not done after {seconds:g} s")
-    if not data:
-        raise AssertionError("its process was ended")
-    kind, value = pickle.loads(data)
-    if kind == "no network":
-        raise NoNetworkError("no network of its own", value, "run this as root, or allow user namespaces")
-    if kind == "unusable":
-        raise UnusableError(*value)
-    if kind == "raised":
-        raise AssertionError(value)
+    if error is not None:
+        raise error(*value)
     return value  # type: ignore[no-any-return]
-
-
-def _read(pipe: int, deadline: float) -> bytes | None:
-    """All that comes; None if there is no end of it in time."""
-    data = b""
-    while select.select([pipe], [], [], max(0.0, deadline - time.monotonic()))[0]:
-        piece = os.read(pipe, 1 << 16)
-        if not piece:
-            return data
-        data += piece
-    return None
 
 
 # --- in the forks -----------------------------------------------------------------------------------------------------
 
 
-def _keep(call: Callable[[], object], report: int, place: str) -> NoReturn:
+def _keep(call: Callable[[], object], report: Connection, place: str) -> NoReturn:
     """The parent of the first process in there, with which the kernel ends all others. SIGTERM ends it."""
     try:
         libc = ctypes.CDLL(None, use_errno=True)
         libc.prctl(DIE_WITH_PARENT, signal.SIGKILL)
         user, group = os.geteuid(), os.getegid()
         if libc.unshare(NEW_NET | NEW_PIDS | (NEW_USER if user else 0)):
-            os.write(report, pickle.dumps(("no network", f"unshare: {os.strerror(ctypes.get_errno())}")))
+            why = f"unshare: {os.strerror(ctypes.get_errno())}"
+            report.send((NoNetworkError, ("no network of its own", why, "run this as root, or allow user namespaces")))
             os._exit(0)
         if user:
             for name, text in ("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1"):
@@ -131,31 +115,28 @@ def _keep(call: Callable[[], object], report: int, place: str) -> NoReturn:
             libc.prctl(DIE_WITH_PARENT, signal.SIGKILL)
             if not libc.unshare(NEW_MOUNTS) and not libc.mount(None, b"/", None, ALL_PRIVATE, None):
                 libc.mount(b"proc", b"/proc", b"proc", NO_PROGRAMS, None)  # so that /proc/PID means our PID
-            _run(call, report, place)
+            os.environ["TMPDIR"] = tempfile.tempdir = place
+            report.send(_outcome(call))
+            os._exit(0)
         signal.signal(signal.SIGTERM, lambda *_: os.kill(pid, signal.SIGKILL))
-        os.close(report)
+        report.close()
         os.waitpid(pid, 0)
     finally:
         os._exit(0)
 
 
-def _run(call: Callable[[], object], report: int, place: str) -> NoReturn:
+def _outcome(call: Callable[[], object]) -> tuple[type[Exception] | None, object]:
+    """None and what it returns, or the error that is to be raised and its arguments."""
     try:
-        os.environ["TMPDIR"] = tempfile.tempdir = place
-        try:
-            _loopback_up()
-            answer: tuple[str, object] = ("returned", call())
-        except UnusableError as error:
-            answer = ("unusable", (error.what, error.where, error.todo))
-        except BaseException:
-            answer = ("raised", traceback.format_exc())
+        _loopback_up()
+        return None, call()
+    except UnusableError as error:
+        return UnusableError, (error.what, error.where, error.todo)
+    except BaseException:
+        return AssertionError, (traceback.format_exc(),)
+    finally:
         sys.stdout.flush()
         sys.stderr.flush()
-        data = memoryview(pickle.dumps(answer))
-        while data:
-            data = data[os.write(report, data) :]
-    finally:
-        os._exit(0)
 
 
 def _loopback_up() -> None:

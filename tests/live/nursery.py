@@ -8,25 +8,18 @@ main program again in each child.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import pkgutil
-import select
-import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import threading
-import time
-import traceback
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from multiprocessing import get_context
+from multiprocessing.connection import Connection, Pipe
+from multiprocessing.reduction import recv_handle, send_handle
+from typing import Any
 
 from rallypoint.model.errors import UnusableError
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 READY = 120.0  # seconds for importing torch
 PROMPT = 20.0  # seconds for a fork, and for the end
@@ -41,7 +34,7 @@ ENVIRONMENT = {
 
 
 class Nursery:
-    """Starts and reaps workers; a context manager. ``threads``: how many the nursery process has.
+    """Starts and reaps workers, until it is closed. ``threads``: how many the nursery process has.
 
     ``device``: what the workers prove their groups on, "cpu" or "npu"; ``environment``: theirs.
     """
@@ -49,7 +42,7 @@ class Nursery:
     def __init__(self, device: str = "cpu", environment: Mapping[str, str] = os.environ) -> None:
         self.device = device
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  (closed by ``close``)
-        self._control, theirs = socket.socketpair()
+        self._control, theirs = Pipe()
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", __name__, str(theirs.fileno()), device],
@@ -61,47 +54,33 @@ class Nursery:
                 # When a shell ends, the system sends SIGHUP to its jobs in which a process is stopped.
                 start_new_session=True,
             )
-        self._lines = b""
-        self.exits: dict[int, int] = {}
-        self.threads = 0
-        self._started: int | None = None
         try:
-            self._await(lambda: self.threads > 0, READY, "the workers' process did not start")
+            self.threads = self._answer(READY, "the workers' process did not start")
         except BaseException:
             self._process.kill()  # it has no workers yet
             self.close()
             raise
 
-    def start(self, main: Callable[[Any, socket.socket], None], job: Any) -> tuple[int, socket.socket]:
-        """Start a process that calls ``main(job, sock)``; its id, and the other end of that socket. ``job``: JSON."""
-        self._started = None
-        ours, theirs = socket.socketpair()
+    def start(self, main: Callable[[Any, Connection], None], job: Any) -> tuple[int, Connection]:
+        """Start a process that calls ``main(job, pipe)``; its id, and the other end of that pipe."""
+        ours, theirs = Pipe()
         with theirs:
-            order = {"main": f"{main.__module__}:{main.__name__}", "job": job}
-            socket.send_fds(self._control, [json.dumps(order).encode() + b"\n"], [theirs.fileno()])
-            self._await(lambda: self._started is not None, PROMPT, "a worker was not started")
-        assert self._started is not None
-        return self._started, ours
+            self._control.send((main, job))
+            send_handle(self._control, theirs.fileno(), self._process.pid)
+            return self._answer(PROMPT, "a worker was not started"), ours
 
-    def end(self, *pids: int) -> None:
-        """SIGKILL to those that still live. Then ``exits`` has their exit codes (-9: killed)."""
-        self._control.sendall(b"".join(b'{"end": %d}\n' % pid for pid in pids))
-        self._await(lambda: self.exits.keys() >= set(pids), PROMPT, "a worker did not end")
+    def end(self, pid: int) -> int:
+        """SIGKILL, if it still lives; its exit code (-9: killed)."""
+        self._control.send(pid)
+        return self._answer(PROMPT, "a worker did not end")
 
-    def _look(self) -> None:
-        data = self._control.recv(65536)
-        if not data:
-            raise UnusableError("the workers' process has ended", self.tail(), "see its output")
-        *lines, self._lines = (self._lines + data).split(b"\n")
-        for line in lines:
-            word, *numbers = line.decode().split()
-            if word == "exit":
-                self.exits[int(numbers[0])] = int(numbers[1])
-            elif word == "ready":
-                self.threads = int(numbers[0])
-            else:
-                self._started = int(numbers[0])
-                self.exits.pop(self._started, None)  # an earlier process of this id
+    def _answer(self, seconds: float, what: str) -> int:
+        if not self._control.poll(seconds):
+            raise UnusableError(what, f"{seconds} s", "see its output: " + self.tail())
+        try:
+            return int(self._control.recv())
+        except (EOFError, ConnectionError):
+            raise UnusableError("the workers' process has ended", self.tail(), "see its output") from None
 
     def tail(self) -> str:
         """The end of what all workers have printed."""
@@ -119,19 +98,6 @@ class Nursery:
             self._process.wait()
         self._log.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def _await(self, there: Any, seconds: float, what: str) -> None:
-        deadline = time.monotonic() + seconds
-        while not there():
-            if not select.select([self._control], [], [], max(0.0, deadline - time.monotonic()))[0]:
-                raise UnusableError(what, f"{seconds} s", "see its output: " + self.tail())
-            self._look()
-
 
 # --- in the nursery process ---------------------------------------------------------------------------------------
 
@@ -142,79 +108,43 @@ def _threads() -> int:
     return threading.active_count()
 
 
-def _child(job: dict[str, Any], sock: socket.socket) -> NoReturn:
-    code = 1
-    try:
-        signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        pkgutil.resolve_name(job["main"])(job["job"], sock)
-        code = 0
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(code)
+def _child(control: Connection, main: Callable[[Any, Connection], None], job: Any, pipe: Connection) -> None:
+    control.close()
+    main(job, pipe)
 
 
-def _reap(control: socket.socket, children: set[int]) -> None:
-    for pid in list(children):
-        done, status = os.waitpid(pid, os.WNOHANG)
-        if done:
-            children.remove(pid)
-            control.sendall(b"exit %d %d\n" % (pid, os.waitstatus_to_exitcode(status)))
-
-
-def _fork(
-    control: socket.socket, job: dict[str, Any], descriptor: int, children: set[int], ours: tuple[int, int]
-) -> None:
-    with socket.socket(fileno=descriptor) as sock:
-        pid = os.fork()
-        if pid == 0:
-            control.close()
-            for one in ours:
-                os.close(one)
-            _child(job, sock)
-        children.add(pid)
-    control.sendall(b"pid %d\n" % pid)
-
-
-def serve(control: socket.socket, device: str) -> None:
+def serve(control: Connection, device: str) -> None:
     """Fork and reap until the creator closes its end; then kill and reap what is left."""
     import rallypoint.impl.dynamic_rendezvous
     import rallypoint.live.machine.worker  # noqa: F401  (with torch, once for all)
     from rallypoint.npu.worker import prepare
 
     prepare(device)
-    wake, writing = os.pipe()
-    os.set_blocking(writing, False)
-    signal.set_wakeup_fd(writing)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
-    children: set[int] = set()
+    children: dict[int | None, Any] = {}
     try:
-        control.sendall(b"ready %d\n" % _threads())
+        control.send(_threads())
         while True:
-            sources: list[Any] = [control, wake]
-            readable = select.select(sources, [], [])[0]
-            if wake in readable:
-                os.read(wake, 512)
-                _reap(control, children)
-            if control in readable:
-                data, descriptors, _, _ = socket.recv_fds(control, 65536, 1)
-                if not data:
-                    return
-                for job in map(json.loads, data.splitlines()):
-                    if "end" not in job:
-                        _fork(control, job, descriptors.pop(0), children, (wake, writing))
-                    elif job["end"] in children:
-                        os.kill(job["end"], signal.SIGKILL)
-    except OSError:
+            order = control.recv()
+            if isinstance(order, int):
+                control.send(_end(children.pop(order)) if order in children else 0)
+                continue
+            with Connection(recv_handle(control)) as pipe:
+                child = get_context("fork").Process(target=_child, args=(control, *order, pipe))
+                child.start()
+            children[child.pid] = child
+            control.send(child.pid)
+    except (EOFError, ConnectionError):
         return
     finally:
-        for pid in children:
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
+        for child in children.values():
+            _end(child)
+
+
+def _end(child: Any) -> int:
+    child.kill()
+    child.join()
+    return int(child.exitcode)
 
 
 if __name__ == "__main__":
-    serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2])
+    serve(Connection(int(sys.argv[1])), sys.argv[2])

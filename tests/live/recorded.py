@@ -6,8 +6,8 @@ Must not live here: one protocol's words (``cli/protocols``), or judgement.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from rallypoint.live.protocols import PROTOCOLS, of
 from rallypoint.live.record import Attempt, History
@@ -85,10 +85,3 @@ class RecordedRun(NamedTuple):
 def _place(order: Timeline, deed: Deed) -> int:
     """Behind the last item that came before."""
     return max((at + 1 for at, (history, item) in enumerate(order.sources) if item < deed.after[history]), default=0)
-
-
-OnRun: TypeAlias = Callable[[RecordedRun], None]
-
-
-def nobody(_: RecordedRun) -> None:
-    """For who does not want to see the runs."""

@@ -8,8 +8,9 @@ that time has passed, or that a lease was gone, is told as late as what its work
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from rallypoint.live.protocol import LOOK
@@ -36,71 +37,56 @@ class Timeline:
 
 def timeline(rules: Any, histories: Sequence[History], others: Sequence[Any] = ()) -> Timeline:
     """The items of a run. A closer has a slot of its own, as has every history. ``others``: as of ``replay``."""
-    slots = _Slots()
+    slots: list[Any] = []
+    names: dict[str, tuple[int, int]] = {}
     placed: list[tuple[Place, int, int, Item]] = []
     for number, history in enumerate(of(rules).ordered(histories)):
-        slots.rules = others[number] if others else rules
-        following = (0, 0)
-        for place, known, source, item in reversed(list(_items(slots, history))):
+        items, following = list(_items(others[number] if others else rules, history, slots, names)), (0, 0)
+        for place, known, source, item in reversed(items):
             following = place if known else max(place, following)
             placed.append((following, number, source, item))
     placed.sort(key=lambda one: one[:3])
-    differ = {slot: own for slot, own in slots.started.items() if own != rules}
-    trace = Trace(rules, [item for *_, item in placed], slots.names, differ)
+    differ = {slot: own for slot, own in enumerate(slots) if own != rules}
+    trace = Trace(rules, [item for *_, item in placed], names, differ)
     return Timeline(trace, [(number, source) for _, number, source, _ in placed])
 
 
-@dataclass(slots=True)
-class _Slots:
-    """``rules``: of the worker whose slots are made; ``started``: by slot."""
+def _items(
+    rules: Any, history: History, slots: list[Any], names: dict[str, tuple[int, int]]
+) -> Iterator[tuple[Place, bool, int, Item]]:
+    """With the earliest place of each, whether that is its place, and its number in the history.
 
-    rules: Any = None
-    names: dict[str, tuple[int, int]] = field(default_factory=dict)
-    started: dict[int, Any] = field(default_factory=dict)
-    _attempts: dict[int, int] = field(default_factory=dict)
+    Adds to ``slots``, the rules of each, and to the ``names`` of a ``Trace``.
+    """
 
-    def new(self) -> int:
-        slot = len(self.started)
-        self.started[slot] = self.rules
-        return slot
+    def new_slot() -> int:
+        slots.append(rules)
+        return len(slots) - 1
 
-    def name(self, worker: str, slot: int) -> bool:
-        """Give the slot's next attempt to the worker; True if it is the first."""
-        attempt = self._attempts.get(slot, -1) + 1
-        self._attempts[slot] = attempt
-        self.names[worker] = slot, attempt
-        return attempt == 0
-
-
-def _items(slots: _Slots, history: History) -> Iterator[tuple[Place, bool, int, Item]]:
-    """With the earliest place of each, whether that is its place, and its number in the history."""
-    protocol = of(slots.rules)
-    own = meeting = slots.new()
+    protocol, attempts = of(rules), Counter[int]()
+    own = meeting = new_slot()
     now, by = (0, LOOK), ""
     for source, item in enumerate(history):
         if isinstance(item, Killed):
-            own = meeting = slots.new() if source + 1 < len(history) else own  # nobody goes on as the same
+            own = meeting = new_slot() if source + 1 < len(history) else own  # nobody goes on as the same
         elif isinstance(item, Attempt):
             closes = item.worker.pc in protocol.closing
-            meeting = slots.new() if closes else own
+            meeting = new_slot() if closes else own
             by = item.worker.id
-            first = slots.name(by, meeting)
-            if closes or not first:
+            names[by] = meeting, attempts[meeting]
+            attempts[meeting] += 1
+            if closes or attempts[meeting] > 1:
                 kind, met = ("close", (item.worker.version or 0, 0, 0)) if closes else ("attempt", (0, 0, 0))
                 start = item.worker
                 yield now, True, source, Item(meeting, kind, None, None, met, start.pc, start.outcome, 0, by, start)
         elif isinstance(item, Met):
-            yield (
-                now,
-                True,
-                source,
-                Item(own, "met", met=(item.version, item.rank, item.world), by=by, address=item.address),
-            )
+            met = item.version, item.rank, item.world
+            yield now, True, source, Item(own, "met", met=met, by=by, address=item.address)
         elif isinstance(item, Moved):
             if protocol.elapsed and item.before != item.after.pc:
-                yield now, False, source, Item(slots.names[item.by][0], protocol.elapsed, after=item.after.pc, by=by)
+                yield now, False, source, Item(names[item.by][0], protocol.elapsed, after=item.after.pc, by=by)
         elif isinstance(item, Record):
-            kind = protocol.shown(slots.rules, item)
+            kind = protocol.shown(rules, item)
             place, known = now, item.reply is None or protocol.is_placed(item)
             if item.reply is not None and known:
                 place = item.index, protocol.order(item)
@@ -108,11 +94,7 @@ def _items(slots: _Slots, history: History) -> Iterator[tuple[Place, bool, int, 
                     place = max(now, place)
                 now = now if item.kind == LEASE else max(now, place, (item.index, LOOK))
             if kind:
-                slot = slots.names[item.by][0] if item.by else meeting if item.kind == MEET else own
+                slot = names[item.by][0] if item.by else meeting if item.kind == MEET else own
                 after = item.after.pc if item.after else ""
-                yield (
-                    place,
-                    known,
-                    source,
-                    Item(slot, kind, item.request, item.reply, after=after, index=item.index, by=by),
-                )
+                shown = Item(slot, kind, item.request, item.reply, after=after, index=item.index, by=by)
+                yield place, known, source, shown

@@ -44,7 +44,6 @@ class Source:
     path: Path
     root: str
     rules: Any
-    pid: int
     history: History = field(default_factory=list)
     lines: list[int] = field(default_factory=list)
     cut: bool = False
@@ -127,45 +126,34 @@ def read(path: Path) -> Source:
     if len(data) > MOST:
         raise UnusableError("cannot read the trace", f"{path}: more than {MOST >> 20} MiB", todo)
     *whole, rest = data.split(b"\n")
+    number = 0
     try:
-        return _Reading(path, whole, bool(rest)).source
-    except BadLineError as error:
-        raise UnusableError("not a trace", f"{path}, line {error.line}: {error}", todo) from error
-
-
-class BadLineError(ValueError):
-    def __init__(self, line: int, text: str) -> None:
-        super().__init__(text)
-        self.line = line
+        if not whole:
+            raise ValueError("its only line is cut off" if rest else "the file is empty")
+        event = first = _checked(0, whole[0])
+        reading = _Reading(Source(path, *_opened(first), cut=bool(rest)))
+        for number, line in enumerate(whole[1:], 1):
+            event = _checked(number, line)
+            reading.take(number + 1, event)
+    except (ValueError, TypeError) as error:
+        raise UnusableError("not a trace", f"{path}, line {number + 1}: {error}", todo) from error
+    for number, asked in reading.asked.values():
+        reading.record(number, asked, None, 0)
+    return replace(reading.source, unanswered=len(reading.asked), span=(first["wall"], event["wall"]))
 
 
 class _Reading:
-    """Lines to items. ``whole``: the lines that are complete."""
+    """Events to the items of ``source``. ``asked``: the requests that wait for a reply, each after its line."""
 
-    def __init__(self, path: Path, whole: list[bytes], cut: bool) -> None:
-        if not whole:
-            raise BadLineError(1, "the file is empty" if not cut else "its only line is cut off")
-        self._asked: dict[int, tuple[int, dict[str, Any]]] = {}
+    def __init__(self, source: Source) -> None:
+        self.source = source
+        self.asked: dict[int, tuple[int, dict[str, Any]]] = {}
+        self._protocol = of(source.rules)
         self._attempts: dict[str, Any] = {}
         self._answered: dict[str, int] = {}  # by attempt, the place of the record whose step is still to come
         self._records = 0
-        for number, line in enumerate(whole):
-            event = checked(number, line)
-            try:
-                if number == 0:
-                    self.source = Source(path, *_opened(event), event["pid"], cut=cut)
-                    began = event["wall"]
-                    self._protocol = of(self.source.rules)
-                else:
-                    self._take(number + 1, event)
-            except (ValueError, TypeError) as error:
-                raise BadLineError(number + 1, str(error)) from error
-        for number, asked in self._asked.values():
-            self._record(number, asked, None, 0)
-        self.source.unanswered = len(self._asked)
-        self.source.span = began, event["wall"]
 
-    def _take(self, line: int, event: dict[str, Any]) -> None:
+    def take(self, line: int, event: dict[str, Any]) -> None:
         if "by" in event and event["by"] not in (self._attempts if event.get("kind", MEET) == MEET else ("",)):
             raise ValueError(f"by {event['by']!r:.60}, which is no attempt that has begun")
         match event["event"]:
@@ -175,11 +163,11 @@ class _Reading:
                 self._add(line, Attempt(self._records, worker))
             case "request":
                 event["request"] = self._decoded(self._protocol.request, event["request"])
-                self._asked[event["number"]] = line, event
+                self.asked[event["number"]] = line, event
             case "reply":
-                if event["to"] not in self._asked:
+                if event["to"] not in self.asked:
                     raise ValueError(f"a reply to request {event['to']}, which does not wait for one")
-                _, asked = self._asked.pop(event["to"])
+                _, asked = self.asked.pop(event["to"])
                 event["reply"] = self._decoded(self._protocol.reply | None, event["reply"])
                 if event["reply"] is None and not event["reason"]:
                     if asked["kind"] == MEET:
@@ -187,7 +175,7 @@ class _Reading:
                     return
                 if event["reply"] is not None:
                     self._answered[asked["by"]] = len(self.source.history)
-                self._record(line, asked, event["reply"], event["index"])
+                self.record(line, asked, event["reply"], event["index"])
             case "step":
                 stand = Stand(event["after"], event["version"], event["rank"])
                 place = self._answered.pop(event["by"], None)
@@ -225,7 +213,7 @@ class _Reading:
             raise ValueError(f"not the id of a worker: {worker.id!r:.60}")
         return worker
 
-    def _record(self, line: int, asked: dict[str, Any], reply: Any, index: int) -> None:
+    def record(self, line: int, asked: dict[str, Any], reply: Any, index: int) -> None:
         record = Record(
             self._records, asked["kind"], asked["request"], reply, index, None, asked["by"], asked["action"]
         )
@@ -237,25 +225,25 @@ class _Reading:
         self.source.lines.append(line)
 
 
-def checked(number: int, line: bytes) -> dict[str, Any]:
+def _checked(number: int, line: bytes) -> dict[str, Any]:
     """The event of a line, with exactly the fields of its kind."""
     try:
         event = json.loads(line) if len(line) <= LONGEST else None
     except (ValueError, RecursionError) as error:
-        raise BadLineError(number + 1, f"no JSON ({error})") from error
+        raise ValueError(f"no JSON ({error})") from error
     if not isinstance(event, dict) or event.get("event") not in tuple(FIELDS):  # it may be a list
-        raise BadLineError(number + 1, f"no event, but {line[:60]!r}")
+        raise ValueError(f"no event, but {line[:60]!r}")
     expected = {**HEAD, **FIELDS[event["event"]]}
     if set(event) != set(expected):
         odd = sorted(set(event) ^ set(expected))
-        raise BadLineError(number + 1, f"missing or unknown fields: {', '.join(odd)}")
+        raise ValueError(f"missing or unknown fields: {', '.join(odd)}")
     for name, kind in expected.items():
         if not isinstance(event[name], kind) or isinstance(event[name], bool):
-            raise BadLineError(number + 1, f"{name} is {str(event[name])[:40]!r}")
+            raise ValueError(f"{name} is {str(event[name])[:40]!r}")
     if event["number"] != number:
-        raise BadLineError(number + 1, f"number {event['number']} where {number} is due: lines are missing")
+        raise ValueError(f"number {event['number']} where {number} is due: lines are missing")
     if event["event"] == "request" and event["kind"] not in (MEET, ASK, LEASE):
-        raise BadLineError(number + 1, f"kind is {event['kind']!r:.40}")
+        raise ValueError(f"kind is {event['kind']!r:.40}")
     return event
 
 

@@ -66,11 +66,6 @@ class Judgement:
     reason: str = ""
 
 
-def worse(*verdicts: str) -> str:
-    """The worst of several."""
-    return next((one for one in (VIOLATED, HARNESS_FAILED, NOT_CHECKED) if one in verdicts), HOLDS)
-
-
 @dataclass(frozen=True, slots=True)
 class Judged:
     """One run. ``replayed``: the size of what the model accepted."""
@@ -83,7 +78,8 @@ class Judged:
 
     @property
     def verdict(self) -> str:
-        return worse(self.model.verdict, self.tlc.verdict)
+        """The worse of the two."""
+        return min(self.model.verdict, self.tlc.verdict, key=(VIOLATED, HARNESS_FAILED, NOT_CHECKED, HOLDS).index)
 
     @property
     def untraced(self) -> list[str]:

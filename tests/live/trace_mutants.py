@@ -7,13 +7,13 @@ members, then three, then two, and a close. A change that finds nothing to chang
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import UnionType
 from typing import Any, TypeAlias
 
 from rallypoint.live.record import MEET, Attempt, History, Met, Record, Stand
-from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.live.trace_file import Run
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.document import Document
@@ -46,23 +46,12 @@ def _renumber(history: History, start: int, by: int) -> None:
 # --- what is changed ------------------------------------------------------------------------------------------------
 
 
-def _document(text: str | None) -> Document | None:
-    try:
-        return None if text is None else docs.parse(text)
-    except BrokenDocumentError:
-        return None
-
-
 def _writes(status: str, before: str) -> Wanted:
     """Picks the machine's carried out writes of the document from one status to another."""
-
-    def picks(item: Any) -> bool:
-        if not _asks(etcd.Cas, etcd.Done)(item):
-            return False
-        old, new = _document(item.request.prev), _document(item.request.value)
-        return old is not None and new is not None and (old.status, new.status) == (before, status)
-
-    return picks
+    return lambda item: (
+        _asks(etcd.Cas, etcd.Done, key="active_version")(item)
+        and (docs.parse(item.request.prev).status, docs.parse(item.request.value).status) == (before, status)
+    )
 
 
 def _asks(kind: type | UnionType, reply: type, who: str = MEET, key: str = "") -> Wanted:
@@ -245,12 +234,11 @@ TRACE_MUTANTS: dict[str, Mutant] = {
 }
 
 
-def mutants(histories: Sequence[History]) -> Iterator[tuple[str, Histories]]:
-    """Each mutant's name and its histories. Raises LookupError."""
-    for name, change in TRACE_MUTANTS.items():
-        changed = [list(history) for history in histories]
-        try:
-            change(changed)
-        except LookupError as error:
-            raise LookupError(f"{name}: {error}") from error
-        yield name, changed
+def mutated(run: Run, name: str) -> Run:
+    """With the change of this name. Raises LookupError."""
+    sources = [replace(source, history=list(source.history)) for source in run.sources]
+    try:
+        TRACE_MUTANTS[name]([source.history for source in sources])
+    except LookupError as error:
+        raise LookupError(f"{name}: {error}") from error
+    return Run(run.rules, sources)

@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from rallypoint.live import walks
 from rallypoint.live.coverage import Coverage, possible_kinds
 from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.draw import Jobs
-from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.run import PROFILES, in_session, run_shares
-from rallypoint.live.machine.script import UPSTREAM, Script
+from rallypoint.live.machine.script import UPSTREAM
 from rallypoint.live.machine.session import Session
 from rallypoint.live.paths import UNPLAYABLE
 from rallypoint.live.verdicts import HOLDS, VIOLATED
@@ -35,76 +33,40 @@ MODELS = ("lost-announcement", "closed-under-way", "lost-lease", "spare", "dead-
 """Configurations of the model whose kinds of steps a run of the machine is to have seen."""
 
 
-@dataclass(frozen=True, slots=True)
-class Find:
-    """One defect. ``examples``, ``seconds``: from the beginning of the hunt until it showed.
-
-    ``again``: how often of ``AGAIN`` times the schedule showed it again.
-    """
-
-    finding: Finding
-    script: Script
-    examples: int
-    seconds: float
-    again: int
-
-    def line(self) -> str:
-        name = self.finding.defect or "unnamed"
-        return (
-            f"{name:8} after {self.examples:4} examples, {self.seconds:4.0f} s; {len(self.script.steps)} steps, "
-            f"the same again {self.again} of {AGAIN} times: {self.finding.judge}: {self.finding.text}"
-        )
-
-
-@dataclass(slots=True)
-class Hunt:
-    """What was found on PyTorch's workers alone. ``examples``: in all, also those that made finds smaller."""
-
-    finds: list[Find] = field(default_factory=list)
-    examples: int = 0
-    seconds: float = 0.0
-
-    def breaking(self) -> list[str]:
-        """The named ones that break jobs."""
-        return sorted({find.finding.defect for find in self.finds} & set(BREAKING))
-
-
-def hunt(backend: str, seconds: float, seed: int = 0, *, enough: int = len(BREAKING)) -> Hunt:
+def hunt(backend: str, seconds: float, seed: int = 0, *, enough: int = len(BREAKING)) -> tuple[list[str], list[str]]:
     """Look for defects of PyTorch's workers for so many seconds, or until ``enough`` that break jobs are found.
 
-    Each round looks for one that is not known yet. Raises as ``in_session``.
+    Gives these, and the lines of an account. Each round looks for one that is not known yet. Raises as ``in_session``.
     """
     return in_session(Jobs(backend, (UPSTREAM,)), lambda session: _hunt(session, seconds, seed, enough))
 
 
-def _hunt(session: Session, seconds: float, seed: int, enough: int) -> Hunt:
-    found, started = Hunt(), time.monotonic()
+def _hunt(session: Session, seconds: float, seed: int, enough: int) -> tuple[list[str], list[str]]:
+    account, started = [], time.monotonic()
     session.shrinking = SHRINKING
-    while time.monotonic() - started < seconds and len(found.breaking()) < enough:
+    while len(breaking := sorted(session.known & set(BREAKING))) < enough and time.monotonic() - started < seconds:
         seed = session.explore(seed, STEPS, lambda: time.monotonic() - started > seconds)
         if session.failures:
             finding, script = session.smallest()
             again = [session.play(script)[0] for _ in range(AGAIN)]
             same = sum(one is not None and one.kind == finding.kind for one in again)
-            found.finds.append(Find(finding, script, session.failed_example, session.failed_at - started, same))
+            when = f"after {session.failed_example:4} examples, {session.failed_at - started:4.0f} s"
+            how = f"{len(script.steps)} steps, the same again {same} of {AGAIN} times"
+            account.append(f"{finding.defect or 'unnamed':8} {when}; {how}: {finding.judge}: {finding.text}")
+            account.append(f"         schedule: {scripts.dumps(script)}")
             session.known.add(finding.defect)
             session.failures.clear()
-    found.examples, found.seconds = session.counts["examples"], time.monotonic() - started
-    return found
+    which = f"{', '.join(breaking) or 'none'}; the floor is {LEAST[session.jobs.backend]}"
+    size = f"{len(session.known)} finds in {session.counts['examples']} examples, {time.monotonic() - started:.0f} s"
+    return breaking, [*account, f"{len(breaking)} defects that break jobs ({which}) among {size}"]
 
 
 def play_upstream(jobs: Jobs, seconds: float, seed: int, _: Coverage, tell: Tell) -> str:
     """Hunt, and tell what was found; the verdict is "violated" if it was less than ``LEAST``."""
-    found = hunt(jobs.backend, seconds, seed)
-    for find in found.finds:
-        tell(find.line())
-        tell(f"         schedule: {scripts.dumps(find.script)}")
-    breaking, least = found.breaking(), LEAST[jobs.backend]
-    tell(
-        f"{len(breaking)} defects that break jobs ({', '.join(breaking) or 'none'}; the floor is {least}) among "
-        f"{len(found.finds)} finds in {found.examples} examples, {found.seconds:.0f} s"
-    )
-    return HOLDS if len(breaking) >= least else VIOLATED
+    breaking, account = hunt(jobs.backend, seconds, seed)
+    for line in account:
+        tell(line)
+    return HOLDS if len(breaking) >= LEAST[jobs.backend] else VIOLATED
 
 
 def play_profile(jobs: Jobs, name: str, seed: int, table: Coverage, tell: Tell) -> str:

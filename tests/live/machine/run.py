@@ -93,14 +93,13 @@ PROFILES = {
 class MachineResult:
     """Verdict and size of a run. ``counts``: of what happened, by name. ``seconds``: for all of it.
 
-    ``failure``: what is wrong, with the script that plays it again. ``script``: that one; ``finding``: what it shows.
+    ``failure``: what is wrong, with the script that plays it again. ``finding``: what that shows.
     """
 
     verdict: str = NOT_CHECKED
     counts: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
     failure: str | None = None
-    script: Script | None = None
     finding: Finding | None = None
     coverage: Coverage = field(default_factory=Coverage)
     runs: list[RecordedRun] = field(default_factory=list)
@@ -116,8 +115,7 @@ class MachineResult:
         self.counts["kinds of steps"] = self.coverage.moves()
         self.seconds += other.seconds
         if self.verdict == HOLDS:
-            self.verdict, self.failure = other.verdict, other.failure
-            self.script, self.finding = other.script, other.finding
+            self.verdict, self.failure, self.finding = other.verdict, other.failure, other.finding
 
 
 COUNTED = (
@@ -154,7 +152,7 @@ def in_session(
 
     def inside() -> Result:
         with (
-            Nursery(device, environment or os.environ) as nursery,
+            contextlib.closing(Nursery(device, environment or os.environ)) as nursery,
             contextlib.closing(jobs.on.server_type(jobs.members, nursery)) as server,
         ):
             return work(Session(server, nursery, jobs))
@@ -163,10 +161,8 @@ def in_session(
 
 
 def _result(work: Callable[[Session], object], session: Session) -> MachineResult:
-    result, started = (
-        MachineResult(HOLDS, session.counts, coverage=session.coverage, runs=session.runs),
-        time.monotonic(),
-    )
+    result = MachineResult(HOLDS, session.counts, coverage=session.coverage, runs=session.runs)
+    started = time.monotonic()
     try:
         work(session)
         if unjudged := session.validate():
@@ -174,8 +170,8 @@ def _result(work: Callable[[Session], object], session: Session) -> MachineResul
     except Exception as error:
         result.verdict, result.failure = HARNESS_FAILED, f"{type(error).__name__}: {error}\n{session.nursery.tail()}"
     if session.failures:
-        result.finding, result.script = session.smallest()
-        result.verdict, result.failure = VIOLATED, f"{result.finding}\nschedule: {dumps(result.script)}"
+        result.finding, script = session.smallest()
+        result.verdict, result.failure = VIOLATED, f"{result.finding}\nschedule: {dumps(script)}"
     result.seconds = time.monotonic() - started
     return result
 

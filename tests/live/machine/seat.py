@@ -9,10 +9,9 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import socket
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,33 +28,7 @@ class Wrote(NamedTuple):
     lost: dict[Path, int] | None = None
 
 
-class News:
-    """What the doors have to say to the controller, which sleeps in select."""
-
-    def __init__(self) -> None:
-        self._items: deque[tuple[Seat, Held | Wrote | Exchange]] = deque()
-        self._reading, self._writing = os.pipe()
-        os.set_blocking(self._reading, False)
-        os.set_blocking(self._writing, False)
-
-    def fileno(self) -> int:
-        return self._reading
-
-    def tell(self, seat: Seat, about: Held | Wrote | Exchange) -> None:
-        """From any thread."""
-        self._items.append((seat, about))
-        with contextlib.suppress(BlockingIOError):
-            os.write(self._writing, b"x")
-
-    def take(self) -> list[tuple[Seat, Held | Wrote | Exchange]]:
-        """Everything there is, without waiting."""
-        with contextlib.suppress(BlockingIOError):
-            os.read(self._reading, 1 << 16)
-        return [self._items.popleft() for _ in range(len(self._items))]
-
-    def close(self) -> None:
-        os.close(self._reading)
-        os.close(self._writing)
+Tell = Callable[["Seat", Held | Wrote | Exchange], None]
 
 
 class Door(Gate):
@@ -65,9 +38,9 @@ class Door(Gate):
     It answers for etcd where a client asks for other members: behind the door there is only the door.
     """
 
-    def __init__(self, upstream: tuple[str, int], seat: Seat, news: News, matters: Callable[[Exchange], bool]) -> None:
+    def __init__(self, upstream: tuple[str, int], seat: Seat, tell: Tell, matters: Callable[[Exchange], bool]) -> None:
         self._seat = seat
-        self._news = news
+        self._tell = tell
         self.matters = matters
         super().__init__(upstream, self._arrived)
 
@@ -80,9 +53,9 @@ class Door(Gate):
         if held.exchange.path == "/v2/machines":
             held.answer("200 OK", f"http://{self.endpoint}")
         elif is_watch(held.exchange):
-            self._news.tell(self._seat, held.exchange)
+            self._tell(self._seat, held.exchange)
         elif self._seat.call == "meet" and self.matters(held.exchange):
-            self._news.tell(self._seat, held)
+            self._tell(self._seat, held)
             if not self._seat.free:
                 return
         held.release()
@@ -91,7 +64,7 @@ class Door(Gate):
         super()._update(exchange, status, reply)
         if is_write(exchange) and status < 300 and not is_renewal(exchange):
             lost = exchange.fault is Fault.DROP_REPLY
-            self._news.tell(self._seat, Wrote(exchange, reply, self._seat.lines() if lost else None))
+            self._tell(self._seat, Wrote(exchange, reply, self._seat.lines() if lost else None))
 
 
 @dataclass(eq=False, slots=True)
@@ -102,8 +75,7 @@ class Seat:
     fate: str = ""  # when it is to be killed: a word of the step "start_doomed"
     door: Door = field(init=False)
     pid: int = 0
-    sock: socket.socket | None = None
-    unread: bytes = b""
+    pipe: Connection = field(init=False)
     alive: bool = True
     killed: bool = False
     stopped: bool = False
@@ -158,9 +130,8 @@ class Seat:
         if call in ("meet", "leave", "shutdown"):
             self.member = None
             self.left = "" if call == "meet" else self.lease
-        if self.sock is not None:
-            with contextlib.suppress(OSError):
-                self.sock.sendall(call.encode() + b"\n")
+        with contextlib.suppress(OSError):
+            self.pipe.send(call)
 
     def signal(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):

@@ -5,8 +5,9 @@ May live here: restarts, lost leaders, lost histories. Must not live here: what 
 
 from __future__ import annotations
 
-import socket
+import signal
 import time
+from multiprocessing.connection import Connection
 from typing import Any
 
 from rallypoint.impl.etcd3_client import put
@@ -107,14 +108,14 @@ class LiveStore:
         self._start()
 
     def _start(self) -> None:
-        self._pid, self._sock = self._nursery.start(host_store, {"port": self.address[1]})
-        self._sock.settimeout(ANSWER)
-        self._sock.recv(1)
+        self._pid, pipe = self._nursery.start(host_store, self.address[1])
+        with pipe:
+            if not pipe.poll(ANSWER):
+                raise TimeoutError(f"no TCPStore within {ANSWER:g} s")
 
     def close(self) -> None:
         self.client.close()
         self._nursery.end(self._pid)
-        self._sock.close()
 
     def restart(self) -> None:
         """Kill it. The next one is empty."""
@@ -125,9 +126,9 @@ class LiveStore:
         """It has none."""
 
 
-def host_store(job: dict[str, Any], sock: socket.socket) -> None:
+def host_store(port: int, pipe: Connection) -> None:
     """The process of a ``LiveStore``."""
-    store = serve(job["port"])
+    store = serve(port)
     assert store is not None
-    sock.sendall(b"x")
-    sock.recv(1)
+    pipe.send("ready")
+    signal.pause()

@@ -7,13 +7,12 @@ script's. May live here: bringing that about, and taking in what workers and doo
 
 from __future__ import annotations
 
-import base64
 import functools
-import pickle
-import select
+import signal
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
+from multiprocessing.connection import Pipe, wait
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from rallypoint.live.machine import worker
 from rallypoint.live.machine.backend import Backend
 from rallypoint.live.machine.judge import Finding, Sight
 from rallypoint.live.machine.script import OURS, Script
-from rallypoint.live.machine.seat import News, Seat, Wrote
+from rallypoint.live.machine.seat import Seat, Wrote
 from rallypoint.live.nursery import Nursery
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import Met
@@ -46,7 +45,8 @@ class Stage:
         self.folder = folder
         self.seats: list[Seat] = []
         self.counts: Counter[str] = Counter()
-        self._news = News()
+        self._news: deque[tuple[Seat, Held | Wrote | Exchange]] = deque()
+        self._bell, self._ring = Pipe(duplex=False)  # news wakes who waits for the workers
         self._numbers: dict[int, int] = {}  # by version, what its members call it
         self._proved: set[int] = set()
 
@@ -66,7 +66,7 @@ class Stage:
         backend, script = self.backend, self.script
         seat = Seat(len(self.seats), kind, self.folder / str(len(self.seats)), fate)
         matters = functools.partial(backend.matters, seat)
-        seat.door = backend.door_type(backend.server.address, seat, self._news, matters)
+        seat.door = backend.door_type(backend.server.address, seat, self._tell, matters)
         self.seats.append(seat)
         job = {
             "kind": kind,
@@ -87,7 +87,7 @@ class Stage:
                 **backend.options,
             },
         }
-        seat.pid, seat.sock = self.nursery.start(worker.main, job)
+        seat.pid, seat.pipe = self.nursery.start(worker.main, job)
         self.counts["processes"] += 1
         return seat
 
@@ -98,7 +98,7 @@ class Stage:
     def _end(self, seat: Seat) -> None:
         if seat.alive:
             seat.killed = True
-            self.nursery.end(seat.pid)
+            seat.signal(signal.SIGKILL)
             self._until(lambda: not seat.alive, ONE_CALL)
 
     def _calls(self, seats: list[Seat], call: str) -> bool:
@@ -114,13 +114,18 @@ class Stage:
     def close(self) -> None:
         """No process and no thread of this run stays."""
         try:
-            self.nursery.end(*(seat.pid for seat in self.living if seat.pid))
+            for seat in self.living:
+                if seat.pid:
+                    self._bury(seat)
         finally:
             for seat in self.seats:
                 seat.door.close()
-                if seat.sock is not None:
-                    seat.sock.close()
-            self._news.close()
+            self._bell.close()
+            self._ring.close()
+
+    def _bury(self, seat: Seat) -> int:
+        with seat.pipe:
+            return self.nursery.end(seat.pid)
 
     # --- after each step ----------------------------------------------------------------------------------------------
 
@@ -186,15 +191,28 @@ class Stage:
 
     def _listen(self, seconds: float) -> None:
         """Take in what there is, or what comes first within so many seconds."""
-        speakers: dict[Any, Seat] = {seat.sock: seat for seat in self.living}
-        readable = select.select([self._news, *speakers], [], [], seconds)[0]
+        wait([self._bell, *(seat.pipe for seat in self.living)], seconds)
         self._take_news()
-        for source in readable:
-            if source in speakers:
-                self._hear(speakers[source])
+        for seat in self.seats:
+            while seat.alive and seat.pipe.poll():
+                self._take_news()  # a worker reports what its door has told before
+                try:
+                    report = seat.pipe.recv()
+                except (EOFError, OSError):
+                    self._gone(seat)
+                else:
+                    self._reported(seat, *report)
+
+    def _tell(self, seat: Seat, about: Held | Wrote | Exchange) -> None:
+        """For the doors' threads."""
+        self._news.append((seat, about))
+        self._ring.send_bytes(b"")
 
     def _take_news(self) -> None:
-        for seat, about in self._news.take():
+        while self._bell.poll():
+            self._bell.recv_bytes()
+        while self._news:
+            seat, about = self._news.popleft()
             match about:
                 case Wrote():
                     self.counts["replies lost"] += about.lost is not None
@@ -207,25 +225,11 @@ class Stage:
                     seat.parked = None
                     about.release()
 
-    def _hear(self, seat: Seat) -> None:
-        assert seat.sock is not None
-        try:
-            data = seat.sock.recv(1 << 20)
-        except ConnectionError:
-            data = b""
-        self._take_news()  # a worker reports what its door has told before
-        *lines, seat.unread = (seat.unread + data).split(b"\n")
-        for line in lines:
-            self._reported(seat, *pickle.loads(base64.b64decode(line)))
-        if not data:
-            self._gone(seat)
-
     def _gone(self, seat: Seat) -> None:
-        self.nursery.end(seat.pid)
+        code = self._bury(seat)
         seat.alive, seat.call, seat.member = False, "", None
         seat.ends.append(seat.lines())
         if not seat.killed:
-            code = self.nursery.exits[seat.pid]
             self.judge.find("OnlyDocumented", f"worker {seat.number} ended with exit code {code}", seat)
 
     def _reported(self, seat: Seat, event: str, about: Any) -> None:

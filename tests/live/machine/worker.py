@@ -5,18 +5,16 @@ Ours is made as torchrun makes it, and is traced. May live here: calls and repor
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import datetime
 import gc
 import os
-import pickle
 import signal
-import socket
 import threading
 from collections import Counter
 from collections.abc import Callable
 from functools import cached_property
+from multiprocessing.connection import Connection
 from typing import Any
 
 import torch
@@ -50,9 +48,9 @@ def after(kind: type, method: str, then: Callable[..., object]) -> None:
 class Obedient:
     """The worker of one process. ``job``: see ``main``."""
 
-    def __init__(self, job: dict[str, Any], sock: socket.socket) -> None:
+    def __init__(self, job: dict[str, Any], pipe: Connection) -> None:
         self.job = job
-        self.sock = sock
+        self.pipe = pipe
         self.info: Any = None
         self.version = 0
         self._moments: Counter[str] = Counter()
@@ -64,13 +62,13 @@ class Obedient:
 
     def tell(self, event: str, about: Any = None) -> None:
         with self._lock:
-            self.sock.sendall(base64.b64encode(pickle.dumps((event, about))) + b"\n")
+            self.pipe.send((event, about))
 
     def run(self) -> None:
-        """Obey until the controller is gone."""
-        for line in self.sock.makefile():
+        """Obey until this process is killed."""
+        while call := self.pipe.recv():
             try:
-                value = getattr(self, line.strip())()
+                value = getattr(self, call)()
             except Exception as error:
                 kind, documented = type(error).__name__, isinstance(error, RendezvousError)
                 self.tell("raised", {"kind": kind, "documented": documented, "text": str(error)[:500]})
@@ -147,9 +145,9 @@ class Obedient:
         return bool(self.handler.shutdown())
 
 
-def main(job: dict[str, Any], sock: socket.socket) -> None:
+def main(job: dict[str, Any], pipe: Connection) -> None:
     """``job``: kind and fate (as of ``Seat``), device ("cpu" or "npu"), parameters (torch's), environment (what is
     added to it), fault (a name of ``faults.FAULTS`` or None, for ours)."""
     os.environ.update(job["environment"])
     with faults.planted(None if job["kind"] == UPSTREAM else job["fault"]):
-        Obedient(job, sock).run()
+        Obedient(job, pipe).run()

@@ -6,16 +6,16 @@ import os
 import signal
 from pathlib import Path
 
-from rallypoint.live import torchrun_job
+from rallypoint.live import torchrun_worker
 
 
 def main() -> None:
     import torch
     import torch.distributed as dist
 
-    killed = Path(os.environ[torchrun_job.RESULTS], "killed")
+    killed = Path(os.environ[torchrun_worker.PLACE], "killed")
     if killed.exists():
-        return torchrun_job.main()
+        return torchrun_worker.main()
     rank = int(os.environ["RANK"])
     torch.npu.set_device(rank)  # type: ignore[attr-defined]
     dist.init_process_group("hccl")

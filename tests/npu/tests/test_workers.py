@@ -14,7 +14,8 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import Jobs
 from rallypoint.live.machine.run import run_machine, sample
-from rallypoint.live.torchrun_job import WORKER, JobResult, run_job
+from rallypoint.live.torchrun_agents import WORKER
+from rallypoint.live.torchrun_job import run_job
 from rallypoint.npu.cann import Cann
 
 Script = Callable[..., Any]
@@ -43,7 +44,7 @@ BACKENDS = ("rallypoint", ON_V3, "rallypoint-etcd-v2", "etcd", "etcd-v2")
 TORCHRUN = 200.0  # seconds for two agents with their workers, each of which imports torch_npu
 
 
-def job(backend: str, cann: Cann, etcd_server: EtcdServer, *worker: str, **variables: str) -> JobResult:
+def job(backend: str, cann: Cann, etcd_server: EtcdServer, *worker: str, **variables: str) -> str:
     """A torchrun job of two agents; torch_npu is loaded in the agents, too."""
     environment = cann.environment | {"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} | variables
     where = (backend, etcd_server.get_endpoint(), uuid.uuid4().hex)
@@ -52,7 +53,7 @@ def job(backend: str, cann: Cann, etcd_server: EtcdServer, *worker: str, **varia
 
 @pytest.mark.ci
 def test_two_torchrun_agents_all_reduce_by_hccl(cann: Cann, etcd_server: EtcdServer, tmp_path: Path) -> None:
-    assert job("rallypoint", cann, etcd_server, TMPDIR=str(tmp_path)).complaint(2) == ""
+    assert job("rallypoint", cann, etcd_server, TMPDIR=str(tmp_path)) == ""
     assert list(tmp_path.iterdir()) == [], "something is left behind"
 
 
@@ -62,7 +63,7 @@ def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
     backend: str, cann: Cann, server: EtcdServer
 ) -> None:
     result = job(backend, cann, server, "--max-restarts=2", str(HERE / "again.py"))
-    assert result.complaint(2) == ""
+    assert result == ""
 
 
 @pytest.mark.slow
