@@ -34,7 +34,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_every_kind_of_fault_in_one_run(backend: str) -> None:
     steps = (
         f"{TWO}, meet 0, lose_request 0, lose_reply 0 1, lose_reply 0 2, lose_reply 1 1, run, cut 1, stop 0, wait, "
-        "resume 0, run, restart, clear_history, isolate 1, look 1, reconnect 1, kill 0, start_doomed member 1"
+        "wait, resume 0, run, restart, clear_history, isolate 1, look 1, reconnect 1, kill 0, start_doomed member 1"
     )
     result = replay_script(script(backend, 2, 2, steps))
     assert result.failure is None
