@@ -142,9 +142,16 @@ def no_v2_api(stage: Stage) -> Observation:
 )
 def endpoints(stage: Stage) -> Observation:
     """An IPv6 address without a port, and several endpoints of which the first is away."""
+
+    def refuse(event: str, arguments: tuple[Any, ...]) -> None:
+        """An etcd at the default port is somebody's own."""
+        if event == "socket.connect" and arguments[1][1] == 2379:
+            raise ConnectionRefusedError
+
+    sys.addaudithook(refuse)
     ipv6 = tried(lambda: stage.side.registered("etcd-v2", "::1", read_timeout=1), 10)
-    named = "[::1]:2379" in _reasons(ipv6.error) or ipv6.returned(0)
-    several = Attempt(partial(stage.side.registered, "etcd-v2", f"127.0.0.1:1,{stage.direct}", read_timeout=5))
+    named = "[::1]:2379" in _reasons(ipv6.error)
+    several = Attempt(partial(stage.side.registered, "etcd-v2", f"{stage.nowhere()},{stage.direct}", read_timeout=5))
     served = several.returned(10)
     seen = f"'::1' is {'[::1]:2379' if named else 'not read as an address'}; two endpoints: "
     return Observation(named and served, seen + ("served" if served else several.told()))

@@ -135,7 +135,7 @@ def clock_step(stage: Stage) -> Observation:
 )
 def advertised_address(stage: Stage) -> Observation:
     """etcd advertises an address that cannot be reached from here, and is away for a moment."""
-    stage.advertised = "http://127.0.0.1:9"
+    stage.advertised = f"http://{stage.nowhere()}"
     handler = stage.member(1, 2)
     stage.server.kill()
     during = Attempt(handler.is_closed)

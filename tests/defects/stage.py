@@ -197,6 +197,10 @@ class Stage(ExitStack):
         super().__init__()
         self.side = side
 
+    def nowhere(self) -> str:
+        """An endpoint at which nobody listens: its port is bound."""
+        return f"127.0.0.1:{self.enter_context(find_free_port()).getsockname()[1]}"
+
     def participant(self, make: Callable[..., Any] | None = None) -> Participant:
         """``make`` makes its handler; by default, that of ``etcd``."""
         made = Participant(make or self.side.handler)
