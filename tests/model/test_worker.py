@@ -330,6 +330,14 @@ def test_a_member_of_the_closed_run_is_told_nothing_more() -> None:
     assert machine.standing(BOTH, replace(over, pc="member"), None, ()).stale
 
 
+@pytest.mark.parametrize(("third", "pc"), [("/v_1/rank_2", "member"), ("/v_1/rank_1", "destroy")])
+def test_a_confirmation_that_stands_twice_does_not_count_for_a_third_worker(third: str, pc: str) -> None:
+    mine = "/v_1/alive_0.0"
+    final = docs.Document("final", 1, (0, 1, 2), (mine, "/v_1/rank_1", third), 0, owners=((0, "0.0"),))
+    worker = Worker("0.0", "read", version=1, rank=0, lease=mine)
+    assert machine.step(Rules(3, 3), worker, Done(docs.render(final))).pc == pc
+
+
 def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too() -> None:
     mine = docs.Document("final", 4, (0, 1), ("a", "b"), 0)
     others = replace(mine, version=5)

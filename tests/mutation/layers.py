@@ -53,6 +53,7 @@ HARDENED: tuple[Constants, ...] = (
     {"N": 1, "Min": 1, "Max": 1, "LostRuns": 1},
     {"N": 1, "Min": 1, "Max": 1, "Closes": 1, "Expiries": 1},
     {"Min": 1, "Others": [1], "OtherMin": 2, "OtherMax": 2, "Crashes": 1},
+    {"Closes": 1},
     {"Theirs": [1], "Rejoins": 1},
     {"Bootstrap": True, "Crashes": 1},
     {"Rules": [rule for rule in HARDENING if rule != "idempotent_confirm"]},  # nobody leads, and nothing fails
@@ -61,6 +62,7 @@ UPSTREAM: tuple[Constants, ...] = (
     {"Min": 1, "Closes": 1},
     {"Crashes": 1},
     {"EarlyWakes": 1},
+    {"N": 1, "Min": 1, "Expiries": 1, "Deadlines": 1},
     {"N": 1, "Min": 1, "Max": 1, "LostRuns": 1},
     {"N": 1, "Min": 1, "Max": 1, "Outages": 1},
     {"Bootstrap": True, "Deadlines": 1},
@@ -219,6 +221,14 @@ def _told_before(mutant: TlaMutant) -> str:
     return next((one["told"].get("graph", "") for one in stored if one["name"] == mutant.name), "")
 
 
+def _bounded(right: Right, place: Path) -> tlc.Job:
+    """A mutant's states may have no end: one step beyond the right graph is enough to tell it."""
+    job = replace(right.config, properties=()).job()  # liveness means nothing in a part of a graph
+    text = f'---- MODULE Bounded ----\nEXTENDS {job.module}, TLC\nNear == TLCGet("level") <= {right.depth + 1}\n====\n'
+    (place / "Bounded.tla").write_text(text, encoding="utf-8")
+    return replace(job, spec_dir=place, module="Bounded", cfg=f"{job.cfg}\nCONSTRAINT Near\n")
+
+
 def judge_tla(mutant: TlaMutant, rights: list[Right]) -> Outcome:
     """TLC on the mutated specification against the right graph: its verdict, its counts, its edges."""
     outcome: Outcome = {}
@@ -226,7 +236,10 @@ def judge_tla(mutant: TlaMutant, rights: list[Right]) -> Outcome:
         for name, text in mutant.texts().items():
             Path(place, f"{name}.tla").write_text(text, encoding="utf-8")
         for right in sorted(rights, key=lambda it: it.config.name not in _told_before(mutant)):
-            result, graph = tlc.state_graph(replace(right.config.job(), spec_dir=Path(place)))
+            result, graph = tlc.state_graph(replace(right.config.job(), spec_dir=Path(place), timeout_s=20))
+            if "not finished" in result.reason:
+                result, graph = tlc.state_graph(_bounded(right, Path(place)))
+                assert result.verdict in ("holds", "violated"), f"{mutant.name}: no kill: {result.reason}"
             assert result.states, f"{mutant.name}: TLC did not start, which is no kill: {result.reason}"
             if result.verdict != "holds":
                 outcome.setdefault("invariants", f"{result.violates or result.reason} in '{right.config.name}'")
