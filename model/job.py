@@ -1,4 +1,4 @@
-"""A job, as the members of every protocol's run know it: how it can end, and what a member learns when it asks."""
+"""A job, in every protocol: its size, how it can end, and what a member learns when it asks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ SUCCEEDED = "succeeded"
 FAILED = "failed"
 
 NODE_FAILED = "a node has failed for good"
+
+
+def check_bounds(low: int, high: int) -> None:
+    """Raises ValueError unless a job can have from ``low`` to ``high`` workers."""
+    for name, bound in (("min_workers", low), ("max_workers", high)):
+        if type(bound) is not int:
+            raise ValueError(f"{name}={bound!r}: must be a whole number")
+    if not 1 <= low <= high:
+        raise ValueError(f"min_workers={low}, max_workers={high}: must be 1 <= min <= max")
 
 
 class Standing(NamedTuple):

@@ -36,7 +36,7 @@ from rallypoint.model.dynamic.store import (
     Swap,
     View,
 )
-from rallypoint.model.job import FAILED, NODE_FAILED, Standing
+from rallypoint.model.job import FAILED, NODE_FAILED, Standing, check_bounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,11 +85,7 @@ class Rules:
     keep_alive_ttl: float = 10
 
     def __post_init__(self) -> None:
-        for name in ("min_workers", "max_workers"):
-            if type(getattr(self, name)) is not int:
-                raise ValueError(f"{name}={getattr(self, name)!r}: must be a whole number")
-        if not 1 <= self.min_workers <= self.max_workers:
-            raise ValueError(f"min_workers={self.min_workers}, max_workers={self.max_workers}: must be 1 <= min <= max")
+        check_bounds(self.min_workers, self.max_workers)
 
     def bounds_agreed(self, worker: Worker, now: Document) -> bool:
         """Only nodes with the same min and max meet. Plain nodes do not say theirs."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, fields
 
+from rallypoint.model.job import check_bounds
+
 
 @dataclass(frozen=True, slots=True)
 class Rules:
@@ -55,11 +57,7 @@ class Rules:
         return self.owned_slots and self.early_lease and self.idempotent_confirm
 
     def __post_init__(self) -> None:
-        for name in ("min_workers", "max_workers"):
-            if type(getattr(self, name)) is not int:
-                raise ValueError(f"{name}={getattr(self, name)!r}: must be a whole number")
-        if not 1 <= self.min_workers <= self.max_workers:
-            raise ValueError(f"min_workers={self.min_workers}, max_workers={self.max_workers}: must be 1 <= min <= max")
+        check_bounds(self.min_workers, self.max_workers)
         if self.early_lease and not self.owned_slots:
             raise ValueError("early_lease needs owned_slots: the keep-alive is found through the slot's owner")
 

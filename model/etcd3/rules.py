@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
+from rallypoint.model.job import check_bounds
+
 
 @dataclass(frozen=True, slots=True)
 class Rules:
@@ -35,11 +37,7 @@ class Rules:
     members_decide: bool = True  # who gives up closes nothing
 
     def __post_init__(self) -> None:
-        for name in ("min_workers", "max_workers"):
-            if type(getattr(self, name)) is not int:
-                raise ValueError(f"{name}={getattr(self, name)!r}: must be a whole number")
-        if not 1 <= self.min_workers <= self.max_workers:
-            raise ValueError(f"min_workers={self.min_workers}, max_workers={self.max_workers}: must be 1 <= min <= max")
+        check_bounds(self.min_workers, self.max_workers)
 
 
 SWITCHES = tuple(field.name for field in fields(Rules) if field.type == "bool")
