@@ -117,6 +117,10 @@ int HcclAlltoAll(void *from, uint64_t count, int type, void *to, uint64_t other_
   return collect(it, (request){"HcclAlltoAll", count, type, SIDE_BY_SIDE, .is_split = 1}, from, to);
 }
 
+/* torch_npu asks for these by name. If they were missing, it would fail in its queue, and a copy could overtake that. */
+int HcclAlltoAllV(void) { return refuse("%s", __func__); }
+int HcclBatchSendRecv(void) { return refuse("%s", __func__); }
+
 /* Send and receive: a letter at a time, each put when the one before it was taken. */
 int HcclSend(void *data, uint64_t count, int type, uint32_t to, communicator *it, void *stream) {
   if (!is_known("HcclSend", type)) return H_PARAMETER;
