@@ -31,6 +31,7 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
 NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
 BEAT, BEATS = 3, 3  # a node is lost after so many intervals, in seconds, without a heartbeat
+ENDING = 30 + 2 * LINGER  # seconds that the host of a closed run may live: torchrun gives its workers 30 to stop
 PLAIN_TTL = 12  # seconds: PyTorch's handler sends one every 5 s
 
 
@@ -93,9 +94,9 @@ class Host:
         except DistNetworkError:
             pass  # the host may come later
 
-    def outwait(self) -> None:
+    def outwait(self, seconds: float) -> None:
         """A job that has ended is the one before, whose host is about to end, too: give it the time."""
-        deadline = time.monotonic() + 2 * LINGER
+        deadline = time.monotonic() + seconds
         with contextlib.suppress(DistNetworkError):
             while time.monotonic() < deadline and (found := self.get_state()) and read(found[0]).closed:
                 time.sleep(PAUSE)
@@ -127,7 +128,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
                 store = Host("127.0.0.1", 0, params.run_id, timeout, is_host=True)  # it needs no other job's store
             answered(store.greet, time.monotonic() + min(timeout, _join_timeout(params)))
             if not store.serves():
-                store.outwait()
+                store.outwait(min(ENDING, _join_timeout(params)))
         name = f"the store at {host}:{port}"
         todo = "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port"
         place = Place(store, store.rounds, store.rounds, (host, port), name, todo, store.serves)

@@ -242,6 +242,18 @@ def test_the_next_job_is_not_taken_for_the_last(run_id):
     assert job.met("AB", LONG)
 
 
+@pytest.mark.parametrize(("join_timeout", "waits"), [(1, False), (600, True)])
+@isolated(100)
+def test_a_host_that_is_slow_to_end_is_waited_for_within_the_timeout(join_timeout, waits):
+    server = serve(PORT)
+    with stage(C10D) as run, ThreadPoolExecutor() as pool:
+        run.make(is_host=False).set_closed()
+        late = pool.submit(run.make, is_host=False, join_timeout=join_timeout)
+        assert becomes(late.done, 15) != waits
+        del server
+        late.result(LONG)
+
+
 def test_a_file_store_is_refused():
     with pytest.raises(ValueError, match="store_type must be tcp"):
         get_rendezvous_handler(RendezvousParameters(C10D, "/a/file", "job", 1, 2, store_type="file"))
