@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING
 
 from rallypoint.impl.etcd_http import bracketed
-from rallypoint.impl.etcd_process import page
+from rallypoint.impl.etcd_process import Supervised, page
 from rallypoint.impl.etcd_server import EtcdServer, EtcdStartTimeout, etcd_command, find_free_port
 from rallypoint.model.errors import UnusableError
 
@@ -64,7 +64,7 @@ class EtcdCluster:
 
     def kill(self, number: int) -> None:
         """SIGKILL one member; its data stays."""
-        self._members[number].kill()
+        self._process(number).kill()
 
     def restart(self, number: int, timeout: float = 60) -> None:
         """Start a killed member again on its data and wait until it serves (which needs a majority)."""
@@ -72,6 +72,8 @@ class EtcdCluster:
 
     def pid(self, number: int) -> int:
         """The process id of a running member."""
+        if self._process(number).ended() is not None:
+            raise UnusableError("this member does not run", f"member {number}", "restart it")
         return self._members[number].pid
 
     def leader(self, timeout: float = 10) -> int:
@@ -95,6 +97,11 @@ class EtcdCluster:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+    def _process(self, number: int) -> Supervised:
+        if (process := self._members[number]._process) is None:
+            raise UnusableError("this member does not run", f"member {number}", "start the cluster first")
+        return process
 
     def _start(self, members: list[_Member], timeout: float) -> None:
         if self._pid != os.getpid():

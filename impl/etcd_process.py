@@ -71,6 +71,7 @@ class Supervised:
         assert self._reaper.stdin is not None
         assert self._reaper.stdout is not None
         self._orders, self._reports = self._reaper.stdin, self._reaper.stdout
+        self.stderr = self._reaper.stderr
         self._creator = os.getpid()
         self._directory = directory
         self._lock = threading.Lock()

@@ -159,7 +159,13 @@ def stop_etcd(subprocess: subprocess.Popen[Any] | None, data_dir: str | None = N
 
 
 def etcd_command(
-    name: str, data: str, ports: tuple[str, int, int], cluster: str = "", *, enable_v2: bool, durable: bool
+    name: str,
+    data: str,
+    ports: tuple[str, int, int],
+    cluster: str = "",
+    *,
+    enable_v2: bool = False,
+    durable: bool = True,
 ) -> list[str]:
     """The command line of one member. ``ports``: (address, client port, peer port).
 

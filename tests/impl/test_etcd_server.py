@@ -480,3 +480,13 @@ def test_a_data_directory_that_cannot_be_one(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UnusableError, match=r"cannot use the data directory.*file/data"):
         EtcdServer(data_dir=tmp_path / "file" / "data").start()
+
+
+def test_a_member_that_does_not_run_is_named() -> None:
+    cluster = EtcdCluster(1)
+    with pytest.raises(UnusableError, match="start the cluster first"):
+        cluster.kill(0)
+    with cluster:
+        cluster.kill(0)
+        with pytest.raises(UnusableError, match="restart it"):
+            cluster.pid(0)

@@ -25,8 +25,8 @@ WIDTH, HEIGHT = 1100, 600
 def counterexample() -> str:
     """As ``rallypoint explore CONFIG --svg`` draws it."""
     (config,) = select(load_manifest(), [DRAWN])
-    ((name, events),) = explore(config).events.items()
-    return svg(f"{DRAWN}: {name} is violated in {len(events)} steps", events)
+    found = explore(config)
+    return svg(*found.drawing(*found.runs))
 
 
 def photograph(browser: Browser, address: str, *, dark: bool) -> bytes:
