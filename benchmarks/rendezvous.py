@@ -129,6 +129,8 @@ def idle(backend: str, size: int) -> Values:
 
 
 def _idle(place: Place, size: int) -> Values:
+    os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # each is a rank 0 here, and would serve its workers' store
+
     def member(number: int) -> object:
         handler = place.handler(number, f"run{number}")
         return handler, handler.next_rendezvous()

@@ -381,6 +381,8 @@ The others notice a crashed member when its keep-alive has expired, after 10 s a
 
 ![Memory and threads of idle members, and one get from the store](performance/idle.svg)
 
+This is without the store of the workers. Rank 0 serves that, for one more thread and its memory.
+
 Milliseconds for one `get` from the store of a rendezvous. The time depends on the number of keys in it (100 bytes
 each):
 
