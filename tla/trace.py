@@ -18,6 +18,7 @@ from rallypoint.tla.output import TlcResult
 from rallypoint.tla.tlc import Job, run
 from rallypoint.tla.values import Value, parse, show
 
+MANY = 5000  # events for which a small JVM may lack the memory
 MODULE = "MCTrace"
 CFG = "INIT TraceInit\nNEXT TraceNext\n"
 GENEROUS = 1_000  # of each fault and free choice: recorded runs have what they have
@@ -128,7 +129,8 @@ def _run(
     with tempfile.TemporaryDirectory(prefix="rallypoint-trace-") as place:
         for name, text in modules(specification, traces, diagnose).items():
             (Path(place) / f"{name}.tla").write_text(text, encoding="utf-8")
-        return run(Job(Path(place), MODULE, CFG, workers, timeout_s=timeout_s, coverage=False))
+        large = sum(len(trace.items) for trace in traces) > MANY
+        return run(Job(Path(place), MODULE, CFG, workers, timeout_s=timeout_s, large=large, coverage=False))
 
 
 def modules(specification: Specification, traces: Sequence[Trace], diagnose: bool = False) -> dict[str, str]:
