@@ -33,7 +33,7 @@ ADDRESS = 6  # seconds for which it waits for the address of rank 0, in the plac
 
 class DynamicJudge(Judge):
     rules = (
-        ("OnlyDocumented", "D-A", lambda facts: facts.left_behind),
+        ("OnlyDocumented", "D-A", lambda facts: facts.left_behind and not facts.cuts),
         ("Told", "D-A", lambda facts: facts.left_behind),  # who waits for a TCPStore sends no heartbeat
         ("OneAddress", "D-B", lambda facts: not facts.forgotten),
         ("Told", "D-E", lambda facts: facts.forgotten),
