@@ -104,7 +104,7 @@ def test_the_leader_is_killed_around_a_compare_and_swap(
     assert len({handler._rdzv_impl._worker.version for handler in handlers}) == 1
     assert [handler.num_nodes_waiting() for handler in handlers] == [0] * COUNT
     assert handlers[0].shutdown()
-    assert all(handler.is_closed() for handler in handlers)
+    assert all(becomes(handler.is_closed, 30) for handler in handlers)  # during an election it is not known
     for handler in handlers[1:]:
         handler._rdzv_impl.leave()
 
