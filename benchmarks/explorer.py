@@ -26,8 +26,8 @@ from typing import Any
 
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec.etcd import INVARIANTS
-from rallypoint.tla import manifest, tlc
-from rallypoint.tla import twin_etcd as twin
+from rallypoint.tla.tools import manifest, tlc
+from rallypoint.tla.tools import twin_etcd as twin
 
 BASE = "lost-reply"
 THREE_WORKERS = ["N=3", "Min=2", "Max=3", "Crashes=1", "LostReplies=1"]

@@ -12,7 +12,7 @@ import struct
 from base64 import b64encode
 from types import SimpleNamespace
 
-from rallypoint.impl.tcpstore import HELLO, PING, Query, _key, _text, serve
+from rallypoint.impl.transport.tcpstore import HELLO, PING, Query, _key, _text, serve
 
 Exchange = tuple[bytes, bytes]  # a request, and what its reply begins with
 

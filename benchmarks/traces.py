@@ -20,14 +20,15 @@ import time
 from collections.abc import Callable
 from unittest import mock
 
-from rallypoint.impl import etcd_run, trace
-from rallypoint.impl.etcd_http import EtcdHttp
-from rallypoint.impl.etcd_run import EtcdRendezvous
+from rallypoint.impl.core import trace
+from rallypoint.impl.etcd import rendezvous as etcd_run
+from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.trace_walks import traces
 from rallypoint.model.etcd import store as etcd
-from rallypoint.tla.trace import validate
-from rallypoint.tla.trace_etcd import ETCD
+from rallypoint.tla.tools.trace import validate
+from rallypoint.tla.tools.trace_etcd import ETCD
 
 WORKERS = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 2
 REQUESTS = 20  # per round

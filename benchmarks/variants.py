@@ -19,7 +19,7 @@ from rallypoint.model.etcd3 import worker as worker3
 from simulation import Answer
 
 HEAD = 400  # bytes of a request and its reply that are neither key nor value
-MUSTER, REST = 0.0005, 0.05  # seconds, as in impl/etcd_client.py
+MUSTER, REST = 0.0005, 0.05  # seconds, as in impl/etcd/client.py
 LISTED = 250  # bytes of a keep-alive in a listing
 LIMITS = {
     "etcd": ("etcd takes no v2 request above 10 MB", 10e6, 2.6),

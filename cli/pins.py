@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rallypoint.cli.shared import spaces
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.manifest import Config, load_manifest
+from rallypoint.tla.tools.manifest import Config, load_manifest
 
 NUMBERS = re.compile(r"\b(states|edges|depth|steps) = \d+")
 

@@ -18,7 +18,7 @@ from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, Place
-from rallypoint.tla.manifest import Config, load_manifest
+from rallypoint.tla.tools.manifest import Config, load_manifest
 
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 Outcomes = Mapping[str, Counter[str]]

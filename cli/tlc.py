@@ -13,13 +13,13 @@ from rallypoint.cli.shared.console import spinners, table, wide_console
 from rallypoint.cli.shared.options import NEW_FOLDER, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.editor import files, module_name
-from rallypoint.tla.manifest import Config, Counts, changed, load_manifest, select
-from rallypoint.tla.modules import sources
-from rallypoint.tla.output import UNNAMED, Progress, TlcResult
-from rallypoint.tla.tlc import Simulation, run_all
-from rallypoint.tla.toolchain import find_jar, find_java
-from rallypoint.tla.values import State, changes, in_order, show
+from rallypoint.tla.tools.editor import files, module_name
+from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest, select
+from rallypoint.tla.tools.modules import sources
+from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
+from rallypoint.tla.tools.tlc import Simulation, run_all
+from rallypoint.tla.tools.toolchain import find_jar, find_java
+from rallypoint.tla.tools.values import State, changes, in_order, show
 from rich.console import Console
 from rich.progress import TaskID
 from rich.table import Table

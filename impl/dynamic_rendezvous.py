@@ -12,16 +12,16 @@ from base64 import b64decode, b64encode
 from datetime import timedelta
 from functools import partial
 
-from rallypoint.impl.dynamic_client import Place, Register
-from rallypoint.impl.dynamic_run import LINGER, DynamicRendezvous
-from rallypoint.impl.dynamic_wire import read
+from rallypoint.impl.core.handler import Handler, failure_recorded
+from rallypoint.impl.core.outage import POLL_TIMEOUT_S
+from rallypoint.impl.core.rendezvous import rendezvous_errors
+from rallypoint.impl.core.retry import PAUSE, answered
+from rallypoint.impl.dynamic.client import StateClient, StoreLocation
+from rallypoint.impl.dynamic.rendezvous import LINGER, DynamicRendezvous
+from rallypoint.impl.dynamic.wire import read
 from rallypoint.impl.etcd_options import NO_ID, duration, duration_or_none
-from rallypoint.impl.etcd_rendezvous import Handler, failure_recorded
 from rallypoint.impl.etcd_rendezvous_backend import create_backend
-from rallypoint.impl.outage import POLL
-from rallypoint.impl.retry import PAUSE, answered
-from rallypoint.impl.run import rendezvous_errors
-from rallypoint.impl.tcpstore import NotAStoreError, TcpStore, is_here, serve
+from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, is_here, serve
 from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.errors import Unavailable
 from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
@@ -131,7 +131,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
                 store.outwait(min(ENDING, _join_timeout(params)))
         name = f"the store at {host}:{port}"
         todo = "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port"
-        place = Place(store, store.rounds, store.rounds, (host, port), name, todo, store.serves)
+        place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves)
         return _handler(params, place, agent_store)
 
 
@@ -142,10 +142,10 @@ def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = 
     """
     with failure_recorded(params, "create_etcd_v2_handler"):
         backend, store = create_backend(params)
-        backend._timeout = min(POLL, backend._timeout)  # longer outages are waited out between two questions
+        backend._timeout = min(POLL_TIMEOUT_S, backend._timeout)  # longer outages are waited out between two questions
         rounds = store.clone()
-        rounds.set_timeout(timedelta(seconds=POLL))
-        place = Place(backend, rounds, store, store.client.access.endpoints[0], "etcd", "is etcd running?")
+        rounds.set_timeout(timedelta(seconds=POLL_TIMEOUT_S))
+        place = StoreLocation(backend, rounds, store, store.client.access.endpoints[0], "etcd", "is etcd running?")
         return _handler(params, place, agent_store)
 
 
@@ -153,14 +153,14 @@ def _join_timeout(params: RendezvousParameters) -> float:
     return duration("join_timeout", params.get("join_timeout", 600))
 
 
-def _handler(params: RendezvousParameters, place: Place, agent_store: bool) -> DynamicRendezvousHandler:
+def _handler(params: RendezvousParameters, place: StoreLocation, agent_store: bool) -> DynamicRendezvousHandler:
     interval = duration("keep_alive_interval", params.get("keep_alive_interval", BEAT))
     ttl = interval * duration("keep_alive_max_attempt", params.get("keep_alive_max_attempt", BEATS))
     usual = not {"keep_alive_interval", "keep_alive_max_attempt"} & set(params.config)
     last_call = duration_or_none("last_call_timeout", params.get("last_call_timeout", 30))
     rendezvous = DynamicRendezvous(
         place,
-        partial(Register, place, params.run_id, ttl, PLAIN_TTL if usual else ttl, last_call),
+        partial(StateClient, place, params.run_id, ttl, PLAIN_TTL if usual else ttl, last_call),
         params.run_id,
         Rules(params.min_nodes, params.max_nodes, ttl),
         _join_timeout(params),

@@ -16,7 +16,7 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
-from rallypoint.impl.etcd_http import checked_key, endpoints_of, joined_key, key_segment
+from rallypoint.impl.transport.etcd_http import checked_key, endpoints_of, joined_key, key_segment
 from rallypoint.model.etcd.worker import Rules
 
 if TYPE_CHECKING:

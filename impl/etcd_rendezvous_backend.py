@@ -16,8 +16,12 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rallypoint.impl.access import access_of
-from rallypoint.impl.etcd_http import (
+from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.impl.etcd.exactly_once import HistoryLostError, insist, is_absent, write_once
+from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
+from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.transport.etcd_access import access_of
+from rallypoint.impl.transport.etcd_http import (
     ATTEMPT_TIMEOUT,
     READ_TIMEOUT,
     Answer,
@@ -28,10 +32,6 @@ from rallypoint.impl.etcd_http import (
     joined_key,
     key_segment,
 )
-from rallypoint.impl.etcd_kv import TOO_LARGE, KeyValue
-from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.etcd_sure import HistoryLostError, insist, is_absent, write_once
-from rallypoint.impl.retry import OutOfTimeError
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND
 from torch.distributed.elastic.rendezvous.api import (

@@ -36,8 +36,8 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, TYPE_CHECKING, Any
 
-from rallypoint.impl.etcd_http import bracketed
-from rallypoint.impl.etcd_process import End, Supervised, await_ready
+from rallypoint.impl.server.process import End, Supervised, await_ready
+from rallypoint.impl.transport.etcd_http import bracketed
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:

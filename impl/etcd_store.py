@@ -17,14 +17,14 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 
 import torch.distributed as dist
-from rallypoint.impl.ends import Doubt
-from rallypoint.impl.etcd3_http import Etcd3Http
-from rallypoint.impl.etcd3_kv import KeyValue3
-from rallypoint.impl.etcd_http import EtcdHttp
-from rallypoint.impl.etcd_kv import KeyValue, UnreadableError
-from rallypoint.impl.etcd_sure import HistoryLostError
-from rallypoint.impl.kv import Slot
-from rallypoint.impl.retry import OutOfTimeError
+from rallypoint.impl.core.errors import AbortCheck
+from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.impl.etcd.exactly_once import HistoryLostError
+from rallypoint.impl.etcd.kv import KeyValue, UnreadableError
+from rallypoint.impl.etcd3.kv import KeyValue3
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_keyspace import Slot
 from rallypoint.model.errors import UnusableError
 from torch.distributed.distributed_c10d import Store
 
@@ -82,7 +82,7 @@ class EtcdStore(Store):
     """
 
     timeout: datetime.timedelta  # torch's, set by set_timeout
-    in_vain = Doubt()
+    in_vain = AbortCheck()
 
     def __init__(
         self,

@@ -16,7 +16,7 @@ import rallypoint.model
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.protocols import MODELLED, Protocol, of_module
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tables import read, typed
+from rallypoint.tla.tools.tables import read, typed
 
 CLAUSES = Path(__file__).with_name("clauses.toml")
 ROOT = Path(rallypoint.model.__path__[0]).parent

@@ -29,8 +29,8 @@ class Protocol:
 
     @property
     def twin(self) -> Any:
-        """See ``tla/twin.py``."""
-        return self.part("tla.twin_{}")
+        """See ``tla/tools/twin.py``."""
+        return self.part("tla.tools.twin_{}")
 
     @property
     def shown(self) -> Any:

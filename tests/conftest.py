@@ -27,8 +27,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts what 
     signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ.pop("COLUMNS", None)  # pytest-xdist's processes have one: what is printed is as in a log
 
-from rallypoint.impl.etcd_http import EtcdHttp
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls, find_free_port
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.network import NoNetworkError
 from rallypoint.live.proxy import FaultProxy
 

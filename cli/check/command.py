@@ -26,10 +26,10 @@ from rallypoint.live.shares import played
 from rallypoint.live.torchrun_job import run_job
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.graph import Graph, compare
-from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.tlc import state_graphs
-from rallypoint.tla.toolchain import find_jar, find_java
+from rallypoint.tla.tools.graph import Graph, compare
+from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.tlc import state_graphs
+from rallypoint.tla.tools.toolchain import find_jar, find_java
 from rich.text import Text
 
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
@@ -165,7 +165,7 @@ def _claim(config: Config) -> str:
 
 def _proof(tell: Progressing) -> Iterator[Row]:
     """Of what a rendezvous is, for any number of workers."""
-    from rallypoint.tla import proof
+    from rallypoint.tla.tools import proof
 
     for what, size, findings in (
         ("Meeting keeps its promises in every step", "any number of workers", proof.proved),

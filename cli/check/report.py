@@ -31,7 +31,7 @@ from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sequence import STYLE, Event, figure
 from rallypoint.spec.statechart import statechart
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.manifest import load_manifest
+from rallypoint.tla.tools.manifest import load_manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
 ABOUT = {

@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 from rallypoint.cli.conform.child import OURS, PACKAGE, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, Failure, Reason, TestFile, reason_of
-from rallypoint.impl.etcd_process import Supervised
 from rallypoint.impl.etcd_server import find_etcd
+from rallypoint.impl.server.process import Supervised
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 

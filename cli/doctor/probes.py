@@ -120,8 +120,8 @@ def etcd_binary() -> Finding:
 
 
 def embedded_v2() -> Finding:
-    from rallypoint.impl.etcd_http import Access, EtcdHttp
     from rallypoint.impl.etcd_server import EtcdServer
+    from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
 
     server = EtcdServer()
     try:
@@ -139,13 +139,13 @@ def embedded_v2() -> Finding:
 
 
 def java() -> Finding:
-    from rallypoint.tla.toolchain import find_java
+    from rallypoint.tla.tools.toolchain import find_java
 
     return _located(find_java, "JAVA", lambda it: f"{it.version} by {it.rule}: {it.path}")
 
 
 def jar() -> Finding:
-    from rallypoint.tla.toolchain import find_jar
+    from rallypoint.tla.tools.toolchain import find_jar
 
     return _located(find_jar, "TLA2TOOLS_JAR", lambda it: f"sha256 {it.sha256} verified, by {it.rule}: {it.path}")
 

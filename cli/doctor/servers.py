@@ -15,10 +15,10 @@ from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
 from rallypoint.cli.doctor.probes import ENVIRONMENT
 from rallypoint.cli.shared.runs import ETCD, TCPSTORE
 from rallypoint.cli.shared.sight import Sight
-from rallypoint.impl.access import is_open
-from rallypoint.impl.connections import Connections, NotConnectedError
-from rallypoint.impl.etcd3_http import FULL, NO_V3, Etcd3Http
-from rallypoint.impl.etcd_http import NO_V2, EtcdHttp, EtcdUnavailable, bracketed, joined_key, tls_of, trouble
+from rallypoint.impl.transport.connections import Connections, NotConnectedError
+from rallypoint.impl.transport.etcd3_http import FULL, NO_V3, Etcd3Http
+from rallypoint.impl.transport.etcd_access import is_open
+from rallypoint.impl.transport.etcd_http import NO_V2, EtcdHttp, EtcdUnavailable, bracketed, joined_key, tls_of, trouble
 from rallypoint.model.errors import UnusableError
 
 PATIENCE = 5  # seconds for an answer

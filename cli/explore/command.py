@@ -14,7 +14,7 @@ from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sequence import svg
-from rallypoint.tla.manifest import Config, changed, load_manifest, select
+from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select
 from rich.console import Console
 
 SEARCHED = "holds = every reachable state at the stated size was checked"

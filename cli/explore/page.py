@@ -31,7 +31,7 @@ from rallypoint.model.relation import paid, relation, slot_of
 from rallypoint.model.walks import label
 from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sequence import STYLE, figure
-from rallypoint.tla import manifest
+from rallypoint.tla.tools import manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
 IDLE = 3600.0  # seconds without a request, then it ends by itself

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any
 
 from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, TCPSTORE, Found, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, clock, span
-from rallypoint.impl.etcd_http import NO_V2, Access, Answer, EtcdHttp, Node, bracketed
-from rallypoint.impl.etcd_kv import KeyValue
+from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.impl.dynamic.trace import Told, view_of
+from rallypoint.impl.etcd.exactly_once import HistoryLostError
+from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_options import OPTIONS
-from rallypoint.impl.etcd_sure import HistoryLostError
-from rallypoint.impl.retry import OutOfTimeError
-from rallypoint.impl.trace import Told, view_of
+from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, Node, bracketed
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
 from rallypoint.model.dynamic.system import Config, State
@@ -31,8 +31,8 @@ from rallypoint.model.errors import Unavailable, UnusableError
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, JOINABLE
 
 if TYPE_CHECKING:  # torch is imported only where there is such a run
-    from rallypoint.impl.tcpstore import TcpStore
-    from rallypoint.tla.trace import Item
+    from rallypoint.impl.transport.tcpstore import TcpStore
+    from rallypoint.tla.tools.trace import Item
 
 # PyTorch's keys: on etcd, of the states and of the stores of all rounds; in a store, of a state and of a round.
 STATES, STORES = "/torch/elastic/rendezvous", "/torch/elastic/store"
@@ -235,7 +235,7 @@ class StoreRuns(Runs):
     @contextmanager
     def _reached(self) -> Iterator[TcpStore]:
         try:
-            from rallypoint.impl.tcpstore import TcpStore
+            from rallypoint.impl.transport.tcpstore import TcpStore
             from torch.distributed import DistError
         except ImportError as error:
             raise Unavailable(str(_no_torch(error))) from error
@@ -254,7 +254,7 @@ def report_of(key: str, text: str, ttl: float) -> Report:
     """Of a state as it is written. Living nodes remove the lost ones themselves, and their clocks may be apart: so the
     nodes count as lost here only if no heartbeat at all is younger than ``ttl`` seconds."""
     try:
-        from rallypoint.impl import dynamic_wire as wire
+        from rallypoint.impl.dynamic import wire
         from torch.distributed.elastic.rendezvous import RendezvousStateError
     except ImportError as error:
         raise _no_torch(error) from error

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, Found, OnEtcd, Runs
 from rallypoint.cli.status.report import Report, member
-from rallypoint.impl.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
-from rallypoint.impl.identity import Met, began, members_in, new_identity
+from rallypoint.impl.core.identity import Met, began, members_in, new_identity
+from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import outlook as future
@@ -26,7 +26,7 @@ from rallypoint.model.text import is_number
 from rallypoint.spec.etcd_shape import doubts
 
 if TYPE_CHECKING:
-    from rallypoint.tla.trace import Item
+    from rallypoint.tla.tools.trace import Item
 
 TRIES = 5  # looks until one of them saw no change of the document
 BACK = 3  # versions in which a record of the last members is looked for; one that nobody completed has none

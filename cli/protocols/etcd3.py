@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
-from rallypoint.impl.etcd3_client import below, lease_id, node_of
-from rallypoint.impl.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
-from rallypoint.impl.etcd_http import Access, joined_key
-from rallypoint.impl.identity import Met, members_in
+from rallypoint.impl.core.identity import Met, members_in
+from rallypoint.impl.etcd3.client import below, lease_id, node_of
+from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
+from rallypoint.impl.transport.etcd_http import Access, joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd.document import ABSENT, CLOSED
 from rallypoint.model.etcd3 import document as docs
@@ -29,7 +29,7 @@ from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.text import is_number
 
 if TYPE_CHECKING:
-    from rallypoint.tla.trace import Item
+    from rallypoint.tla.tools.trace import Item
 
 ROOT = "/rdzv3"  # of a run's rendezvous, below its directory
 MET = "/met3"  # of the records of who met

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from rallypoint.cli.status.report import Report
-from rallypoint.impl.etcd_http import Endpoints, key_segment
+from rallypoint.impl.transport.etcd_http import Endpoints, key_segment
 
 PATIENCE = 3.0  # seconds for one request
 KEPT, CAN_GO, REMOVED = "kept", "can go", "removed"

@@ -13,10 +13,10 @@ from rallypoint.cli.shared.console import columns
 from rallypoint.cli.shared.options import Command, access_options
 from rallypoint.cli.shared.runs import Runs
 from rallypoint.cli.status.report import Report
-from rallypoint.impl.access import access_to
-from rallypoint.impl.connections import NotConnectedError
-from rallypoint.impl.etcd_http import key_segment
 from rallypoint.impl.etcd_options import OPTIONS, settings_of
+from rallypoint.impl.transport.connections import NotConnectedError
+from rallypoint.impl.transport.etcd_access import access_to
+from rallypoint.impl.transport.etcd_http import key_segment
 from rallypoint.model.errors import Unavailable, UnusableError
 from rallypoint.model.text import printable
 from rallypoint.spec.protocols import PROTOCOLS

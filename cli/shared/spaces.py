@@ -17,9 +17,9 @@ from rallypoint.model.walks import wander
 from rallypoint.spec import liveness
 from rallypoint.spec.protocols import Protocol, of_module
 from rallypoint.spec.sequence import Event
-from rallypoint.tla import twin
-from rallypoint.tla.graph import Graph
-from rallypoint.tla.manifest import Config
+from rallypoint.tla.tools import twin
+from rallypoint.tla.tools.graph import Graph
+from rallypoint.tla.tools.manifest import Config
 
 MAX_STATES = 1_000_000
 DRAWN_STATES = 2_000

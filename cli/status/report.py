@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from rallypoint.impl.identity import Met, began, host_of, process_of
+from rallypoint.impl.core.identity import Met, began, host_of, process_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
 from rallypoint.model.etcd.outlook import Prospect
 from rallypoint.model.job import FAILED, SUCCEEDED

@@ -2,7 +2,7 @@
 
 May live here: every decision of a participant. Must not live here: performing anything. The machine never sees a
 clock: time arrives as the events ``last_call_over`` and ``deadline``; a lost reply arrives as the answer to the
-repeated request. Three drivers run it: the explorer, hypothesis, and ``impl/course.py`` on a real etcd.
+repeated request. Three drivers run it: the explorer, hypothesis, and ``impl/core/driver.py`` on a real etcd.
 
 ``want(rules, worker)`` is the next request, ``step(rules, worker, reply)`` the worker after its reply; one function
 per event gives the worker after it; ``leases(rules, worker)`` is what must be kept alive, ``reason(rules, worker)``

@@ -16,10 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from linearizable import BOUND, Call, Result, is_linearizable
 from rallypoint.impl import etcd_rendezvous_backend
-from rallypoint.impl.etcd_http import Answer, EtcdHttp, Refusal
+from rallypoint.impl.etcd.exactly_once import insist
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.etcd_sure import insist
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.live.proxy import Fault, FaultProxy, is_any, is_write
 from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError
 

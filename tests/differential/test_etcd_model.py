@@ -25,9 +25,9 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from rallypoint.impl.etcd_http import Answer, EtcdHttp, Node
 from rallypoint.impl.etcd_server import BINARY_VARIABLE, EtcdServer, find_etcd
 from rallypoint.impl.etcd_v2 import EtcdV2
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node
 from rallypoint.model.etcd import store as model
 
 TTL = 3600.0  # seconds: set, but over long after the test

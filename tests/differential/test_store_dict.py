@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
-from rallypoint.impl import etcd_kv
-from rallypoint.impl.etcd_http import Access, Answer, EtcdHttp, Refusal
+from rallypoint.impl.etcd import kv as etcd_kv
+from rallypoint.impl.etcd.exactly_once import insist
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.etcd_sure import insist
+from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Refusal
 from rallypoint.live.proxy import Fault, FaultProxy, is_any, is_write
 
 # "ab?" has a slash in its base64; \xff\xff\xff is nothing but slashes.

@@ -7,8 +7,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from rallypoint.impl.etcd_http import EtcdHttp
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 
 if TYPE_CHECKING:
     from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, EtcdRendezvousHandler

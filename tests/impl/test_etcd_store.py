@@ -19,13 +19,13 @@ import pytest
 import rallypoint.impl.etcd_store
 import torch.distributed as dist
 from forks import in_fork
-from rallypoint.impl.etcd3_http import Etcd3Http
-from rallypoint.impl.etcd3_kv import KeyValue3
-from rallypoint.impl.etcd_http import Access, EtcdHttp
-from rallypoint.impl.etcd_kv import KeyValue
+from rallypoint.impl.etcd.exactly_once import OutOfTimeError
+from rallypoint.impl.etcd.kv import KeyValue
+from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
-from rallypoint.impl.etcd_sure import OutOfTimeError
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
 from rallypoint.live.proxy import Exchange, Fault, FaultProxy, is_write
 from torch.distributed import DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore

@@ -10,11 +10,11 @@ from typing import Any, TypeAlias
 
 import etcd
 import pytest
-from rallypoint.impl.etcd3_http import Etcd3Http
-from rallypoint.impl.etcd_http import Access, EtcdHttp
-from rallypoint.impl.etcd_kv import KeyValue
+from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
 from rallypoint.live.proxy import Fault, FaultProxy, is_write
 from torch.distributed import DistStoreError
 

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl.access import access_of
 from rallypoint.impl.etcd_options import NO_ID, OPTIONS, TTLS, options_table, own_run_id, settings_of
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, create_rdzv_handler, rendezvous_parameters
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.torchrun import with_own_id
+from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.model.etcd.worker import Rules
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, Attempt, Side, Stage
-from rallypoint.impl.etcd_http import EtcdHttp
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.proxy import Fault, FaultProxy
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,

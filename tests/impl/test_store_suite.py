@@ -16,10 +16,10 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from rallypoint.impl.etcd3_http import Etcd3Http
-from rallypoint.impl.etcd_http import Access
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import Access
 from torch._C._distributed_c10d import TCPStore
 from torch.distributed import DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl.ends import outcome_by
+from rallypoint.impl.core.errors import outcome_by
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.torchrun import BACKEND_OPTIONS, HANDLER_OPTIONS, OTHER_NAMES, with_known_options
 from torch.distributed import TCPStore  # type: ignore[attr-defined]

@@ -21,8 +21,8 @@ from rallypoint.model.explorer import Code, Explorer
 from rallypoint.spec import liveness
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.manifest import load_manifest
-from rallypoint.tla.twin_dynamic import model_config
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.twin_dynamic import model_config
 
 FAULTS = {
     "none": Budget(),

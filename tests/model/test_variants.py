@@ -10,8 +10,8 @@ from rallypoint.model.etcd3 import variants as variants3
 from rallypoint.model.etcd3.rules import SWITCHES
 from rallypoint.model.rules import HARDENING, Rules, upstream, without
 from rallypoint.spec.clauses import ROOT
-from rallypoint.tla import twin_etcd, twin_etcd3
-from rallypoint.tla.manifest import load_manifest
+from rallypoint.tla.tools import twin_etcd, twin_etcd3
+from rallypoint.tla.tools.manifest import load_manifest
 
 
 @pytest.mark.parametrize(

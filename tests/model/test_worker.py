@@ -19,8 +19,8 @@ from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.explorer import Code, Exploration, Explorer
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.spec.etcd import INVARIANTS
-from rallypoint.tla import manifest
-from rallypoint.tla import twin_etcd as twin
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools import twin_etcd as twin
 
 ONE_OR_TWO, BOTH = Rules(1, 2), Rules(2, 2)
 SMALL = {

@@ -21,8 +21,8 @@ from rallypoint.model.etcd3.worker import SWITCHES, Rules
 from rallypoint.model.explorer import Code, Explorer
 from rallypoint.spec import liveness
 from rallypoint.spec.etcd3 import INVARIANTS, LIVENESS, NEVER
-from rallypoint.tla import manifest
-from rallypoint.tla import twin_etcd3 as twin3
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools import twin_etcd3 as twin3
 
 # --- etcd ---------------------------------------------------------------------------------------------------------
 

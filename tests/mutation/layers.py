@@ -20,9 +20,9 @@ from mutate import Mutant, TlaMutant, planted
 from rallypoint.cli.check.mutants import MATRIX
 from rallypoint.model.rules import HARDENING
 from rallypoint.spec.etcd import LIVENESS
-from rallypoint.tla import manifest, tlc, twin_etcd
-from rallypoint.tla.graph import Graph
-from rallypoint.tla.twin import TTLS_RUN_OUT
+from rallypoint.tla.tools import manifest, tlc, twin_etcd
+from rallypoint.tla.tools.graph import Graph
+from rallypoint.tla.tools.twin import TTLS_RUN_OUT
 
 LAYERS = ("graph", "counts", "invariants", "contracts", "hypothesis")
 CONTRACT_EXAMPLES = 40  # enough for each of the broken texts

@@ -25,9 +25,9 @@ from types import ModuleType
 import rallypoint.model
 import rallypoint.model.etcd.fair
 import rallypoint.spec.etcd
-import rallypoint.tla.twin_etcd
+import rallypoint.tla.tools.twin_etcd
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.modules import sources
+from rallypoint.tla.tools.modules import sources
 
 MODEL_DIR = Path(rallypoint.model.__path__[0])
 CONTRACTS_DIR = Path(__file__).parent.parent / "model"
@@ -85,8 +85,8 @@ RELOADED = (
     "rallypoint.spec.members",
     "rallypoint.spec.etcd",
     "rallypoint.spec.liveness",
-    "rallypoint.tla.twin",
-    "rallypoint.tla.twin_etcd",
+    "rallypoint.tla.tools.twin",
+    "rallypoint.tla.tools.twin_etcd",
     "document_contracts",
     "etcd_contracts",
     "running",

@@ -13,7 +13,7 @@ from rallypoint.model.explorer import Explorer
 from rallypoint.spec.clauses import ROOT
 from rallypoint.spec.picture import worker3_table, worker_table
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.readme import configurations
+from rallypoint.tla.tools.readme import configurations
 
 MODEL_DIR = Path(rallypoint.model.__path__[0])
 SPEC = (SPEC_DIR / "Rendezvous.tla").read_text(encoding="utf-8")

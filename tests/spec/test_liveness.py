@@ -12,9 +12,9 @@ from rallypoint.model.explorer import Explorer
 from rallypoint.spec import liveness
 from rallypoint.spec.etcd import EVENTUALLY_FINAL, LIVENESS
 from rallypoint.spec.liveness import fair_ends
-from rallypoint.tla import manifest
-from rallypoint.tla import twin_etcd as twin
-from rallypoint.tla.twin import TTLS_RUN_OUT
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools import twin_etcd as twin
+from rallypoint.tla.tools.twin import TTLS_RUN_OUT
 
 # --- graphs by hand -----------------------------------------------------------------------------------------------
 

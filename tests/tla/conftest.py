@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 import pytest
-from rallypoint.tla.graph import Graph
-from rallypoint.tla.output import TlcResult
-from rallypoint.tla.tlc import Job, Simulation, run_all, state_graph
+from rallypoint.tla.tools.graph import Graph
+from rallypoint.tla.tools.output import TlcResult
+from rallypoint.tla.tools.tlc import Job, Simulation, run_all, state_graph
 from toys import job
 
 

@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-from rallypoint.tla.graph import Edge, Graph
-from rallypoint.tla.manifest import Config
-from rallypoint.tla.modules import declared, flattened
-from rallypoint.tla.tlc import Job
-from rallypoint.tla.values import State, Value
+from rallypoint.tla.tools.graph import Edge, Graph
+from rallypoint.tla.tools.manifest import Config
+from rallypoint.tla.tools.modules import declared, flattened
+from rallypoint.tla.tools.tlc import Job
+from rallypoint.tla.tools.values import State, Value
 
 MODULE = "SideBySide"
 

@@ -14,9 +14,10 @@ from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.system import Budget, Config, State
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.spec.etcd import INVARIANTS
-from rallypoint.tla import SPEC_DIR, manifest, tlc
-from rallypoint.tla.twin_etcd import _document
-from rallypoint.tla.values import canonical, show
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools import manifest, tlc
+from rallypoint.tla.tools.twin_etcd import _document
+from rallypoint.tla.tools.values import canonical, show
 
 LOWEST, HIGHEST = 1, 2
 BY_HAND = r"""

@@ -6,10 +6,11 @@ import pytest
 from rallypoint.cli.shared import spaces
 from rallypoint.model.dynamic import system
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
-from rallypoint.tla import SPEC_DIR, twin, twin_dynamic
-from rallypoint.tla.graph import compare
-from rallypoint.tla.manifest import load_manifest
-from rallypoint.tla.tlc import state_graph
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools import twin, twin_dynamic
+from rallypoint.tla.tools.graph import compare
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.tlc import state_graph
 from side_by_side import actions, apart, job
 
 CONFIGS = {it.name.removeprefix("dynamic-"): it for it in load_manifest(SPEC_DIR / "manifest_dynamic.toml")}

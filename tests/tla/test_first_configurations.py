@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.editor import files, module_name
-from rallypoint.tla.manifest import load_manifest
-from rallypoint.tla.toolchain import find_jar, find_java
+from rallypoint.tla.tools.editor import files, module_name
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.toolchain import find_jar, find_java
 
 CONFIGS = {module_name(config): config for config in load_manifest()}
 FIRST = sorted(file.stem for file in SPEC_DIR.glob("MC*.cfg"))

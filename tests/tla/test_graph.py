@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from rallypoint.tla.graph import Edge, Graph, compare, read_dot
-from rallypoint.tla.values import Fn, State, UnreadableError, canonical
+from rallypoint.tla.tools.graph import Edge, Graph, compare, read_dot
+from rallypoint.tla.tools.values import Fn, State, UnreadableError, canonical
 
 TEXT = 'say "hi"\\'
 START = (0, 0)

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.manifest import Config, Counts, Expected, load_manifest, select
-from rallypoint.tla.output import TEMPORAL, Step, TlcResult
-from rallypoint.tla.values import Fn
+from rallypoint.tla.tools.manifest import Config, Counts, Expected, load_manifest, select
+from rallypoint.tla.tools.output import TEMPORAL, Step, TlcResult
+from rallypoint.tla.tools.values import Fn
 from toys import SPECS
 
 ENTRY = """

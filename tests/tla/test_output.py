@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from rallypoint.tla.output import TEMPORAL, Output, Progress, TlcResult
+from rallypoint.tla.tools.output import TEMPORAL, Output, Progress, TlcResult
 
 
 def message(code: int, text: str, severity: int = 0) -> str:

@@ -11,12 +11,12 @@ from rallypoint.model.register.operation import HARDENED, UPSTREAM, Rules
 from rallypoint.model.register.system import Budget
 from rallypoint.model.register.system import Config as ModelConfig
 from rallypoint.spec.register import INVARIANTS, NEVER
-from rallypoint.tla import twin_register as register_twin
-from rallypoint.tla.graph import Graph, compare
-from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.output import TlcResult
-from rallypoint.tla.tlc import run_all, state_graph
-from rallypoint.tla.twin import model_graph
+from rallypoint.tla.tools import twin_register as register_twin
+from rallypoint.tla.tools.graph import Graph, compare
+from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.output import TlcResult
+from rallypoint.tla.tools.tlc import run_all, state_graph
+from rallypoint.tla.tools.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module == register_twin.MODULE}
 HOLDING = [config for config in CONFIGS.values() if config.expected.verdict == "holds"]

@@ -8,13 +8,13 @@ import pytest
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import without
 from rallypoint.model.etcd.system import Config as ModelConfig
-from rallypoint.tla import twin_etcd as twin
-from rallypoint.tla import twin_etcd3
-from rallypoint.tla.graph import Graph, compare
-from rallypoint.tla.manifest import Config, load_manifest
-from rallypoint.tla.output import TlcResult
-from rallypoint.tla.tlc import run_all, state_graph, state_graphs
-from rallypoint.tla.twin import model_graph
+from rallypoint.tla.tools import twin_etcd as twin
+from rallypoint.tla.tools import twin_etcd3
+from rallypoint.tla.tools.graph import Graph, compare
+from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.output import TlcResult
+from rallypoint.tla.tools.tlc import run_all, state_graph, state_graphs
+from rallypoint.tla.tools.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES + twin_etcd3.MODULES}
 SAMPLE = ("lost-reply", "early-wake-upstream", "dead-participant", "meeting-again")

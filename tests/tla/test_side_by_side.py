@@ -14,11 +14,11 @@ from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import etcd3
 from rallypoint.spec.protocols import of_module
-from rallypoint.tla import tlc
-from rallypoint.tla import twin_etcd as twin
-from rallypoint.tla.graph import compare
-from rallypoint.tla.manifest import Config, Constant, load_manifest
-from rallypoint.tla.twin import numbered
+from rallypoint.tla.tools import tlc
+from rallypoint.tla.tools import twin_etcd as twin
+from rallypoint.tla.tools.graph import compare
+from rallypoint.tla.tools.manifest import Config, Constant, load_manifest
+from rallypoint.tla.tools.twin import numbered
 from side_by_side import apart, job
 
 LARGEST = 500  # states

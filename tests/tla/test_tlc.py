@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.output import TEMPORAL, Progress, TlcResult
-from rallypoint.tla.tlc import run, run_all
-from rallypoint.tla.values import parse
+from rallypoint.tla.tools.output import TEMPORAL, Progress, TlcResult
+from rallypoint.tla.tools.tlc import run, run_all
+from rallypoint.tla.tools.values import parse
 from toys import SPECS, job
 
 pytestmark = pytest.mark.ci
@@ -169,7 +169,7 @@ def test_ctrl_c_ends_every_jvm(place: Path) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's parent-death signal is Linux's")
 def test_a_killed_parent_takes_the_jvm_along(tmp_path: Path) -> None:
     program = (
-        "from pathlib import Path; from rallypoint.tla.tlc import Job, run_all\n"
+        "from pathlib import Path; from rallypoint.tla.tools.tlc import Job, run_all\n"
         f"job = Job(Path({str(SPECS)!r}), 'Counter', {ENDLESS.cfg!r})\n"
         "list(run_all([job], 1, on_start=lambda index: print('started', flush=True)))\n"
     )

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from rallypoint.cli import tlc as command
 from rallypoint.cli.main import main
-from rallypoint.tla.editor import module_name
-from rallypoint.tla.manifest import load_manifest
-from rallypoint.tla.toolchain import find_jar, find_java
+from rallypoint.tla.tools.editor import module_name
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.toolchain import find_jar, find_java
 from toys import SPECS
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla import toolchain
-from rallypoint.tla.toolchain import PINNED_SHA256, find_jar, find_java
+from rallypoint.tla.tools import toolchain
+from rallypoint.tla.tools.toolchain import PINNED_SHA256, find_jar, find_java
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rallypoint.tla.tlc import Job
+from rallypoint.tla.tools.tlc import Job
 
 SPECS = Path(__file__).parent / "specs"
 CONSTANTS = 'CONSTANT Max = 3\nCONSTANT Wraps = {}\nCONSTANT Name = "toy"\n'

@@ -11,7 +11,7 @@ from typing import Any
 from rallypoint.impl.dynamic_rendezvous import DynamicRendezvousHandler
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.tcpstore import TcpStore
+from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.torchrun_agents import PORT
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous import (

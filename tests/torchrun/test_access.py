@@ -15,9 +15,9 @@ import pytest
 import trustme
 from crew import OURS
 from rallypoint.cli.main import main
-from rallypoint.impl.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, read
-from rallypoint.impl.etcd_http import Access
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
+from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, read
+from rallypoint.impl.transport.etcd_http import Access
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 from rallypoint.defects.stage import Attempt, becomes
-from rallypoint.impl.etcd3_http import Etcd3Http
-from rallypoint.impl.etcd_cluster import EtcdCluster
-from rallypoint.impl.etcd_http import Access, EtcdHttp
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3 import store as etcd3
 from torch.distributed.elastic.rendezvous import RendezvousParameters

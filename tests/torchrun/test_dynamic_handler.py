@@ -27,9 +27,9 @@ from dynamic_stage import (
     stage,
     wait_for_another,
 )
-from rallypoint.impl.agent_store import AgentStore
-from rallypoint.impl.dynamic_wire import checked_state
-from rallypoint.impl.ends import JobSucceededError
+from rallypoint.impl.core.errors import JobSucceededError
+from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.impl.dynamic.wire import checked_state
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import becomes
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -131,16 +131,16 @@ def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytes
     with stage(backend) as run:
         first, second = run.make("127.0.0.1"), run.make("127.0.0.2")
         wait_for_another(60, first, second)
-        address = AgentStore.address
+        address = WorkerStore.address
 
-        def lost(store: AgentStore) -> str:
+        def lost(store: WorkerStore) -> str:
             if store._host == "127.0.0.2":
                 return address(store)
             wait_for_another(1, second)
             monkeypatch.setattr(first._rdzv_impl, "leave", lambda: None)  # killed
             raise ConnectionAbortedError("lost")
 
-        monkeypatch.setattr(AgentStore, "address", lost)
+        monkeypatch.setattr(WorkerStore, "address", lost)
         with ThreadPoolExecutor() as pool:
             doomed, survivor = pool.submit(first.next_rendezvous), pool.submit(second.next_rendezvous)
             assert isinstance(doomed.exception(20), ConnectionAbortedError)
@@ -150,7 +150,8 @@ def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytes
 CLOCK = """
 import sys, time
 from datetime import datetime, timedelta
-from rallypoint.impl import dynamic_client, dynamic_wire
+from rallypoint.impl.dynamic import client as dynamic_client
+from rallypoint.impl.dynamic import wire as dynamic_wire
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
@@ -206,13 +207,13 @@ def test_S_C_a_new_run_of_the_same_id_reads_nothing_of_the_old(backend: str, mon
             die(handler)
         time.sleep(5)
         new = run.make("127.0.0.1"), run.make("127.0.0.2")
-        address = AgentStore.address
+        address = WorkerStore.address
 
-        def late(store: AgentStore) -> str:
+        def late(store: WorkerStore) -> str:
             time.sleep(1)  # rank 1 looks for the address long before rank 0 publishes it
             return address(store)
 
-        monkeypatch.setattr(AgentStore, "address", late)
+        monkeypatch.setattr(WorkerStore, "address", late)
         after = meet(*new)
         assert address_of(after[0]) == address_of(after[1]) != address_of(before[0])
 

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
 from dynamic_stage import BACKENDS, STEADY, die, meet, stage
-from rallypoint.impl import dynamic_client
+from rallypoint.impl.core.retry import answered
+from rallypoint.impl.dynamic import client as dynamic_client
+from rallypoint.impl.dynamic.wire import document_of, read
 from rallypoint.impl.dynamic_rendezvous import Host
-from rallypoint.impl.dynamic_wire import document_of, read
-from rallypoint.impl.retry import answered
-from rallypoint.impl.tcpstore import serve
+from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, Agents, becomes
 from rallypoint.model.dynamic.document import Document

@@ -6,12 +6,12 @@ import time
 
 import pytest
 from crew import OURS, Crew
-from rallypoint.impl.dynamic_wire import checked_state, document_of
-from rallypoint.impl.etcd3_client import EtcdV3
-from rallypoint.impl.etcd3_http import Etcd3Http
-from rallypoint.impl.etcd_http import Access
+from rallypoint.impl.dynamic.wire import checked_state, document_of
+from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import Access
 
 
 def names_of(pid: int, server: EtcdServer, api: str, run: str) -> list[str]:

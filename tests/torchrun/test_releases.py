@@ -38,7 +38,7 @@ def release(tmp_path_factory):
 @isolated(600)
 def test_they_meet_and_meet_again_after_a_failed_worker(release, backend, nodes):
     with EtcdServer() as server:
-        worker = [shutil.copy(ROOT / "tests/live/torchrun_worker.py", release)]
+        worker = [shutil.copy(ROOT / "tests/harness/live/torchrun_worker.py", release)]
         same = {"endpoint": server.get_endpoint(), "gloo": True, "options": ("--max-restarts=1",), "worker": worker}
         old, new = Agents(backend, "2", environment={"PYTHONPATH": release}, **same), Agents(backend, "2", **same)
         old.path = new.path

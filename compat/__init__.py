@@ -1,0 +1,8 @@
+"""rallypoint: the formally modelled rendezvous of torchrun.
+
+This is the root of the package. Its only job is to keep the import paths of earlier releases working (``moved.txt``).
+"""
+
+from rallypoint import moved
+
+moved.install()

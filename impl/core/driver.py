@@ -1,0 +1,220 @@
+"""Runs a worker of the model on a real store: performs what it wants, tells it what came back and what time it is.
+
+May live here: clocks, pauses, and what the ``Driver`` of every ``*_run.py`` needs. Must not live here: any decision
+about the rendezvous; those are in ``worker.py`` of ``model/``'s protocols.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from typing import Any, Generic, Protocol, TypeVar
+
+from rallypoint.impl.core.leases import KEEPER, Renewing
+from rallypoint.impl.core.retry import PAUSE, answered, rest
+from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.model.errors import Unavailable
+
+logger = logging.getLogger(__name__)
+
+EXPIRY_LAG_S = 1.0  # seconds by which etcd may be late to remove a key whose TTL has run out
+WITHDRAWAL_GRACE_S = 2.0  # seconds after the deadline for giving up the lease
+
+
+class Rules(Protocol):
+    """What a course needs to know of a run's parameters."""
+
+    @property
+    def keep_alive_ttl(self) -> float: ...
+
+
+class Worker(Protocol):
+    """And of a worker."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def pc(self) -> str: ...
+    @property
+    def version(self) -> int | None: ...
+    @property
+    def rank(self) -> int | None: ...
+    @property
+    def world(self) -> int | None: ...
+    @property
+    def address(self) -> str: ...
+    @property
+    def outcome(self) -> str: ...
+
+
+R = TypeVar("R", bound=Rules)
+W = TypeVar("W", bound=Worker)
+_R_contra = TypeVar("_R_contra", bound=Rules, contravariant=True)
+
+
+class Machine(Protocol[_R_contra, W]):
+    """The module ``worker`` of a protocol's folder in ``model/``: what is said there holds."""
+
+    @property
+    def ENDED(self) -> tuple[str, ...]: ...  # noqa: N802
+    @property
+    def MEMBER(self) -> str: ...  # noqa: N802
+    def reenter(self, rules: _R_contra, worker: W, new_id: str, /) -> W: ...
+    def want(self, rules: _R_contra, worker: W, /) -> Any: ...
+    def step(self, rules: _R_contra, worker: W, reply: Any, /) -> W: ...
+    def deadline(self, rules: _R_contra, worker: W, /) -> W: ...
+    def owns_last_call(self, rules: _R_contra, worker: W, /) -> bool: ...
+    def last_call_over(self, worker: W, /) -> W: ...
+    def awaits_others(self, worker: W, /) -> bool: ...
+    def others_stay(self, rules: _R_contra, worker: W, /) -> W: ...
+    def leases(self, rules: _R_contra, worker: W, /) -> tuple[Any, ...]: ...
+    def reason(self, rules: _R_contra, worker: W, /) -> str: ...
+
+
+class Client(Renewing, Protocol):
+    """What performs a protocol's requests: see its ``*_client.py``."""
+
+    def perform(self, request: Any, deadline: float, /) -> Any: ...
+
+
+class ProtocolDriver(Generic[R, W]):
+    """One participant of one run. Not safe for several threads; its leases are kept by the process's keeper.
+
+    ``worker``: as it is now; ``nobody`` while it takes no part, as at first in a fork. ``agent_store``: where the store
+    of the workers is, if this participant becomes rank 0.
+    """
+
+    agent_store: WorkerStore | None = None
+
+    def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
+        self.worker = self._nobody = nobody
+        self.client = client
+        self.rules = rules
+        self.machine = machine
+        self._tickets: dict[Any, int] = {}
+        self._told = ""
+        self.cut_off = ""
+        """Why nothing answers at the moment."""
+        self._pid = os.getpid()
+
+    def run(self, worker: W, deadline: float, last_call: float, on_step: Callable[[W], None]) -> W:
+        """Until the attempt has ended (``worker.ENDED``), at the latest WITHDRAWAL_GRACE_S seconds after ``deadline``.
+
+        ``deadline`` in monotonic seconds, ``last_call`` in seconds. ``on_step`` sees the worker after each change.
+        Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
+        """
+        machine = self.machine
+        last_call_ends: tuple[int | None, str, float] | None = None
+        others_known: tuple[int | None, float] | None = None
+        while worker.pc not in machine.ENDED:
+            self._tell(worker)
+            now = time.monotonic()
+            if now >= deadline:
+                worker = self._moved(machine.deadline(self.rules, worker), on_step)
+                deadline += WITHDRAWAL_GRACE_S
+                continue
+            if (interrupted := self._interrupted(worker)) is not None:
+                worker = self._moved(interrupted, on_step)
+                continue
+            until = deadline
+            if machine.owns_last_call(self.rules, worker):
+                if last_call_ends is None or last_call_ends[0] != worker.version:
+                    last_call_ends = (worker.version, worker.pc, now + last_call)
+                if now >= last_call_ends[2]:
+                    worker = self._moved(machine.last_call_over(worker), on_step)
+                    continue
+                until = min(until, last_call_ends[2])
+            elif last_call_ends is not None and worker.pc == last_call_ends[1]:
+                last_call_ends = None  # it waits on, but no longer with min workers: the next last call is a whole one
+            if machine.awaits_others(worker):
+                if others_known is None or others_known[0] != worker.version:
+                    others_known = (worker.version, now + self._longest_lease() + EXPIRY_LAG_S)
+                if now >= others_known[1]:
+                    worker = self._moved(machine.others_stay(self.rules, worker), on_step)
+                    continue
+                until = min(until, others_known[1])
+            reply = self._perform(worker, until)
+            if reply is not None:
+                worker = self._moved(machine.step(self.rules, worker, reply), on_step)
+        self._tell(worker)
+        return worker
+
+    def once(self, request: Any, deadline: float) -> Any:
+        """One request outside the worker's course, repeated until it is answered. Raises Unavailable."""
+        reply = answered(lambda: self.client.perform(request, deadline), deadline)
+        assert reply is not None
+        return reply
+
+    def renew(self, lease: Any, deadline: float) -> bool:
+        """For the keeper: see ``leases.Renewing``."""
+        return self.client.renew(lease, deadline)
+
+    def publish_by(self, store: WorkerStore) -> None:
+        """From now on; ends the one before."""
+        if self.agent_store is not None:
+            self.agent_store.close()
+        self.agent_store = store
+
+    def release(self) -> None:
+        """Stop renewing all leases, and serving the workers' store."""
+        self._keep(())
+        if self.agent_store is not None:
+            self.agent_store.close()
+
+    def resign(self) -> W:
+        """Take part no more, without a word to anybody; the worker as it was."""
+        self.release()
+        worker, self.worker = self.worker, self._nobody
+        return worker
+
+    def forked(self) -> None:
+        """In a fork, forget the parent's membership and leases; they stay kept there."""
+        if self._pid != os.getpid():
+            self._pid, self._tickets, self.worker = os.getpid(), {}, self._nobody
+
+    def reason(self, worker: W) -> str:
+        """What it waits for, or why it has ended."""
+        return self.machine.reason(self.rules, worker)
+
+    def _longest_lease(self) -> float:
+        """Seconds for which etcd keeps the lease of a participant that has died."""
+        return self.rules.keep_alive_ttl
+
+    def _interrupted(self, worker: W) -> W | None:
+        """The worker after something that happened beside its requests, if that matters to it."""
+        return None
+
+    def _perform(self, worker: W, until: float) -> Any:
+        """The reply, or None: nothing came in time, so the worker wants the same again."""
+        try:
+            reply = self.client.perform(self.machine.want(self.rules, worker), until)
+        except Unavailable as error:
+            if not self.cut_off:
+                logger.warning("%s, while %s; trying again", error, self.reason(worker))
+            self.cut_off = str(error)
+            rest(PAUSE, until)
+            return None
+        self.cut_off = ""
+        return reply
+
+    def _moved(self, worker: W, on_step: Callable[[W], None]) -> W:
+        self._keep(self.machine.leases(self.rules, worker))
+        self.worker = worker
+        on_step(worker)
+        return worker
+
+    def _keep(self, leases: tuple[Any, ...]) -> None:
+        self.forked()
+        for lease in set(self._tickets) - set(leases):
+            KEEPER.release(self._tickets.pop(lease))
+        for lease in leases:
+            if lease not in self._tickets:
+                self._tickets[lease] = KEEPER.hold(self, lease)
+
+    def _tell(self, worker: W) -> None:
+        """Each change of what is waited for, once."""
+        if logger.isEnabledFor(logging.INFO) and (reason := self.reason(worker)) != self._told:
+            self._told = reason
+            logger.info("worker %s: %s", worker.id, reason)

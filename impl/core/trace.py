@@ -1,0 +1,210 @@
+"""What one worker asks its store and is told, one JSON line each, if RALLYPOINT_TRACE names a directory.
+
+May live here: the lines and their file. Must not live here: judgement; ``rallypoint trace`` judges. The format is
+``spec/TRACE_FORMAT.md``. Off, there is nothing on the way of a request: ``started`` is asked once per rendezvous
+object, and gives the classes that record only if they are wanted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import json
+import logging
+import os
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import asdict, fields
+from typing import Any, NamedTuple
+
+from rallypoint.model.errors import UnusableError
+
+logger = logging.getLogger(__name__)
+
+VARIABLE = "RALLYPOINT_TRACE"
+MEET = "meet"  # the worker's machine
+ASK = "ask"  # a question or a farewell outside the machine
+LEASE = "lease"  # the keeper
+
+
+class Format(NamedTuple):
+    """A protocol's traces: their number, the module with the worker's machine, and the requests that only ask."""
+
+    number: int
+    machine: Any
+    questions: tuple[type, ...] = ()
+
+
+def started(rules: Any, form: Format, root: str = "") -> Trace | None:
+    """A new file in the directory that RALLYPOINT_TRACE names; None if it names none. ValueError if that fails.
+
+    ``root``: the name of the run, if its rules have none.
+    """
+    directory = os.environ.get(VARIABLE, "")
+    if not directory:
+        return None
+    try:
+        return Trace(directory, rules, form, root)
+    except OSError as error:
+        reason = UnusableError(f"no trace can be written ({error.strerror})", directory, f"name another in {VARIABLE}")
+        raise ValueError(str(reason)) from error
+
+
+def encoded(value: Any) -> dict[str, Any] | None:
+    """A request or reply as a JSON object: its fields, and its kind under "is"; so for what is in its fields."""
+    if value is None:
+        return None
+    names = value._fields if hasattr(value, "_fields") else [field.name for field in fields(value)]
+    return {"is": type(value).__name__, **{name: _plain(getattr(value, name)) for name in names}}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, tuple) and not hasattr(value, "_fields"):
+        return [_plain(item) for item in value]
+    return value if value is None or isinstance(value, str | int | float) else encoded(value)
+
+
+class Trace:
+    """The file of one worker in one process. Each line is one write(2): a kill cuts the last line at most.
+
+    Safe for several threads; in a fork it goes on in a new file. A file that cannot be written any more ends with one
+    warning: nobody's training stops for it. Raises OSError if there cannot be a file.
+    """
+
+    def __init__(self, directory: str, rules: Any, form: Format, root: str = "") -> None:
+        self._directory = directory
+        self._rules = {"root": root, **asdict(rules)}
+        self._form = form
+        self._lock = threading.Lock()
+        self._meets = threading.local()
+        self._heard: dict[Any, Any] = {}
+        self._file: int | None = None
+        self._open()
+
+    def _open(self) -> None:
+        if self._file is not None:
+            os.close(self._file)  # the parent's
+        self._file = None
+        self._pid = os.getpid()
+        self._number = 0
+        os.makedirs(self._directory, exist_ok=True)
+        name = f"{socket.gethostname()}-{self._pid}-{secrets.token_hex(4)}.jsonl".replace("/", "-")
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
+        self._file = os.open(os.path.join(self._directory, name), flags, 0o644)
+        self._write("open", format=self._form.number, host=socket.gethostname(), pid=self._pid, rules=self._rules)
+
+    def __del__(self) -> None:
+        if self._file is not None:
+            os.close(self._file)
+
+    def _write(self, event: str, **fields: Any) -> int:
+        number = self._number
+        head = {"event": event, "number": number, "monotonic": time.monotonic(), "wall": time.time()}
+        line = json.dumps({**head, **fields}, separators=(",", ":")).encode() + b"\n"
+        assert self._file is not None
+        if os.write(self._file, line) < len(line):
+            raise OSError(errno.ENOSPC, "only a part of a line could be written")
+        self._number += 1
+        return number
+
+    def line(self, event: str, **fields: Any) -> int:
+        """Append one line; its number."""
+        with self._lock:
+            try:
+                if self._pid != os.getpid():
+                    self._open()
+                return self._write(event, **fields) if self._file is not None else 0
+            except OSError as error:
+                logger.warning("the trace ends here: %s", error)
+                self._file = None
+                return 0
+
+    def kind(self) -> str:
+        """On whose behalf the calling thread asks."""
+        if getattr(self._meets, "renews", False):
+            return LEASE
+        return MEET if getattr(self._meets, "worker", None) is not None else ASK
+
+    def attempt(self, worker: Any) -> None:
+        """The machine starts."""
+        self._meets.worker = worker
+        self.line("attempt", worker=asdict(worker))
+
+    def moved(self, worker: Any) -> None:
+        """The machine has taken a step: by its reply, or because time has passed."""
+        before = self._meets.worker
+        self._meets.worker = worker
+        self.line("step", by=worker.id, before=before.pc, after=worker.pc, version=worker.version, rank=worker.rank)
+
+    def ended(self) -> None:
+        """The machine has ended, or was left by an exception."""
+        worker: Any = self._meets.worker
+        self._meets.worker = None
+        if worker.pc not in self._form.machine.ENDED:
+            self.line("left", by=worker.id, at=worker.pc)
+
+    def asked(self, request: Any) -> int:
+        """A request goes out; the number of its line."""
+        kind = self.kind()
+        worker = getattr(self._meets, "worker", None)
+        by, action = ("", "")
+        if kind == MEET and worker is not None and worker.pc in self._form.machine.TABLE:
+            by, action = worker.id, self._form.machine.TABLE[worker.pc].action
+        return self.line("request", kind=kind, by=by, action=action, request=encoded(request))
+
+    def answered(self, number: int, reply: Any, index: int, reason: str = "") -> None:
+        """The reply to the request of that line; None and the reason: none came."""
+        self.line("reply", to=number, reply=encoded(reply), index=index, reason=reason)
+
+    def heard(self, request: Any, reply: Any, index: int) -> None:
+        """The reply to a question, which changes nothing: both lines, if it is not what was heard the last time."""
+        if reply is not None and self._heard.get(request) != reply:
+            self._heard[request] = reply
+            self.answered(self.asked(request), reply, index)
+
+    def met(self, version: str, rank: int, world: int, address: str) -> None:
+        """next_rendezvous returns."""
+        self.line("met", version=int(version), rank=rank, world=world, address=address)
+
+    def records(self, *drivers: Any) -> None:
+        """From now on these drivers (``course.Course``) and their clients write down what they do."""
+        for client in {driver.client for driver in drivers}:
+            client.perform = functools.partial(self._perform, client, client.perform)
+            client.renew = functools.partial(self._renew, client.renew)
+        for driver in drivers:
+            driver.run = functools.partial(self._run, driver.run)
+
+    def _perform(self, client: Any, perform: Callable[..., Any], request: Any, deadline: float) -> Any:
+        if isinstance(request, self._form.questions) and self.kind() == ASK:
+            heard = perform(request, deadline)
+            self.heard(request, heard, client.last_index)
+            return heard
+        number = self.asked(request)
+        try:
+            reply = perform(request, deadline)
+        except BaseException as error:  # Ctrl-C, too
+            self.answered(number, None, 0, str(error) or type(error).__name__)
+            raise
+        self.answered(number, reply, 0 if reply is None else client.last_index)
+        return reply
+
+    def _renew(self, renew: Callable[[Any, float], bool], lease: Any, deadline: float) -> bool:
+        self._meets.renews = True
+        try:
+            return renew(lease, deadline)
+        finally:
+            self._meets.renews = False
+
+    def _run(self, run: Callable[..., Any], worker: Any, deadline: float, last_call: float, on_step: Any) -> Any:
+        def note(after: Any) -> None:
+            self.moved(after)
+            on_step(after)
+
+        self.attempt(worker)
+        with contextlib.ExitStack() as ending:
+            ending.callback(self.ended)
+            return run(worker, deadline, last_call, note)

@@ -1,0 +1,283 @@
+"""Performs the requests of ``model/dynamic/store.py``: on the shared state of a run, and on the stores of its rounds.
+
+The same on c10d's TCPStore and on etcd. May live here: polling, heartbeats and whose have stopped. Must not live here:
+what follows from them (``model/dynamic/worker.py``).
+
+Nobody can wait for a change of the state, only for a new key. So who completes a round, or ends one, sets a key: its
+*bell*. A bell says nothing, it only cuts short the pause before the next look. PyTorch's handler rings none.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta, timezone
+from typing import Any, NamedTuple, Protocol
+
+from rallypoint.impl.dynamic import wire
+from rallypoint.impl.dynamic.trace import LIFE
+from rallypoint.model.dynamic import store as requests
+from rallypoint.model.dynamic.document import NOTHING, Document, inside, is_plain, members
+from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
+from rallypoint.model.errors import Unavailable
+from rallypoint.model.job import FAILED
+from torch.distributed import DistError, DistStoreError
+from torch.distributed.distributed_c10d import Store
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
+
+LONGEST = 1.0  # seconds between two looks
+SLOT = 0.004  # seconds that one node takes to read the state and write it
+CROWD = 24  # nodes up to which the times of heartbeats are as given
+ALERT = 3  # pauses after a change in which a node listens for the bell, which costs requests
+
+
+class Backend(Protocol):
+    """Holds the shared state, as torch's ``RendezvousBackend``. May raise DistError, too."""
+
+    def get_state(self) -> tuple[bytes, Any] | None: ...
+    def set_state(self, state: bytes, token: Any) -> tuple[bytes, Any, bool] | None: ...
+
+
+class StoreLocation(NamedTuple):
+    """Where a run is. ``rounds`` and ``agents``: the store of all rounds, for the handler and for its agent.
+
+    ``name`` and ``todo`` are for messages: what it is called, and what to do if it cannot be reached.
+    """
+
+    backend: Backend
+    rounds: Any
+    agents: Store
+    endpoint: tuple[str, int]
+    name: str
+    todo: str
+    is_kept_here: Callable[[], bool] = lambda: False
+
+
+class Beat(NamedTuple):
+    """A node's last heartbeat: as written, when it was new here in monotonic seconds, and whether one came before."""
+
+    written: datetime
+    new: float
+    alive: bool
+
+
+def round_key(run_id: str, number: int) -> str:
+    """What all keys of this round begin with, as PyTorch names them."""
+    return f"torch.rendezvous.{run_id}.{number}"
+
+
+class StateClient:
+    """One node's access to its run. Safe for several threads.
+
+    ``ttl``: seconds after which a node is lost whose heartbeat does not change; ``plain_ttl``: one that runs PyTorch's
+    handler. ``last_call`` in seconds. ``looked``: when the state was last known, in monotonic seconds.
+    """
+
+    def __init__(
+        self, place: StoreLocation, run_id: str, ttl: float, plain_ttl: float, last_call: float, node: str
+    ) -> None:
+        self._backend = place.backend
+        self._store = place.rounds
+        self._run_id = run_id
+        self.node = node
+        self._ttl = ttl
+        self._plain_ttl = plain_ttl
+        self._period = min(LONGEST, ttl / 6)
+        self._last_call = last_call
+        self._lock = threading.RLock()
+        self._text: bytes | None = None
+        self._state, self._document = _RendezvousState(), NOTHING
+        self._token: Any = None
+        self._beats: dict[str, Beat] = {}
+        self._refusals = 0
+        self._unanswered: tuple[dict[str, str], int] | None = None
+        self.looked = 0.0
+        self._shown = threading.local()
+
+    @property
+    def last_index(self) -> int:
+        """Of the view that the calling thread was given last; 0: there was no state."""
+        return wire.index_of(getattr(self._shown, "state", self._state))
+
+    def perform(self, request: Request, deadline: float) -> Reply | None:
+        """The reply; None if nothing came before the deadline. Raises Unavailable, RendezvousStateError."""
+        with _reached():
+            if isinstance(request, requests.Await):
+                return self._await(request.seen, deadline)
+            if isinstance(request, requests.Swap):
+                return self._swap(request, deadline)
+            key = round_key(self._run_id, request.round)
+            address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
+            ours = f"{key}/rallypoint/{self.last_index // LIFE}"  # a late write for a state that is lost reaches nobody
+            if isinstance(request, requests.Confirm):
+                return self._set({f"{ours}/confirmed/{request.rank}": "1"})
+            if isinstance(request, requests.Publish):
+                plain = dict(zip(address, request.address.rsplit(":", 1), strict=True))
+                return self._set({**plain, f"{ours}/address": request.address})
+            if isinstance(request, requests.Gather):
+                awaited, told = [f"{ours}/confirmed/{rank}" for rank in request.ranks], []
+            elif request.seen is None or any(map(is_plain, members(request.seen.document)[:1])):
+                awaited, told = address[1:], address
+            else:
+                awaited = told = [f"{ours}/address"]
+            while time.monotonic() < deadline:
+                there = not awaited or self._come(awaited, deadline)
+                found = Found(b":".join(self._store.multi_get(told)).decode() if there else None, self.look())
+                if there or found.view != request.seen:
+                    return found
+        return None
+
+    def look(self, *, anew: bool = False) -> View:
+        """The view now. Sends a heartbeat if one is due. How a run has ended stays known when its store is gone.
+
+        A failed job is final, and is read again only ``anew``.
+        """
+        with self._lock:
+            try:
+                with _reached():
+                    if (anew or self._document.outcome != FAILED) and not self._beat():
+                        self._take(self._backend.get_state())
+            except Unavailable:
+                if not self._document.closed:
+                    raise
+            return self._view()
+
+    def recent(self) -> View:
+        """A view that is a second old at most."""
+        with self._lock:
+            return self.look() if time.monotonic() - self.looked >= self._period else self._view()
+
+    def renew(self, _: Any, deadline: float) -> bool:
+        """A heartbeat, if one is due. False: the state names this node no more."""
+        self.recent()
+        return self.node in self._beats
+
+    def _set(self, values: dict[str, str]) -> Done:
+        """A write is not repeated into a store that has come back empty: it counts as lost with the old one."""
+        life = now = self.last_index // LIFE
+        if self._unanswered == (values, life):
+            found = self._backend.get_state()
+            now = wire.index_of(wire.read(found[0] if found else None)) // LIFE
+        self._unanswered = values, life
+        if now == life:
+            self._store.multi_set(list(values), list(values.values()))
+        self._unanswered = None
+        return Done()
+
+    def _view(self) -> View:
+        self._shown.state = self._state
+        since = time.monotonic() - min(self._ttl, self._plain_ttl)
+        silent = [name for name, beat in self._beats.items() if beat.new < since]
+        return View(self._document, tuple(sorted(filter(self._is_lost, silent))))
+
+    def _await(self, seen: View | None, deadline: float) -> View | None:
+        view, pauses = self.look() if seen is None else self.recent(), 0
+        while view == seen or (seen is None and any(map(self._is_doubtful, self._beats))):
+            if time.monotonic() >= deadline:
+                return None
+            if (pauses := pauses + 1) <= ALERT:
+                self._come([self._bell(view.document)], deadline)
+            else:
+                time.sleep(self._pause(deadline))
+            view = self.look()
+        return view
+
+    def _bell(self, document: Document) -> str:
+        """The one that is to ring next."""
+        return f"{round_key(self._run_id, document.round)}/rallypoint/{'over' if document.complete else 'complete'}"
+
+    def _come(self, keys: list[str], deadline: float) -> bool:
+        """These keys are there before it is time for the next look."""
+        with suppress(DistStoreError):
+            self._store.wait(keys, timedelta(seconds=self._pause(deadline)))
+            return True
+        return False
+
+    def _pause(self, deadline: float) -> float:
+        return max(0.0, min(self._period, deadline - time.monotonic()))
+
+    def _crowding(self) -> float:
+        """All heartbeats go into one value: of many nodes they come less often, and take longer to get through."""
+        return max(1.0, len(self._beats) / CROWD)
+
+    def _is_lost(self, name: str) -> bool:
+        limit = self._plain_ttl if is_plain(name) else self._ttl
+        return name != self.node and time.monotonic() - self._beats[name].new > limit * self._crowding()
+
+    def _is_doubtful(self, name: str) -> bool:
+        """Its heartbeat is old by our clock, and there was none since: it is dead, or the clocks are apart. Who comes
+        waits until that is known."""
+        beat = self._beats[name]
+        old = (datetime.now(timezone.utc) - beat.written).total_seconds() > self._ttl
+        return old and not beat.alive and name != self.node and not self._is_lost(name)
+
+    def _swap(self, request: requests.Swap, deadline: float) -> View | None:
+        """Compares what the state says: its heartbeats change all the time."""
+        with self._lock:
+            while self._document == request.seen:
+                if self._write(wire.state_of(request.document, self._state, self.node, self._last_call)):
+                    if self._bell(request.document) != (bell := self._bell(request.seen)):
+                        self._store.set(bell, "1")
+                    break
+                if time.monotonic() >= deadline:
+                    return None
+            return self._view()
+
+    def _beat(self) -> bool:
+        """A heartbeat was due; so the state is known now."""
+        mine, began = self._beats.get(self.node), time.monotonic()
+        if mine is None or began - mine.new < self._ttl / 3 * min(2, self._crowding()):
+            return False
+        while self.node in self._beats and not self._write(wire.beaten(self._state, self.node)):
+            if time.monotonic() - began > self._period:
+                break
+        return True
+
+    def _write(self, state: _RendezvousState) -> bool:
+        """Compare and set. Afterwards what is there is known.
+
+        Of all who write at once, one succeeds. The others spread out, further with each refusal, and read again.
+        """
+        began = time.monotonic()
+        found = self._backend.set_state(wire.written(state), self._token)
+        if found is not None and found[2]:
+            self._refusals = 0
+            self._take(found[:2], state)
+            return True
+        if found is not None and began - self.looked >= self._period:  # no race: what it knew was old
+            self._take(found[:2])
+            return False
+        self._refusals += 1
+        crowd = max(*wire.bounds_of(state) or (1,), len(self._beats))
+        if not self._document.complete and self.node not in inside(self._document):
+            crowd = max(1, crowd - len(self._document.participants))  # those who are in race no more
+        time.sleep(random.uniform(0, min(self._period, SLOT * crowd * self._refusals)))
+        self._take(self._backend.get_state())
+        return False
+
+    def _take(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
+        """``state``: what the text says, if that is known."""
+        (text, token), now = found or (None, None), time.monotonic()
+        known = self._beats if now - self.looked < self._ttl / 2 else {}  # while nobody looked, nobody was lost
+        if text != self._text or not known:
+            self._state = state or wire.read(text)
+            self._document, beats = wire.document_of(self._state), {}
+            for node, written in self._state.last_heartbeats.items():
+                before = known.get(name := wire.name_of(node))
+                beats[name] = before if before and before.written == written else Beat(written, now, before is not None)
+            self._beats = beats
+        self._text, self._token, self.looked = text, token, now
+
+
+@contextmanager
+def _reached() -> Iterator[None]:
+    try:
+        yield
+    except DistError as error:
+        raise Unavailable(str(error)) from None
+    except RendezvousConnectionError as error:
+        raise Unavailable(str(error.__cause__ or error)) from None

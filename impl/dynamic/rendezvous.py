@@ -1,0 +1,216 @@
+"""``DynamicRendezvous``: PyTorch's dynamic rendezvous of one run id, on c10d's TCPStore or on etcd."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import math
+import os
+import socket
+import time
+import weakref
+from collections.abc import Callable
+
+from rallypoint.impl.core import trace
+from rallypoint.impl.core.driver import ProtocolDriver
+from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
+from rallypoint.impl.core.retry import PAUSE
+from rallypoint.impl.dynamic.client import LONGEST, StateClient, StoreLocation, round_key
+from rallypoint.impl.dynamic.kv import RoundStore
+from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
+from rallypoint.impl.dynamic.wire import OURS, name_of, node_of
+from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.store import View
+from rallypoint.model.dynamic.worker import Rules, Worker
+from rallypoint.model.errors import Unavailable
+from rallypoint.model.job import SUCCEEDED, Standing
+from torch.distributed.elastic.rendezvous import (
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousTimeoutError,
+)
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
+
+logger = logging.getLogger(__name__)
+
+SPARE = (
+    "run %r has all its nodes: this one is a spare, until one of them is lost. "
+    "If it belongs to another job, give that an --rdzv-id of its own"
+)
+LINGER = 5 * LONGEST  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
+
+_numbers = itertools.count(OURS)
+
+
+class Driver(ProtocolDriver[Rules, Worker]):
+    """The course of a node, and what it owes the others as a member.
+
+    While it meets, it sends its heartbeats by itself. Then the process's keeper does, while the agent asks nothing.
+    """
+
+    client: StateClient
+
+    def __init__(self, register: StateClient, rules: Rules) -> None:
+        super().__init__(register, rules, machine, machine.fresh(register.node))
+
+    def renew(self, lease: machine.Lease, deadline: float) -> bool:
+        """For the keeper: see ``leases.Renewing``."""
+        self.tended()
+        return super().renew(lease, deadline)
+
+    def tended(self) -> View:
+        """The shared state, not older than a second, after this member has done what it owes the others."""
+        view = self.client.recent()
+        if (tends := machine.upkeep(self.rules, self.worker, view)) is not None:
+            self.client.perform(tends, time.monotonic())
+            view = self.client.recent()
+        return view
+
+    def withdraw(self) -> None:
+        """The state is to name this node no more, so that nobody waits until it counts as lost."""
+        self.resign()
+        if node_of(self.client.node).pid != os.getpid():  # a fork's parent stays
+            return
+        deadline = time.monotonic() + LEAVE_TIMEOUT_S
+        worker = machine.deadline(self.rules, machine.fresh(self.client.node))
+        with contextlib.suppress(Unavailable, RendezvousError):
+            while worker.pc not in machine.ENDED and time.monotonic() < deadline:
+                reply = self.client.perform(machine.want(self.rules, worker), deadline)
+                worker = worker if reply is None else machine.step(self.rules, worker, reply)
+
+    def _interrupted(self, worker: Worker) -> Worker | None:
+        if worker.pc == "publish" and not worker.address:
+            assert self.agent_store is not None
+            return machine.addressed(worker, self.agent_store.address())
+        return None
+
+    def _moved(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
+        self.worker = worker
+        self._keep(machine.leases(self.rules, worker) if worker.pc == machine.MEMBER else ())
+        on_step(worker)
+        return worker
+
+
+class DynamicRendezvous(Rendezvous[Worker]):
+    """``register`` makes the access of a node to its run at ``place``."""
+
+    _driver: Driver
+
+    def __init__(
+        self,
+        place: StoreLocation,
+        register: Callable[[str], StateClient],
+        run_id: str,
+        rules: Rules,
+        timeout: float,
+        last_call_timeout: float,
+        close_timeout: float,
+        local_addr: str | None,
+    ) -> None:
+        super().__init__(run_id, timeout, last_call_timeout)
+        self.rules = rules
+        self.where, self._endpoint = place.name, place.endpoint
+        self._place = place
+        self._register = register
+        self._address = local_addr or socket.getfqdn()
+        self._answer = close_timeout
+        self._is_spare = False
+        self._round_store: RoundStore | None = None
+        self._start()
+
+    def _start(self) -> None:
+        """As a node of its own."""
+        self._pid = os.getpid()
+        self.node = name_of(_NodeDesc(self._address, self._pid, next(_numbers)))
+        register = self._register(self.node)
+        self._driver = Driver(register, self.rules)
+        self._asking = Driver(register, self.rules)
+        self.trace = trace.started(self.rules, TRACE_FORMAT, self._run_id)
+        if self.trace is not None:
+            self.trace.records(self._driver, self._asking)
+        self._ending = weakref.finalize(self, self._driver.withdraw)
+
+    def _attempt(self) -> Worker:
+        """A spare waits without a limit, as long as the store answers."""
+        if self._pid != os.getpid() or not self._ending.alive:
+            store = self._driver.agent_store
+            self._start()
+            self._driver.agent_store = store
+        self._round_store = None
+        while (ended := self._enter(self.node)).pc == "timed_out" and self._is_spare:
+            self._deadline = self._driver.client.looked + self._timeout
+            if time.monotonic() >= self._deadline:
+                break
+        return ended
+
+    def _note(self, worker: Worker) -> None:
+        super()._note(worker)
+        if worker.pc not in machine.ENDED and not worker.then:
+            spare = worker.seen is not None and self.node in worker.seen.document.spares
+            if spare and not self._is_spare:
+                logger.warning(SPARE, self._run_id)
+            self._is_spare = spare
+
+    def _timed_out(self, message: str) -> RendezvousError:
+        if away := self._driver.cut_off:
+            return RendezvousConnectionError(f"{message}: {away}; {self._place.todo}")
+        todo = "all nodes need the same --rdzv-id, --rdzv-endpoint and --nnodes"
+        if self._timeout <= self._last_call_timeout and self.rules.min_workers < self.rules.max_workers:
+            todo += ", and a join_timeout above last_call_timeout"
+        if self._place.is_kept_here():
+            todo += f". This node keeps {self.where} itself: on all nodes, that name must lead to this machine"
+        return RendezvousTimeoutError(f"{message}, last seen {self._waited_for}: {todo}")
+
+    def setup_kv_store(self, rdzv_version: str | int) -> RoundStore:
+        rank, world = self._driver.worker.rank or 0, self._driver.worker.world or 1
+        self._round_store = RoundStore(round_key(self._run_id, int(rdzv_version)), self._place.agents, rank, world)
+        return self._round_store
+
+    def standing(self) -> Standing:
+        driver = self._driver
+        with self._errors():
+            view = driver.tended()
+            driver.worker = machine.notice(self.rules, driver.worker, view)
+            if self._round_store is not None and self._round_store.let_go:
+                driver.worker = self.rules.let_go(driver.worker)
+            standing = machine.standing(self.rules, driver.worker, view)
+            if self.trace is not None:
+                told = Told(standing.waiting, view)
+                self.trace.heard(Poll(driver.worker.version, bool(driver.worker.then)), told, driver.client.last_index)
+            return standing
+
+    def is_closed(self) -> bool:
+        with self._errors():
+            return self._driver.client.recent().document.closed
+
+    def waits_in_vain(self) -> bool:
+        with self._errors():
+            return machine.waits_in_vain(self.rules, self._driver.worker, self._driver.tended())
+
+    def _closer(self, outcome: str) -> Worker:
+        return machine.start_closing(self._worker, outcome)
+
+    def set_closed(self, outcome: str = "") -> None:
+        """If the job goes on without a host whose own work is done, that keeps the store while others are alive."""
+        super().set_closed(outcome)
+        if outcome == SUCCEEDED and self._asking.worker.pc == "overruled" and self._place.is_kept_here():
+            logger.warning("run %r: this node keeps the store until the others have ended", self._run_id)
+            self._driver.resign()
+            self._keep_store(closed=False, seconds=math.inf)
+
+    def leave(self) -> None:
+        if self._pid != os.getpid() or not self._ending.alive:
+            return
+        self._ending()
+        self._keep_store(closed=True, seconds=LINGER)
+
+    def _keep_store(self, *, closed: bool, seconds: float) -> None:
+        """While the run is closed, or open, and has living nodes."""
+        deadline = time.monotonic() + seconds
+        with contextlib.suppress(Unavailable, RendezvousError):
+            while self._place.is_kept_here() and time.monotonic() < deadline:
+                now, lost = self._driver.client.look(anew=True)
+                if now.closed != closed or set(now.beating) <= set(lost):
+                    break
+                time.sleep(PAUSE)

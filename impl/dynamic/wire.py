@@ -1,0 +1,117 @@
+"""PyTorch's pickled rendezvous state <-> the model's document.
+
+May live here: names, times and marks, as they are written. Must not live here: who writes what when.
+
+A node is ``ADDRESS_PID_NUMBER`` in the model, with ``/plain`` behind it if it runs PyTorch's handler: ours have numbers
+from OURS on. *Marks* are what only ours know: nodes without a heartbeat, which PyTorch's handler carries along unread.
+"""
+
+from __future__ import annotations
+
+import pickle
+import time
+from copy import copy
+from datetime import datetime, timedelta, timezone
+
+from rallypoint.impl.dynamic.safe_pickle import checked_state
+from rallypoint.impl.dynamic.trace import LIFE
+from rallypoint.model.dynamic.document import NOTHING, PLAIN, Document
+from rallypoint.model.job import FAILED, SUCCEEDED
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+
+OURS = 1_000_000
+SIZE = "rallypoint/size"  # with the size of a round in the place of the process, and its number
+BOUNDS = "rallypoint/nnodes"  # with the lowest and the highest number of nodes
+INDEX = "rallypoint/index"  # counts the changes of the document: it orders the records of all nodes
+OUTCOMES = {_NodeDesc(outcome, 0, 0): outcome for outcome in (SUCCEEDED, FAILED)}
+
+
+def name_of(node: _NodeDesc) -> str:
+    return f"{node.addr}_{node.pid}_{node.local_id}" + ("" if node.local_id >= OURS else PLAIN)
+
+
+def node_of(name: str) -> _NodeDesc:
+    address, process, number = name.removesuffix(PLAIN).rsplit("_", 2)
+    return _NodeDesc(address, int(process), int(number))
+
+
+def _is_mark(node: _NodeDesc) -> bool:
+    return node in OUTCOMES or node.addr.startswith("rallypoint/")
+
+
+def _names(nodes: set[_NodeDesc]) -> tuple[str, ...]:
+    return tuple(sorted(name_of(node) for node in nodes if not _is_mark(node)))
+
+
+def document_of(state: _RendezvousState) -> Document:
+    marks = [node for node in state.wait_list | state.redundancy_list if _is_mark(node)]
+    sizes = [node.pid for node in marks if node.addr == SIZE and node.local_id == state.round]
+    return Document(
+        round=state.round,
+        complete=state.complete,
+        last_call=state.deadline is not None,
+        closed=state.closed,
+        participants=tuple(sorted((name_of(node), rank) for node, rank in state.participants.items())),
+        waiting=_names(state.wait_list),
+        spares=_names(state.redundancy_list),
+        beating=tuple(sorted(map(name_of, state.last_heartbeats))),
+        size=max(sizes, default=0) if state.complete else 0,
+        outcome=min((OUTCOMES[node] for node in marks if node in OUTCOMES), default="") if state.closed else "",
+        bounds=bounds_of(state) or (),
+    )
+
+
+def bounds_of(state: _RendezvousState) -> tuple[int, int] | None:
+    """The --nnodes of those that take part; None: nobody has said."""
+    return next(((node.pid, node.local_id) for node in state.redundancy_list if node.addr == BOUNDS), None)
+
+
+def index_of(state: _RendezvousState) -> int:
+    return next((node.pid for node in state.redundancy_list if node.addr == INDEX), 0)
+
+
+def state_of(document: Document, before: _RendezvousState, me: str, last_call: float) -> _RendezvousState:
+    """The state to write in the place of ``before``, with a new heartbeat of ``me``. ``last_call`` in seconds."""
+    now, state = datetime.now(timezone.utc), _RendezvousState()
+    state.round, state.complete, state.closed = document.round, document.complete, document.closed
+    if document.last_call:
+        state.deadline = before.deadline or now + timedelta(seconds=last_call)
+    known = {name_of(node): (node, beat) for node, beat in before.last_heartbeats.items()}
+    known[me] = node_of(me), now
+
+    def entry(name: str) -> tuple[_NodeDesc, datetime]:
+        return known.get(name) or (node_of(name), now)
+
+    state.participants = {entry(name)[0]: rank for name, rank in document.participants}
+    state.wait_list = {entry(name)[0] for name in document.waiting}
+    state.redundancy_list = {entry(name)[0] for name in document.spares}
+    state.last_heartbeats = dict(map(entry, document.beating))
+    state.redundancy_list.add(_NodeDesc(INDEX, (index_of(before) or time.time_ns() // 10**6 * LIFE) + 1, 0))
+    if document.bounds:
+        state.redundancy_list.add(_NodeDesc(BOUNDS, *document.bounds))
+    if document.size:
+        state.redundancy_list.add(_NodeDesc(SIZE, document.size, document.round))
+    if document.outcome:  # in the wait list it calls all members back, PyTorch's too, and they find the run closed
+        (state.wait_list if document.outcome == FAILED else state.redundancy_list).add(
+            _NodeDesc(document.outcome, 0, 0)
+        )
+    return state
+
+
+def beaten(state: _RendezvousState, me: str) -> _RendezvousState:
+    """The state with a new heartbeat of ``me``, and nothing else changed."""
+    after = copy(state)
+    after.last_heartbeats = {**state.last_heartbeats, node_of(me): datetime.now(timezone.utc)}
+    return after
+
+
+def read(text: bytes | None) -> _RendezvousState:
+    """The state in a pickle, which is not trusted; None: there is none yet. Raises RendezvousStateError."""
+    return _RendezvousState() if text is None else checked_state(text)
+
+
+def written(state: _RendezvousState) -> bytes:
+    return pickle.dumps(state)
+
+
+assert document_of(_RendezvousState()) == NOTHING

@@ -1,0 +1,1 @@
+"""PyTorch's protocol on etcd's v2 API, for the backend ``rallypoint-etcd``."""

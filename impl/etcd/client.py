@@ -1,0 +1,277 @@
+"""The requests of ``rallypoint.model.etcd.store`` on a real etcd, over its v2 API.
+
+May live here: how a model request is written as an etcd v2 request, and its reply read back.
+Must not live here: retries, decisions, anything about rendezvous.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from posixpath import commonpath
+from typing import TypeAlias
+
+from rallypoint.impl.core.retry import rest
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal, joined_key
+from rallypoint.model.etcd import store as model
+from rallypoint.model.etcd.standing import Lease
+
+Observer: TypeAlias = Callable[[model.Request, model.Reply, int], None]
+
+REST = 0.05  # seconds before a watch that was cut off is set up again
+FIRST, PATIENCE = 0.5, 1.0  # seconds for which an Await watches its key alone, at first and at last
+MUSTER = 0.0005  # seconds to wait for each other key that may come
+FACTS = 4  # values that are remembered
+
+
+class EtcdV2:
+    """Performs requests below ``root`` ("": none): the model's ``/active_version`` is ``root/active_version`` in etcd.
+
+    ``observer(request, reply, index)`` is called after each reply; ``index`` is the modifiedIndex of a write that took
+    effect, and otherwise etcd's index when it answered. Safe for several threads.
+    """
+
+    def __init__(self, http: EtcdHttp, root: str, *, observer: Observer | None = None) -> None:
+        self.http = http
+        self.root = joined_key(root).rstrip("/")
+        self._observer = observer
+        self._local = threading.local()
+        self._facts: tuple[tuple[str, str | None, int], ...] = ()
+
+    @property
+    def last_index(self) -> int:
+        """The index that belongs to the calling thread's last reply; 0 before the first."""
+        index: int = getattr(self._local, "index", 0)
+        return index
+
+    def check(self, deadline: float) -> None:
+        """Ask each endpoint once until one answers. Raises UnusableError or EtcdUnavailable, with the reason."""
+        self.http.check(self.root, deadline)
+
+    def perform(self, request: model.Request, deadline: float) -> model.Reply | None:
+        """One attempt, to be over by ``deadline`` (monotonic seconds). None: an Await whose condition never held.
+
+        An Await reads and watches for as long as the deadline allows; everything else is one request.
+        Raises EtcdUnavailable if there was no usable reply, UnusableError if there cannot be one.
+        """
+        if isinstance(request, model.Await):
+            return self._await(request, deadline)
+        answer = self._send(request, deadline)
+        if isinstance(answer, Refusal):
+            return self._refused(request, answer, deadline)
+        if isinstance(request, model.List):
+            children = answer.node.children if answer.node.is_dir else (answer.node,)
+            keys = tuple(sorted(self._short(node.key) for node in children))
+            return self._seen(request, model.Listing(keys), answer.index)
+        if isinstance(request, model.Get):
+            return self._seen(request, model.Done(answer.node.value, answer.node.created), answer.index)
+        return self._seen(request, model.Done(answer.node.value), answer.node.modified)
+
+    def renew(self, lease: Lease, deadline: float) -> bool:
+        """Keep a leased key alive. False: it is gone. Raises as ``perform``."""
+        request: model.Request = model.Refresh(lease.key, lease.ttl)
+        if lease.guard is not None:
+            request = model.Cas(lease.key, lease.guard, lease.guard, lease.ttl)
+        return not isinstance(self.perform(request, deadline), model.Failed) or lease.guard is not None
+
+    def _refused(self, request: model.Request, refusal: Refusal, deadline: float) -> model.Reply:
+        """With what the key holds instead: etcd says "[what it was compared with != what it is]"."""
+        value, index = None, refusal.index
+        if refusal.code == model.COMPARE_FAILED and isinstance(request, model.Cas | model.Cad):
+            head = f"[{request.prev} != "
+            if refusal.cause.startswith(head) and refusal.cause.endswith("]"):
+                value = refusal.cause[len(head) : -1]
+            else:
+                value, index = self._read(request.key, deadline)
+        return self._seen(request, model.Failed(refusal.code, index, value), index)
+
+    def _seen(self, request: model.Request, reply: model.Reply, index: int) -> model.Reply:
+        self._local.index = index
+        if isinstance(reply, model.Done | model.Snapshot | model.Failed) and not isinstance(request, model.Put):
+            self._facts = (*self._facts[1 - FACTS :], (request.key, reply.value, index))
+        if self._observer is not None:
+            self._observer(request, reply, index)
+        return reply
+
+    def _send(self, request: model.Request, deadline: float) -> Answer | Refusal:
+        key = self._long(request.key)
+        match request:
+            case model.Create(value=value, ttl=ttl):
+                return self.http.call("PUT", key, {"value": value, "prevExist": "false", **_ttl(ttl)}, deadline)
+            case model.Put(value=value, ttl=ttl):
+                return self.http.call("PUT", key, {"value": value, **_ttl(ttl)}, deadline)
+            case model.Cas(prev=prev, value=value, ttl=ttl) if prev == value and ttl is not None:
+                # The same effect, and it wakes nobody who watches the key.
+                refresh = {"refresh": "true", "prevExist": "true", "prevValue": prev, **_ttl(ttl)}
+                return self.http.call("PUT", key, refresh, deadline)
+            case model.Cas(prev=prev, value=value, ttl=ttl):
+                return self.http.call("PUT", key, {"value": value, "prevValue": prev, **_ttl(ttl)}, deadline)
+            case model.CasIndex(prev_index=index, value=value, ttl=ttl):
+                return self.http.call("PUT", key, {"value": value, "prevIndex": str(index), **_ttl(ttl)}, deadline)
+            case model.Refresh(ttl=ttl):
+                return self.http.call("PUT", key, {"refresh": "true", "prevExist": "true", **_ttl(ttl)}, deadline)
+            case model.Mkdir():
+                return self.http.call("PUT", key, {"dir": "true", "prevExist": "false"}, deadline)
+            case model.Cad(prev=prev):
+                return self.http.call("DELETE", key, {"prevValue": prev}, deadline)
+            case model.Delete():
+                return self.http.call("DELETE", key, {}, deadline)
+            case _:
+                return self.http.call("GET", key, {}, deadline)
+
+    def _await(self, request: model.Await, deadline: float) -> model.Reply | None:
+        """Watches the key alone, and looks at the others in between; who waits for others to come watches them, too."""
+        since, patience, slowest = self._since(request), FIRST, PATIENCE
+        while time.monotonic() < deadline:
+            try:
+                if since is not None and request.crowd is None and request.until is None:
+                    end = min(deadline, time.monotonic() + (patience if request.alive else self.http.attempt_timeout))
+                    event = self.http.watch(self._long(request.key), since + 1, end, recursive=False)
+                    if (change := self._change(request, event)) is not None:
+                        return change
+                    since, patience = (None, patience) if event is not None else (since, min(2 * patience, slowest))
+                    if since is not None and not request.alive:
+                        continue
+                began = time.monotonic()
+                reply, index, since = self._look(request, since, deadline)
+                slowest = max(slowest, 2 * (time.monotonic() - began))  # no watch may end before its reply
+                if reply.value != request.seen or reply.missing or reply.found or reply.crowd:
+                    return self._seen(request, reply, index)
+                if request.crowd is not None or request.until is not None:
+                    self._watch(request, since + 1, deadline)
+                    since = None
+            except EtcdUnavailable:
+                since = None
+                if time.monotonic() < deadline:
+                    raise
+        return None
+
+    def _since(self, request: model.Await) -> int | None:
+        """An index of etcd's at which the key is known to have held what was seen; None: a look must tell."""
+        known = [index for key, value, index in self._facts if (key, value) == (request.key, request.seen)]
+        return known[-1] if known else None
+
+    def _change(self, request: model.Await, event: Answer | Refusal | None) -> model.Reply | None:
+        """The key's next value, as the watch tells it. None: it tells nothing, or something else must be looked at.
+
+        To be told is as good as to look at that instant, if this thread has asked nothing since then.
+        """
+        if not isinstance(event, Answer) or event.node.key != self._long(request.key):
+            return None
+        if event.node.value == request.seen or event.node.modified <= self.last_index:
+            return None
+        return self._seen(request, model.Snapshot(event.node.value, ()), event.node.modified)
+
+    def _look(self, request: model.Await, since: int | None, deadline: float) -> tuple[model.Snapshot, int, int]:
+        """All that the wait is about, at one instant; etcd's index then, and one at which the key held its value.
+
+        ``since``: as ``_since`` says. A keep-alive that is gone never comes back.
+        """
+        value, index = (request.seen, since) if since is not None else self._read(request.key, deadline)
+        missing: tuple[str, ...] = ()
+        crowd: tuple[str, ...] = ()
+        found, listed = False, index
+        if value == request.seen and (request.alive or request.crowd is not None):
+            missing, crowd, listed = self._others(request, deadline)
+        if request.until is not None:
+            there, listed = self._read(request.until, deadline)
+            found = there is not None
+        if missing or found or crowd:
+            # True of the instant of the last look, if the value is still the same after it.
+            again, now = self._read(request.key, deadline)
+            value, listed = again, listed if again == value else now
+        if value != request.seen:
+            missing, crowd = (), ()
+        return model.Snapshot(value, missing, found, crowd), listed, index
+
+    def _others(self, request: model.Await, deadline: float) -> tuple[tuple[str, ...], tuple[str, ...], int]:
+        """Which of the keys that must be there are gone, else the crowd, and etcd's index then.
+
+        If there is a crowd, but others may come, they are given a moment: all of them cost one write.
+        """
+        before = -1
+        while True:
+            keys, index = self._keys(request, deadline)
+            missing = tuple(key for key in request.alive if key not in keys)
+            if missing or request.crowd is None:
+                return missing, (), index
+            crowd = _crowd(request.crowd, keys)
+            if len(crowd) < request.crowd.least:
+                return (), (), index
+            if len(crowd) >= request.crowd.most or len(crowd) == before:
+                return (), crowd, index
+            before = len(crowd)
+            _rest((request.crowd.most - before) * MUSTER, deadline)
+
+    def _keys(self, request: model.Await, deadline: float) -> tuple[dict[str, str | None], int]:
+        """The keys next to those that an Await is about, with their values, and etcd's index."""
+        names = [*request.alive, *([] if request.crowd is None else [request.crowd.prefix])]
+        places = names if len(names) == 1 and request.crowd is None else {name.rpartition("/")[0] for name in names}
+        found: dict[str, str | None] = {}
+        index = 0
+        for place in sorted(places):
+            answer = self.http.call("GET", self._long(place), {}, deadline)
+            index = answer.index
+            if isinstance(answer, Answer):
+                nodes = (answer.node, *answer.node.children)
+                found.update((self._short(node.key), node.value) for node in nodes)
+        return found, index
+
+    def _read(self, key: str, deadline: float) -> tuple[str | None, int]:
+        """The key's value (None: absent), and etcd's index."""
+        answer = self.http.call("GET", self._long(key), {}, deadline)
+        return (None if isinstance(answer, Refusal) else answer.node.value), answer.index
+
+    def _watch(self, request: model.Await, index: int, deadline: float) -> None:
+        """Until something that matters may have changed: an event on our keys, a cut, a time-out, lost history."""
+        wanted = [self._long(name) for name in (request.key, *request.alive, request.until) if name is not None]
+        come = None if request.crowd is None else self._long(request.crowd.prefix)
+        place = commonpath([name.rpartition("/")[0] for name in (*wanted, come) if name is not None])
+        slice_end = min(deadline, time.monotonic() + self.http.attempt_timeout)
+        while time.monotonic() < slice_end:
+            event = self.http.watch(place, index, slice_end, recursive=True)
+            if event is None:
+                _rest(REST, slice_end)
+                return
+            if isinstance(event, Refusal) or _concerns(event.node, wanted):
+                return
+            if come is not None and request.crowd is not None and event.node.key.startswith(come):
+                _rest(request.crowd.most * MUSTER, slice_end)
+                return
+            index = event.node.modified + 1
+
+    def _long(self, key: str) -> str:
+        return joined_key(self.root, key)
+
+    def _short(self, key: str) -> str:
+        return key[len(self.root) :]
+
+
+def _concerns(node: Node, keys: list[str]) -> bool:
+    """The event is about one of the keys, or about a directory above it (which is deleted with all that it holds)."""
+    return any(key == node.key or key.startswith(node.key + "/") for key in keys)
+
+
+def _rest(seconds: float, deadline: float) -> None:
+    rest(min(seconds, REST), deadline)
+
+
+def _crowd(crowd: model.Crowd, keys: dict[str, str | None]) -> tuple[str, ...]:
+    """As ``model.etcd`` has it, but for how many."""
+    return tuple(
+        sorted(key for key, value in keys.items() if key.startswith(crowd.prefix) and crowd.value in (None, value))
+    )
+
+
+def _ttl(seconds: float | None) -> dict[str, str]:
+    """Etcd counts whole seconds; rounded up, so that a lease is never shorter than asked for."""
+    if seconds is None:
+        return {}
+    if seconds <= 0:
+        raise ValueError(f"a TTL must be positive, not {seconds}")
+    return {"ttl": str(math.ceil(seconds))}
+
+
+__all__ = ["EtcdUnavailable", "EtcdV2", "Observer"]

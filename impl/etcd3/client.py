@@ -1,0 +1,332 @@
+"""The requests of ``rallypoint.model.etcd3.store`` on a real etcd, over its v3 API.
+
+May live here: how a model request is written for etcd, its reply read back, and what a watch has told since.
+Must not live here: retries, decisions, anything about rendezvous.
+
+An ``Await`` costs no request once there is a watch: the watch's events are applied to what was read, and this mirror
+answers. Whatever cuts the watch (a lost connection, a compaction, a member of the cluster without a leader) leads to a
+new watch and a new read, so no history is ever needed. So does any request that fails: the watch of an etcd that hangs
+just tells nothing, and it is the renewals of the lease that find out. A watch can also go silent alone, for ever and
+without an end, behind a proxy that has forgotten it: one that has told nothing for ``QUIET`` seconds is checked by a
+request that costs the same however many keys there are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import threading
+import time
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Any
+
+from rallypoint.impl.core.retry import rest
+from rallypoint.impl.transport.connections import OK, Stream
+from rallypoint.impl.transport.etcd3_http import (
+    NOT_FOUND,
+    PRECONDITION,
+    Answer,
+    Etcd3Http,
+    Fields,
+    Found,
+    Refusal,
+    as_base64,
+    read,
+    refused,
+)
+from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.model.etcd3 import store as model
+from rallypoint.model.etcd3.worker import Lease
+
+GLANCE = 1.0  # seconds that an Await waits for news: its worker looks now and then whether the lease is still there
+REST = 0.05  # seconds before a watch that was cut off is set up again
+QUIET = 10.0  # seconds without a word from a watch after which etcd is asked whether it has missed anything
+
+
+class EtcdV3:
+    """Performs the model's requests. Safe for several threads, one of which can wait at a time, and in a fork.
+
+    ``granted``: the TTL of the last lease that was granted here, in seconds; whatever was asked for, it is at least 1.5
+    times etcd's election timeout.
+    """
+
+    def __init__(self, http: Etcd3Http) -> None:
+        self.http = http
+        self.granted = 0
+        self._local = threading.local()
+        self._disown()
+
+    @property
+    def last_index(self) -> int:
+        """Etcd's revision at the calling thread's last reply; 0 before the first."""
+        index: int = getattr(self._local, "index", 0)
+        return index
+
+    def _disown(self) -> None:
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+        self._mirror: Mirror | None = None
+
+    def _disown_in_fork(self) -> None:
+        """The watch is the parent's; the fork's copy of its connection is closed with the last reference."""
+        if self._pid != os.getpid():
+            self._disown()
+
+    def close(self) -> None:
+        """End the watch and all idle connections. The object stays usable."""
+        self._disown_in_fork()
+        self.distrust()
+        self.http.close()
+
+    def perform(self, request: model.Request, deadline: float) -> model.Reply | None:
+        """One attempt, to be over by ``deadline`` (monotonic seconds). None: an Await that saw no difference so far.
+
+        Raises EtcdUnavailable if there was no usable reply, UnusableError if there cannot be one.
+        """
+        self._disown_in_fork()
+        match request:
+            case model.Await():
+                return self._await(request, deadline)
+            case model.Grant(lease=name, ttl=ttl):
+                return self._lease("grant", {"ID": lease_id(name), "TTL": math.ceil(ttl)}, deadline)
+            case model.Revoke(lease=name):
+                return self._lease("revoke", {"ID": lease_id(name)}, deadline)
+        return self._transact(request, deadline)
+
+    def renew(self, lease: Lease, deadline: float) -> bool:
+        """Keep a lease alive. False: it is gone. Raises as ``perform``."""
+        answer = self.http.call("/lease/keepalive", {"ID": lease_id(lease.name)}, deadline)
+        if isinstance(answer, Refusal):
+            if answer.code != NOT_FOUND:
+                raise refused(answer, self.http.endpoint)
+            return False
+        return answer.ttl > 0
+
+    def _lease(self, what: str, fields: Fields, deadline: float) -> model.Reply:
+        """A lease that is already there when it is granted, or gone when it is revoked, is as wanted."""
+        answer = self.http.call(f"/lease/{what}", fields, deadline)
+        if isinstance(answer, Refusal) and answer.code not in (PRECONDITION, NOT_FOUND):
+            raise refused(answer, self.http.endpoint)
+        if isinstance(answer, Refusal):
+            return self._seen(model.Done(), 0)
+        self.granted = answer.ttl or self.granted
+        return self._seen(model.Done(), answer.revision)
+
+    def _transact(self, request: model.Txn, deadline: float) -> model.Reply:
+        with self._lock if request.read is not None else contextlib.nullcontext():
+            if self._mirror is not None and request.read not in (None, self._mirror.prefix):
+                self.distrust()  # a watch of more than that would lag behind this read, and answer the next wait
+            # The watch that comes next is there before the read, so it need not begin in the past: etcd looks after
+            # those that do ten times a second only.
+            mirror = None if request.read is None else self._watching(request.read, deadline)
+            answer = self.http.call("/kv/txn", _transaction(request), deadline)
+            if isinstance(answer, Refusal):
+                if answer.code != NOT_FOUND:
+                    raise refused(answer, self.http.endpoint)
+                return self._seen(model.NoLease(), 0)
+            if mirror is None:
+                return self._seen(model.Done(answer.held), answer.revision)
+            found = answer.parts[-1].found
+            mirror.load(found, answer.revision)
+            return self._seen(model.Done(answer.held, view_of(found)), answer.revision)
+
+    def _await(self, request: model.Await, deadline: float) -> model.Reply | None:
+        with self._lock:
+            mirror = self._watching(request.prefix, deadline)
+            until = min(deadline, time.monotonic() + GLANCE)
+            while True:
+                if request.seen is None or not mirror.loaded:
+                    self._load(mirror, deadline)
+                view = mirror.view(request.prefix)
+                if view != request.seen:
+                    return self._seen(model.Done(view=view), mirror.revision)
+                if time.monotonic() >= min(until, mirror.sure_until):
+                    return None
+                if not mirror.follow(min(until, mirror.sure_until)):
+                    self._mirror = None
+                    rest(REST, deadline)
+                    mirror = self._watching(request.prefix, deadline)
+
+    def view(self, prefix: str, deadline: float) -> model.View:
+        """What is below the prefix now; costs no request while a watch tells it. Raises as ``perform``."""
+        self._disown_in_fork()
+        if not self._lock.acquire(blocking=False):  # another thread waits for a change
+            return view_of(self._read(prefix, deadline).found)
+        try:
+            mirror = self._watching(prefix, deadline)
+            if not mirror.follow(0):
+                self._mirror = None
+                mirror = self._watching(prefix, deadline)
+            if not mirror.loaded:
+                self._load(mirror, deadline)
+            return mirror.view(prefix)
+        finally:
+            self._lock.release()
+
+    def distrust(self) -> None:
+        """The connection was lost for a while, and nobody knows what the watch has missed: begin a new one."""
+        with self._lock:
+            if self._mirror is not None:
+                self._mirror.close()
+                self._mirror = None
+
+    def _load(self, mirror: Mirror, deadline: float) -> None:
+        answer = self._read(mirror.prefix, deadline)
+        mirror.load(answer.found, answer.revision)
+
+    def _read(self, prefix: str, deadline: float, **options: Any) -> Answer:
+        """The keys below the prefix."""
+        answer = self.http.call("/kv/range", {**below(prefix), **options}, deadline)
+        if isinstance(answer, Refusal):
+            raise refused(answer, self.http.endpoint)
+        return answer
+
+    def _watching(self, prefix: str, deadline: float) -> Mirror:
+        """The mirror, if it tells of this prefix; else a new one, with a watch and as yet without content."""
+        turn = self.http.turn
+        mirror = self._mirror
+        if (
+            mirror is not None
+            and mirror.turn == turn
+            and prefix.startswith(mirror.prefix)
+            and self._tells_all(mirror, deadline)
+        ):
+            return mirror
+        self.distrust()
+        stream = self.http.stream("/watch", {"create_request": below(prefix)}, deadline)
+        if isinstance(stream, Refusal):
+            raise refused(stream, self.http.endpoint)
+        self._mirror = Mirror(prefix, stream, self.http.endpoint, turn)
+        return self._mirror
+
+    def _tells_all(self, mirror: Mirror, deadline: float) -> bool:
+        """A watch that has been quiet for long has missed nothing: nothing was written since, and no key is gone."""
+        if time.monotonic() >= mirror.sure_until and not mirror.follow(0):
+            return False
+        if time.monotonic() < mirror.sure_until:
+            return True
+        since = self._read(mirror.prefix, deadline, min_mod_revision=mirror.revision + 1, keys_only=True)
+        return not since.found and mirror.confirm(since.count)
+
+    def _seen(self, reply: model.Reply, revision: int) -> model.Reply:
+        self._local.index = revision
+        return reply
+
+
+class Mirror:
+    """What is below a prefix: as it was read, and then as a watch tells it. ``revision``: of the last change.
+
+    ``turn``: that of the endpoints when the watch began. ``sure_until``: when its silence begins to be doubtful.
+    """
+
+    def __init__(self, prefix: str, stream: Stream, where: str, turn: int) -> None:
+        self.prefix = prefix
+        self.turn = turn
+        self.loaded = False
+        self.revision = 0
+        self._read_at = 0
+        self._stream = stream
+        self._where = where
+        self._nodes: dict[str, model.Node] = {}
+        self._heard()
+
+    def _heard(self) -> None:
+        self.sure_until = time.monotonic() + QUIET
+
+    def close(self) -> None:
+        self._stream.close()
+
+    def load(self, found: Iterable[Found], revision: int) -> None:
+        """What a read has found at that revision; the watch must have been there before."""
+        self._nodes = {node.key: node for node in map(node_of, found)}
+        self._read_at = self.revision = revision
+        self.loaded = True
+        self._heard()
+
+    def confirm(self, count: int) -> bool:
+        """Etcd has as many keys as are known here, and none of them is newer."""
+        if count == len(self._nodes):
+            self._heard()
+        return count == len(self._nodes)
+
+    def view(self, prefix: str) -> model.View:
+        return tuple(self._nodes[key] for key in sorted(self._nodes) if key.startswith(prefix))
+
+    def follow(self, deadline: float) -> bool:
+        """Take what the watch has told, waiting for it until the deadline. False: it has ended."""
+        try:
+            messages = [read(OK, line, self._where) for line in self._stream.lines(deadline)]
+        except (OSError, EtcdUnavailable):
+            messages = [Refusal(0, "cut off")]
+        if messages:
+            self._heard()
+        for message in messages:
+            if isinstance(message, Refusal) or message.canceled:
+                self.close()
+                return False
+            for deleted, found in message.events:
+                self._apply(deleted, node_of(found))
+        return True
+
+    def _apply(self, deleted: bool, node: model.Node) -> None:
+        if node.modified <= self._read_at:
+            return
+        self.revision = node.modified
+        if deleted:
+            self._nodes.pop(node.key, None)
+        else:
+            self._nodes[node.key] = node
+
+
+def lease_id(name: str) -> int:
+    """Etcd's number for a lease of the model: the same for everybody, so that a repeated grant is the same lease."""
+    return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") >> 1 or 1
+
+
+def below(prefix: str) -> dict[str, str]:
+    """The range of all keys that begin with the prefix, which ends in an ASCII character."""
+    return {"key": as_base64(prefix), "range_end": as_base64(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
+
+
+def node_of(found: Found) -> model.Node:
+    """A key as the model has it, of which it names the lease by etcd's number. What is no UTF-8 is none of ours: it is
+    shown as text that no worker writes."""
+    return model.Node(
+        key=found.key.decode(errors="backslashreplace"),
+        value=found.value.decode(errors="backslashreplace"),
+        created=found.created,
+        modified=found.modified,
+        lease=f"{found.lease:x}" if found.lease else None,
+    )
+
+
+def view_of(found: Iterable[Found]) -> model.View:
+    return tuple(sorted(map(node_of, found)))
+
+
+def _transaction(request: model.Txn) -> Fields:
+    read = [] if request.read is None else [{"request_range": below(request.read)}]
+    return {
+        "compare": [_compare(compare) for compare in request.compare],
+        "success": [*map(_write, request.then), *read],
+        "failure": [*map(_write, request.otherwise), *read],
+    }
+
+
+def _compare(compare: model.Compare) -> Fields:
+    target, field = ("CREATE", "create_revision") if isinstance(compare, model.Created) else ("MOD", "mod_revision")
+    return {"key": as_base64(compare.key), "target": target, field: compare.revision}
+
+
+def _write(write: model.Write) -> Fields:
+    if isinstance(write, model.Delete):
+        return {"request_delete_range": {"key": as_base64(write.key)}}
+    return {"request_put": put(write)}
+
+
+def put(write: model.Put) -> Fields:
+    """One key to write."""
+    lease = 0 if write.lease is None else lease_id(write.lease)
+    return {"key": as_base64(write.key), "value": as_base64(write.value), "lease": lease}

@@ -1,0 +1,138 @@
+"""A key-value space under one prefix of etcd's v3 API, with the methods of ``etcd_kv.KeyValue``.
+
+Must not live here: torch. Keys and values are bytes in v3, so there is no encoding: ``PREFIX/k/KEY`` holds a value and
+``PREFIX/q/KEY`` a queue.
+
+Updates take effect once. Each writes a mark in the same transaction, a key of this writer alone at ``PREFIX/w/...``,
+and holds only if the mark is as the writer left it. So a repeated request does nothing if the first one was carried
+out, and the mark tells; no history is needed, whatever etcd has compacted. Writers at the same time have marks of their
+own.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from base64 import b64encode
+from typing import Protocol
+
+from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, persist, rest
+from rallypoint.impl.etcd3.client import below
+from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refused
+from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_keyspace import Slot, Space
+
+
+class Lifetime(Protocol):
+    """The lease that a store's keys have: ``ensure`` makes it; ``number`` is etcd's for it."""
+
+    @property
+    def number(self) -> int: ...
+    def ensure(self, deadline: float) -> None: ...
+
+
+class KeyValue3(Space[Etcd3Http]):
+    """Over the v3 API. ``lifetime`` None: the keys stay."""
+
+    def __init__(self, http: Etcd3Http, prefix: str, lifetime: Lifetime | None = None) -> None:
+        super().__init__(http, prefix)
+        self.lifetime = lifetime
+        self._marks: dict[int, list[tuple[str, int]]] = {}
+        """By process: the marks that no writer has at this time, and the revision at which each was written last."""
+
+    def names(self, key: bytes) -> tuple[str, ...]:
+        """The name of a key, for the other methods."""
+        return (f"{self.root}/k/{_text(key)}",)
+
+    def queue_names(self, key: bytes) -> tuple[str, ...]:
+        """The name of a queue, for ``read`` and ``update``."""
+        return (f"{self.root}/q/{_text(key)}",)
+
+    def read(self, names: tuple[str, ...], deadline: float) -> Slot:
+        """One linearizable read."""
+        answer, _ = self._insist("/kv/range", {"key": as_base64(names[0])}, deadline)
+        value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
+        return Slot(names, names[0], value, modified, answer.revision)
+
+    def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
+        """Write whatever is there, once: after a lost reply not over what others wrote on top of it."""
+        while not self._write(names[0], value, [], deadline):
+            pass  # its mark has gone with the lease
+
+    def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
+        return self._write(slot.name, value, [_unchanged(slot.name, slot.modified)], deadline)
+
+    def await_change(self, slot: Slot, deadline: float) -> None:
+        """Return when the key may differ from ``slot``, at the latest at the deadline. No event is missed.
+
+        Also after ``attempt_timeout`` without one: an etcd that hangs would tell of none.
+        """
+        where = {"create_request": {"key": as_base64(slot.name)}}
+        try:
+            # Etcd looks only ten times a second after a watch that begins in the past. So it begins now, and a read
+            # tells what has happened before.
+            stream = self.http.stream("/watch", where, deadline)
+            if isinstance(stream, Refusal):
+                raise refused(stream, slot.name)
+            try:
+                if self.read(slot.names, deadline).modified == slot.modified:
+                    stream.lines(deadline)  # that it has begun
+                    stream.lines(min(deadline, time.monotonic() + self.http.attempt_timeout))
+            finally:
+                stream.close()
+        except (EtcdUnavailable, OSError, OutOfTimeError):
+            rest(PAUSES[0], deadline)
+
+    def keys(self, deadline: float) -> list[bytes]:
+        """All keys, in no particular order; queues are not keys."""
+        first = f"{self.root}/k/"
+        answer, _ = self._insist("/kv/range", {**below(first), "keys_only": True}, deadline)
+        return [found.key[len(first.encode()) :] for found in answer.found]
+
+    def _writing(self, name: str, value: bytes | None) -> Fields:
+        if value is None:
+            return {"request_delete_range": {"key": as_base64(name)}}
+        lease = 0 if self.lifetime is None else self.lifetime.number
+        return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
+
+    def _write(self, name: str, value: bytes | None, conditions: list[Fields], deadline: float) -> bool:
+        """It took effect, once. After an error nobody knows what the mark holds, and it is not used again."""
+        idle = self._marks.setdefault(os.getpid(), [])
+        try:
+            mark, before = idle.pop()
+        except IndexError:
+            mark, before = f"{self.root}/w/{secrets.token_hex(8)}", 0
+        fields = {
+            "compare": [_unchanged(mark, before), *conditions],
+            "success": [self._writing(name, value), self._writing(mark, b"")],
+            "failure": [{"request_range": {"key": as_base64(mark)}}],
+        }
+        answer, unsure = self._insist("/kv/txn", fields, deadline)
+        written = answer.revision if answer.held else next((one.modified for one in answer.parts[0].found), 0)
+        idle.append((mark, written))
+        return answer.held or (unsure and written > before)
+
+    def _insist(self, path: str, fields: Fields, deadline: float) -> tuple[Answer, bool]:
+        """Repeat a request until etcd answers it; the answer, and whether an earlier attempt may have been carried out.
+
+        Raises OutOfTimeError at the deadline, or UnusableError.
+        """
+
+        def attempt(unsure: bool) -> tuple[Answer, bool]:
+            while isinstance(answer := self.http.call(path, fields, deadline), Refusal):
+                if answer.code != NOT_FOUND or self.lifetime is None:
+                    raise refused(answer, self.root)
+                self.lifetime.ensure(deadline)
+            return answer, unsure
+
+        return persist(attempt, deadline, writes=path == "/kv/txn")
+
+
+def _text(key: bytes) -> str:
+    """Any key as text, reversibly."""
+    return key.decode("utf-8", "surrogateescape")
+
+
+def _unchanged(name: str, modified: int) -> Fields:
+    return {"key": as_base64(name), "target": "MOD", "mod_revision": modified}

@@ -1,0 +1,221 @@
+"""``Etcd3Rendezvous``: the rendezvous of one run id over etcd's v3 API."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+from rallypoint.impl.core import trace
+from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
+from rallypoint.impl.core.identity import members_record, new_identity
+from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.outage import POLL_TIMEOUT_S
+from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
+from rallypoint.impl.core.retry import answered
+from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put
+from rallypoint.impl.etcd3.kv import KeyValue3
+from rallypoint.impl.etcd3.trace import TRACE_FORMAT
+from rallypoint.impl.etcd_options import directory_of, time_to_live
+from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.model.errors import BrokenDocumentError, UnusableError
+from rallypoint.model.etcd3 import document as docs
+from rallypoint.model.etcd3 import store as requests
+from rallypoint.model.etcd3 import worker as machine
+from rallypoint.model.etcd3.worker import Rules, Worker
+from rallypoint.model.job import Standing
+from torch.distributed.elastic.rendezvous import RendezvousStoreInfo
+
+STORE_TTL = 600.0  # seconds that a store outlives the last of its writers
+
+
+class Driver(ProtocolDriver[Rules, Worker]):
+    """The course of a participant, and what it owes the others as a member."""
+
+    client: EtcdV3
+
+    def __init__(self, client: EtcdV3, rules: Rules) -> None:
+        super().__init__(client, rules, machine, Worker(""))
+
+    def renew(self, lease: machine.Lease, deadline: float) -> bool:
+        """Also what a member owes the others: its agent may ask nothing for long, as in torch's exit barrier."""
+        alive = super().renew(lease, deadline)
+        if alive and self.worker.pc == machine.MEMBER:
+            with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
+                view = self.client.view(machine.horizon(self.rules, self.worker), deadline)
+                if (tends := machine.upkeep(self.rules, self.worker, view)) is not None:
+                    self.client.perform(tends, deadline)
+        return alive
+
+    def lease_lost(self) -> bool:
+        """Etcd has said that the lease is gone."""
+        return any(KEEPER.lost(ticket) for ticket in self._tickets.values())
+
+    def abandon(self) -> None:
+        """Give up the lease: the process ends, so nobody is to wait for a TTL."""
+        self.forked()
+        names = [lease.name for lease in self._tickets]
+        self.release()
+        for name in names:
+            with contextlib.suppress(EtcdUnavailable, UnusableError):
+                self.client.perform(requests.Revoke(name), time.monotonic() + WITHDRAWAL_GRACE_S)
+        self.client.close()
+
+    def _longest_lease(self) -> float:
+        return max(super()._longest_lease(), self.client.granted)
+
+    def _interrupted(self, worker: Worker) -> Worker | None:
+        if self.lease_lost() and (after := machine.lease_lost(self.rules, worker)) != worker:
+            return after
+        if worker.pc == "finalise" and not worker.address:
+            assert self.agent_store is not None
+            return machine.addressed(worker, self.agent_store.address())
+        return None
+
+
+class StoreLease:
+    """The lease of one version's store: made by the first write, kept alive until its writers have left.
+
+    Nothing stays for ever, and who comes late to the last barrier still finds it.
+    """
+
+    def __init__(self, client: EtcdV3, name: str) -> None:
+        self._client = client
+        self.name = name
+        self._lease = machine.Lease(name, STORE_TTL)
+        self._ticket: int | None = None
+        self.number = lease_id(name)
+
+    def ensure(self, deadline: float) -> None:
+        """Make the lease, if need be again. Raises EtcdUnavailable."""
+        self._client.perform(requests.Grant(*self._lease), deadline)
+        if self._ticket is None or KEEPER.lost(self._ticket):
+            self.release()
+            self._ticket = KEEPER.hold(self._client, self._lease)
+
+    def release(self) -> None:
+        if self._ticket is not None:
+            KEEPER.release(self._ticket)
+        self._ticket = None
+
+
+class Etcd3Rendezvous(Rendezvous[Worker]):
+    """With the arguments of ``EtcdRendezvous``; of ``ttls`` it has ``keep_alive_ttl`` and ``closed_ttl``."""
+
+    _driver: Driver
+    _asking: Driver
+
+    def __init__(
+        self,
+        http: Etcd3Http,
+        prefix: str,
+        run_id: str,
+        num_min_workers: int,
+        num_max_workers: int,
+        timeout: float,
+        last_call_timeout: float,
+        *,
+        ttls: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(run_id, timeout, last_call_timeout)
+        ttls = {name: time_to_live(name, seconds) for name, seconds in (ttls or {}).items()}
+        self._directory = directory_of(prefix, run_id)
+        self.rules = Rules(num_min_workers, num_max_workers, root=self._directory + "/rdzv3", **ttls)
+        self._http = http
+        self.trace = trace.started(self.rules, TRACE_FORMAT)
+        self._client = EtcdV3(http)
+        self._driver = Driver(self._client, self.rules)
+        self._asking = Driver(EtcdV3(http), self.rules)
+        if self.trace is not None:
+            self.trace.records(self._driver, self._asking)
+        self._endpoint = http.access.endpoints[0]
+        self._store_lease: StoreLease | None = None
+        weakref.finalize(self, self._driver.abandon)
+        with self._errors():
+            deadline = time.monotonic() + self._answer
+            answered(lambda: http.check(machine.version_key(self.rules), deadline), deadline)
+
+    def _attempt(self) -> Worker:
+        if self._driver.agent_store is None:
+            self.publish_by(None)
+        ended = self._enter(new_identity())
+        docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
+        if ended.pc != machine.MEMBER:
+            self._client.close()
+        return ended
+
+    def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
+        name = f"{self._directory}/kv3/{int(rdzv_version)}"
+        if self._store_lease is not None:
+            self._store_lease.release()
+        self._store_lease = StoreLease(self._asking.client, name)
+        weakref.finalize(self, self._store_lease.release)  # a run that is forgotten is left
+        return EtcdStore(KeyValue3(self._http, name, self._store_lease), name)
+
+    def bootstrap(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
+        if rank == 0:
+            self._record_members()
+        return super().bootstrap(version, rank, store)
+
+    def standing(self) -> Standing:
+        deadline = time.monotonic() + POLL_TIMEOUT_S
+        with self._errors():
+            if self._driver.lease_lost():
+                self._client.distrust()
+            view = self._client.view(machine.horizon(self.rules, self._worker), deadline)
+            if (tends := machine.upkeep(self.rules, self._worker, view)) is not None:
+                self._asking.once(tends, deadline)
+            below = tuple(node for node in view if node.key.startswith(machine.run(self.rules)))
+            self._driver.worker = machine.notice(self.rules, self._worker, below)
+            if self._worker.pc in (machine.MEMBER, "closed"):
+                return machine.standing(self.rules, self._worker, below)
+            found = machine.document(self.rules, below)
+            return Standing(found[1].waiting if found else 0, False, "")
+
+    def _record_members(self) -> None:
+        """Leave word of who met: ``rallypoint status`` finds the missing by it. It lasts as long as the store.
+
+        Once, and without a repetition: nothing depends on it.
+        """
+        deadline = time.monotonic() + LEAVE_TIMEOUT_S
+        with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
+            found = machine.document(self.rules, self._client.view(machine.run(self.rules), deadline))
+            if self._store_lease is None or found is None:
+                return
+            self._store_lease.ensure(deadline)
+            key, members = f"{self._directory}/met3/{self._worker.version}", dict(enumerate(found[1].members))
+            record = requests.Put(key, members_record(members), self._store_lease.name)
+            self._http.call("/kv/put", put(record), deadline)
+
+    def is_closed(self) -> bool:
+        with self._errors():
+            view = self._client.view(machine.run(self.rules), time.monotonic() + POLL_TIMEOUT_S)
+            if closed := machine.is_closed(self.rules, view):
+                self._driver.worker = machine.notice(self.rules, self._worker, view)
+            return closed
+
+    def waits_in_vain(self) -> bool:
+        with self._errors():
+            view = self._client.view(machine.run(self.rules), time.monotonic() + POLL_TIMEOUT_S)
+            return machine.waits_in_vain(self.rules, self._worker, view)
+
+    def _closer(self, outcome: str) -> Worker:
+        return machine.start_closing(Worker(new_identity(), version=self._worker.version), outcome)
+
+    def set_closed(self, outcome: str = "") -> None:
+        try:
+            super().set_closed(outcome)
+        finally:
+            self._asking.client.distrust()  # one look needs no watch
+
+    def leave(self) -> None:
+        lease = self._driver.resign().lease
+        if self._store_lease is not None:
+            self._store_lease.release()
+        if lease is not None:
+            self._give_up(lease, requests.Revoke(lease))
+        self._client.close()

@@ -1,0 +1,1 @@
+"""Clients of TCPStore and etcd. They move bytes and know nothing about a rendezvous."""

@@ -1,0 +1,257 @@
+"""One attempt at one request of etcd's v3 API, and what came of it.
+
+May live here: endpoints, users, and telling replies from refusals from "nobody knows". Must not live here: retries (the
+caller decides), or anything about rendezvous.
+
+The API is spoken over etcd's JSON gateway, which etcd serves unless it is started with --enable-grpc-gateway=false.
+docs/etcd3.md says why, with the measurement. Source: etcd documentation, "gRPC gateway" and "API reference".
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, TypeAlias, TypeVar
+
+from rallypoint.impl.transport.connections import Stream
+from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, Endpoints, EtcdUnavailable
+from rallypoint.model.errors import UnusableError
+
+Fields: TypeAlias = Mapping[str, Any]
+
+# Of gRPC, as etcd uses them.
+BAD_REQUEST = 3
+NOT_FOUND = 5
+NO_RIGHT = 7
+EXHAUSTED = 8
+PRECONDITION = 9
+OUT_OF_RANGE = 11
+NO_TOKEN = 16
+TOO_LARGE = -1  # ours: gRPC has two for it, which also mean other things
+REFUSED = frozenset({BAD_REQUEST, NOT_FOUND, PRECONDITION, OUT_OF_RANGE})
+
+# After a restart, and after any change of users or rights: as 3.5.1, and as 3.4.23 and 3.5.30 say it.
+OLD_TOKENS = ("invalid auth token", "revision in header is old", "revision of auth store is old")
+# Without a leader, a member would keep a watch for ever that tells nothing. Without Accept, who names no user has the
+# rights of the name in etcd's own certificate.
+HEADERS = {"Grpc-Metadata-hasleader": "true", "Accept": "application/json"}
+NAMELESS = "with users switched on, give a certificate without a common name (CN), and a user name and password"
+NO_PAGE = 404  # of HTTP
+_BRANCHES = ("failure", "success")  # of a transaction, by whether its compares held
+FULL = "compact and defragment it, then disarm the alarm"
+NO_V3 = "name an etcd from 3.4 on that serves the v3 API as JSON (--enable-grpc-gateway, which is the default)"
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """Etcd refused the request: gRPC's code (or TOO_LARGE), and the reason in etcd's words."""
+
+    code: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """A key as etcd reports it. ``lease``: etcd's number for it, 0: none."""
+
+    key: bytes
+    value: bytes
+    created: int
+    modified: int
+    lease: int
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """What etcd says, to any request; what it does not mention is empty, False or 0.
+
+    ``revision``: etcd's at that time. ``held``: the compares of a transaction did. ``parts``: what its requests got.
+    ``found``: the keys that were read. ``count``: how many there are in the range. ``ttl``, ``granted``: seconds of a
+    lease, left and at first. ``events``: (is it deleted?, the key), of a watch; ``canceled``: it tells no more.
+    """
+
+    revision: int
+    held: bool
+    parts: tuple[Answer, ...]
+    found: tuple[Found, ...]
+    count: int
+    ttl: int
+    granted: int
+    events: tuple[tuple[bool, Found], ...]
+    canceled: bool
+    token: str
+
+
+_Kind = TypeVar("_Kind")
+
+
+class Etcd3Http(Endpoints):
+    """Single attempts on the configured endpoints; safe for several threads, and in a fork of its process."""
+
+    def __init__(self, access: Access, *, attempt_timeout: float = ATTEMPT_TIMEOUT) -> None:
+        super().__init__(access, attempt_timeout)
+        self._token = ""
+
+    def check(self, key: str, deadline: float) -> None:
+        """One read on each endpoint until one answers.
+
+        Raises UnusableError (no v3 API, TLS, user refused), or EtcdUnavailable if none can be reached.
+        """
+        self.first(lambda: self.call("/kv/range", {"key": as_base64(key)}, deadline))
+
+    def call(self, path: str, fields: Fields, deadline: float) -> Answer | Refusal:
+        """Perform one request once, by ``deadline`` (monotonic seconds) and within ``attempt_timeout``, or longer if it
+        is large.
+
+        ``path``: below /v3. Raises EtcdUnavailable or UnusableError.
+        """
+        answer = self._attempt(path, fields, deadline, goes_on=False)
+        assert not isinstance(answer, Stream)
+        return answer
+
+    def stream(self, path: str, fields: Fields, deadline: float) -> Stream | Refusal:
+        """As ``call``, for a request that is answered line by line (``read`` takes one)."""
+        answer = self._attempt(path, fields, deadline, goes_on=True)
+        assert not isinstance(answer, Answer)
+        return answer
+
+    def _attempt(self, path: str, fields: Fields, deadline: float, *, goes_on: bool) -> Answer | Stream | Refusal:
+        """A request is repeated only if it was not carried out for want of a token that is still good.
+
+        Where users are changed all the time, a token can be too old as soon as it is there.
+        """
+        if self.access.username and not self._token:
+            self._log_in(deadline)
+        answer = self._exchange(path, fields, deadline, goes_on=goes_on)
+        if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
+            self._log_in(deadline)
+            answer = self._exchange(path, fields, deadline, goes_on=goes_on)
+        if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
+            raise EtcdUnavailable(f"etcd at {self.endpoint} says: {answer.reason}", maybe_applied=False)
+        return answer
+
+    def _log_in(self, deadline: float) -> None:
+        self._token = ""
+        user = {"name": self.access.username, "password": self.access.password}
+        answer = self._exchange("/auth/authenticate", user, deadline, goes_on=False)
+        if isinstance(answer, Answer):
+            self._token = answer.token
+        elif not isinstance(answer, Refusal) or answer.code != PRECONDITION:  # else users are off: everybody is let in
+            raise UnusableError("etcd refused the user", self.endpoint, "check user name and password")
+
+    def _exchange(self, path: str, fields: Fields, deadline: float, *, goes_on: bool) -> Answer | Stream | Refusal:
+        headers = HEADERS | ({"Authorization": self._token} if self._token else {})
+        body = json.dumps(fields).encode()
+        end = time.monotonic() + self._bound(deadline, len(body))
+        with self._exchanging() as (connections, where):
+            if goes_on:
+                reply = connections.stream(f"/v3{path}", headers, body, end)
+            else:
+                reply = connections.ask("POST", f"/v3{path}", headers, body, end)
+            if isinstance(reply, Stream):
+                return reply
+            answer = read(reply.status, reply.content, where)
+            if isinstance(answer, Answer) and len(answer.parts) != len(fields.get(_BRANCHES[answer.held], ())):
+                raise EtcdUnavailable(f"the reply of {where} is not to this request", maybe_applied=True)
+        if isinstance(answer, Refusal) and answer.code == TOO_LARGE:
+            return Refusal(TOO_LARGE, f"{answer.reason}; this one has about {len(body) * 3 // 4} bytes")
+        return answer
+
+
+def as_base64(text: str) -> str:
+    return b64encode(text.encode("utf-8", "surrogateescape")).decode()
+
+
+def refused(refusal: Refusal, where: str) -> UnusableError:
+    """The error for a refusal that the request does not provide for."""
+    todo = "see the documentation of that etcd"
+    if refusal.code == TOO_LARGE:
+        todo = "keep values below etcd's --max-request-bytes, 1572864 unless it is set"
+    return UnusableError(f"etcd refuses: {refusal.reason}", where, todo)
+
+
+def read(status: int, content: bytes, where: str) -> Answer | Refusal:
+    """What a reply means, or a line of one that goes on.
+
+    Raises EtcdUnavailable or UnusableError if it is not about the request.
+    """
+    try:
+        said = json.loads(content)
+        said = _field(said, "result", dict) or said
+        if "header" in said:
+            return _answer(said)
+        said = said["error"] if isinstance(said.get("error"), dict) else said
+        code = _number(said, "code") or _number(said, "grpc_code")
+        reason = _field(said, "message", str) or _field(said, "error", str)
+        if not code:
+            raise ValueError("neither a header nor an error code")
+    except (ValueError, TypeError, AttributeError, RecursionError) as error:
+        if status == NO_PAGE:
+            raise UnusableError("this server has no v3 API", where, NO_V3) from error
+        if b"CommonName" in content:
+            said = content.decode(errors="replace").strip()[:200]
+            raise UnusableError(f"etcd refused the client certificate: {said}", where, NAMELESS) from error
+        raise EtcdUnavailable(f"the reply of {where} is not one of etcd ({error})", maybe_applied=True) from error
+    return _refusal(code, reason, where)
+
+
+def _answer(said: Fields) -> Answer:
+    return Answer(
+        revision=_number(_field(said, "header", dict), "revision"),
+        held=_field(said, "succeeded", bool),
+        parts=tuple(_answer(_field(part, "response_range", dict)) for part in _field(said, "responses", list)),
+        found=tuple(map(_found, _field(said, "kvs", list))),
+        count=_number(said, "count"),
+        ttl=_number(said, "TTL"),
+        granted=_number(said, "grantedTTL"),
+        events=tuple(
+            (_field(event, "type", str) == "DELETE", _found(_field(event, "kv", dict)))
+            for event in _field(said, "events", list)
+        ),
+        canceled=_field(said, "canceled", bool),
+        token=_field(said, "token", str),
+    )
+
+
+def _found(said: Fields) -> Found:
+    return Found(
+        key=b64decode(_field(said, "key", str)),
+        value=b64decode(_field(said, "value", str)),
+        created=_number(said, "create_revision"),
+        modified=_number(said, "mod_revision"),
+        lease=_number(said, "lease"),
+    )
+
+
+def _field(said: Fields, name: str, kind: type[_Kind]) -> _Kind:
+    """Etcd leaves out what is empty."""
+    value = said.get(name)
+    if value is None:
+        return kind()
+    if type(value) is not kind:
+        raise TypeError(f"{name} is {value!r:.40}")
+    return value
+
+
+def _number(said: Fields, name: str) -> int:
+    """Those of 64 bits are text."""
+    value = said.get(name, 0)
+    return value if type(value) is int else int(_field(said, name, str))
+
+
+def _refusal(code: int, reason: str, where: str) -> Refusal:
+    if any(text in reason for text in OLD_TOKENS):
+        return Refusal(NO_TOKEN, reason)
+    if any(text in reason for text in ("request is too large", "message larger than max")):
+        return Refusal(TOO_LARGE, reason)
+    if code in (NO_RIGHT, NO_TOKEN) or "user name is empty" in reason:
+        todo = "give a user name and password with the rights for this key"
+        raise UnusableError("etcd refused the user", where, todo)
+    if code == EXHAUSTED and "space" in reason:
+        raise UnusableError("etcd's database is full", where, FULL)
+    if code in REFUSED:
+        return Refusal(code, reason)
+    raise EtcdUnavailable(f"etcd at {where} says: {reason[:200]}", maybe_applied=True)

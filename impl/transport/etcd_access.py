@@ -1,0 +1,88 @@
+"""How to get into etcd, from torchrun's options, under the names of either of upstream's two etcd backends."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from rallypoint.impl.transport.etcd3_http import NO_V3, Etcd3Http
+from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable, endpoints_of
+from rallypoint.model.errors import UnusableError
+
+if TYPE_CHECKING:
+    from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+
+def access_of(params: RendezvousParameters, protocol: str) -> Access:
+    """As ``access_to``, for torch's parameters."""
+    return access_to(params.endpoint, protocol, params.config)
+
+
+def access_to(endpoint: str, protocol: str, config: Mapping[str, Any]) -> Access:
+    """``endpoint``: HOST[:PORT],...; "" is localhost.
+
+    Raises ValueError for an endpoint that is none, and for a password that cannot be told.
+    """
+    endpoints = endpoints_of(endpoint or "localhost")
+    for host, _ in endpoints:
+        if not re.fullmatch(r"[\w.:-]+", host):
+            raise ValueError(f"not a host: {host!r}")
+    return Access(
+        endpoints=endpoints,
+        protocol=protocol,
+        ca_cert=config.get("ca_cert") or config.get("cacert"),
+        cert=config.get("ssl_cert") or config.get("cert"),
+        key=config.get("ssl_cert_key") or config.get("key"),
+        username=config.get("username"),
+        password=_password(config),
+    )
+
+
+def is_open(http: EtcdHttp, key: str, deadline: float) -> bool:
+    """Does the v2 API let in everybody, though v3 asks for a user? Each has users of its own; etcdctl makes v3's."""
+    nobody = replace(http.access, username=None, password=None)
+    timeout = http.attempt_timeout
+    with (
+        contextlib.closing(Etcd3Http(nobody, attempt_timeout=timeout)) as http3,
+        contextlib.closing(EtcdHttp(nobody, attempt_timeout=timeout)) as http2,
+    ):
+        try:
+            http3.check(key, deadline)
+        except EtcdUnavailable:
+            return False
+        except UnusableError as error:
+            if error.todo == NO_V3:
+                return False
+            with contextlib.suppress(EtcdUnavailable, UnusableError):
+                http2.check(key, deadline)
+                return True
+    return False
+
+
+def _password(config: Mapping[str, Any]) -> str | None:
+    """From the option or the file. torchrun logs its options, and everybody sees a command line."""
+    given: str | None = config.get("password")
+    path = config.get("password_file")
+    if path is None:
+        return given
+    if given is not None:
+        raise ValueError("give password or password_file, not both")
+    try:
+        content = Path(path).read_bytes()
+    except (OSError, ValueError) as error:
+        raise ValueError(f"password_file={path}: cannot be read ({error})") from error
+    marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell writes
+    try:
+        lines = re.split("\r?\n|\r", content.decode("utf-16" if marked else "utf-8-sig"))
+    except UnicodeDecodeError:  # whose text shows a part
+        raise ValueError(f"password_file={path}: cannot be read (it is not in UTF-8)") from None
+    passwords = [line for line in lines if line.strip()]  # with the blanks at its ends, which may belong to it
+    if len(passwords) != 1:
+        found = f"{len(passwords)} lines, where only the password may stand" if passwords else "this file is empty"
+        raise ValueError(f"password_file={path}: {found}")
+    return passwords[0]

@@ -1,0 +1,70 @@
+"""What the key-value spaces on etcd's two APIs have in common. Must not live here: torch."""
+
+from __future__ import annotations
+
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from rallypoint.impl.core.retry import rest
+from rallypoint.impl.transport.etcd_http import checked_key, joined_key
+
+_Http = TypeVar("_Http")
+
+
+@dataclass(frozen=True, slots=True)
+class Slot:
+    """Where a key is, or would be: ``name`` of the possible ``names``, value (None: absent), indices of the read."""
+
+    names: tuple[str, ...]
+    name: str
+    value: bytes | None
+    modified: int
+    index: int
+
+
+class Space(ABC, Generic[_Http]):
+    """The space below ``prefix``. Deadlines are monotonic seconds; safe for several threads, and in a fork.
+
+    All methods raise OutOfTimeError when etcd gave no definite reply in time, UnusableError when there cannot be one.
+    Raises ValueError if the prefix cannot be a directory of etcd.
+    """
+
+    def __init__(self, http: _Http, prefix: str) -> None:
+        self.http = http
+        self.root = checked_key(joined_key(prefix))
+        if self.root == "/":
+            raise ValueError("a store needs a directory of its own, not the root of etcd")
+
+    @abstractmethod
+    def read(self, names: tuple[str, ...], deadline: float) -> Slot: ...
+
+    @abstractmethod
+    def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
+        """Write the value once (None: delete the key). False: the key is no more as it was read."""
+
+    def update(
+        self, names: tuple[str, ...], change: Callable[[bytes | None], bytes | None], deadline: float
+    ) -> bytes | None:
+        """Replace the value (None: absent) by ``change(value)``, atomically and once; None: leave it as it is.
+
+        Returns what the key holds after that.
+        """
+        pause = 0.005
+        while True:
+            slot = self.read(names, deadline)
+            if (new := change(slot.value)) is None:
+                return slot.value
+            if self._swap(slot, new, deadline):
+                return new
+            rest(random.uniform(0, pause), deadline)
+            pause = min(0.1, 2 * pause)
+
+    def remove(self, names: tuple[str, ...], deadline: float) -> bool:
+        """Delete the key. True: it was there, and this call removed it."""
+        while (slot := self.read(names, deadline)).value is not None:
+            if self._swap(slot, None, deadline):
+                return True
+        return False

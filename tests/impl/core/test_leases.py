@@ -1,0 +1,45 @@
+"""The keeper of leases by itself, on a real etcd."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from rallypoint.defects.stage import becomes
+from rallypoint.impl.core.leases import LeaseKeeper
+from rallypoint.impl.etcd.client import EtcdV2
+from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
+from rallypoint.model.etcd import store as model
+from rallypoint.model.etcd.worker import Lease
+
+
+def test_a_huge_ttl_does_not_end_the_keeper(http: EtcdHttp, prefix: str) -> None:
+    v2, keeper = EtcdV2(http, ""), LeaseKeeper()
+    key = joined_key(prefix, "short")
+    huge = keeper.hold(v2, Lease(joined_key(prefix, "long"), 1e12))
+    thread = keeper._thread
+    assert thread is not None
+    thread.join(0.2)
+    assert thread.is_alive()
+    assert v2.perform(model.Create(key, "v", 1), time.monotonic() + 5) == model.Done("v")
+    short = keeper.hold(v2, Lease(key, 1))
+    thread.join(2.5)  # longer than the TTL, which is the point
+    assert v2.perform(model.Get(key), time.monotonic() + 5) == model.Done("v")
+    for ticket in (huge, short):
+        keeper.release(ticket)
+    thread.join(5)
+    assert not thread.is_alive()
+
+
+def test_a_lease_that_is_given_up_is_not_told_to_be_lost(
+    http: EtcdHttp, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Who leaves has the lease revoked, and a renewal can come to etcd after that. Here neither key is there."""
+    v2, keeper = EtcdV2(http, prefix), LeaseKeeper()
+    given_up, lost = (keeper.hold(v2, Lease(f"/{name}", 0.1)) for name in ("given-up", "lost"))
+    assert becomes(lambda: keeper.lost(given_up), 5)
+    keeper.release(given_up)
+    assert becomes(lambda: "lease of /lost is lost" in caplog.text, 5)
+    assert keeper.lost(lost)
+    assert "given-up" not in caplog.text
+    keeper.release(lost)

@@ -1,0 +1,368 @@
+"""The rendezvous over etcd's v3 API: what it costs, and what only v3 can do to it: compaction, tokens, leases."""
+
+from __future__ import annotations
+
+import json
+import time
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+from forks import in_fork
+from rallypoint.defects.stage import Attempt, becomes
+from rallypoint.impl import etcd_rendezvous
+from rallypoint.impl.etcd3 import client as etcd3_client
+from rallypoint.impl.etcd3.client import EtcdV3, lease_id
+from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, read
+from rallypoint.impl.transport.etcd_http import Access, EtcdUnavailable
+from rallypoint.live.proxy import Fault, FaultProxy, is_any
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.etcd3 import store as model
+from torch.distributed.elastic.rendezvous import (
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousStateError,
+    RendezvousTimeoutError,
+)
+
+Make = Callable[..., Etcd3RendezvousHandler]
+pytestmark = pytest.mark.v3
+
+
+def soon() -> float:
+    return time.monotonic() + 5
+
+
+def meet(*handlers: Etcd3RendezvousHandler) -> list[RendezvousInfo]:
+    with ThreadPoolExecutor(len(handlers)) as pool:
+        return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
+
+
+def leave(*handlers: Etcd3RendezvousHandler) -> None:
+    """While there still is a proxy."""
+    for handler in handlers:
+        handler._rdzv_impl.leave()
+
+
+def post(server: EtcdServer, path: str, **body: Any) -> Any:
+    with urlopen(f"http://{server.get_endpoint()}/v3/{path}", json.dumps(body).encode(), timeout=10) as reply:
+        return json.loads(reply.read())
+
+
+@pytest.fixture
+def v3(server: EtcdServer) -> Iterator[EtcdV3]:
+    client = EtcdV3(Etcd3Http(Access((("127.0.0.1", server.get_port()),))))
+    yield client
+    client.close()
+
+
+# What it costs
+
+
+@pytest.mark.parametrize("members", [2, 8, 16])
+def test_a_meeting_takes_four_requests_for_each_member_and_questions_take_none(
+    make: Make, proxy: FaultProxy, members: int
+) -> None:
+    handlers = [make(members, members, endpoint=proxy.endpoint, keep_alive_ttl=30) for _ in range(members)]
+    before = len(proxy.seen())
+    infos = meet(*handlers)
+    asked = len(proxy.seen()) - before
+    assert sorted(info.rank for info in infos) == list(range(members))
+    assert asked <= 4 * members + 10
+    for _ in range(10):
+        assert {handler.num_nodes_waiting() for handler in handlers} == {0}
+        assert not any(handler.is_closed() for handler in handlers)
+    assert len(proxy.seen()) - before == asked
+    leave(*handlers)
+
+
+# What can happen to it
+
+
+@pytest.mark.parametrize("fault", [Fault.DROP_REPLY, Fault.DROP_REQUEST], ids=lambda fault: fault.name)
+def test_any_request_or_reply_may_be_lost(make: Make, proxy: FaultProxy, fault: Fault) -> None:
+    """In turn, each of the requests of a meeting of two."""
+    lost = 0
+    for nth in range(1, 13):
+        handlers = [make(2, 2, f"job{nth}", endpoint=proxy.endpoint) for _ in range(2)]
+        proxy.order(fault, is_any, nth=nth)
+        infos = meet(*handlers)
+        assert sorted(info.rank for info in infos) == [0, 1]
+        assert len({str(info.bootstrap_store_info) for info in infos}) == 1
+        assert [handler.num_nodes_waiting() for handler in handlers] == [0, 0]
+        leave(*handlers)  # uses up the fault, if the meeting was shorter
+        lost = sum(one.fault is fault for one in proxy.seen())
+    assert lost >= 11
+
+
+def test_compaction_in_the_midst_is_not_noticed(
+    make: Make, proxy: FaultProxy, server: EtcdServer, v3: EtcdV3, prefix: str
+) -> None:
+    """The watch is cut, and what has happened meanwhile is no longer known when it is set up again."""
+    first, second = (make(2, 2, endpoint=proxy.endpoint) for _ in range(2))
+    with ThreadPoolExecutor(2) as pool:
+        waiting = pool.submit(first.next_rendezvous)
+        proxy.await_seen(lambda one: one.path == "/v3/kv/range" and one.status == 200)
+        proxy.refuse()
+        meeting = pool.submit(second.next_rendezvous)
+        for number in range(3):
+            v3.perform(model.Txn((), (model.Put(f"{prefix}/noise", str(number), None),)), soon())
+        revision = int(post(server, "kv/range", key="AA==")["header"]["revision"])
+        post(server, "kv/compaction", revision=str(revision), physical=True)
+        proxy.admit()
+        assert {waiting.result(20).rank, meeting.result(20).rank} == {0, 1}
+    proxy.cut()
+    assert [first.num_nodes_waiting(), second.num_nodes_waiting()] == [0, 0]
+    leave(first, second)
+
+
+def test_watches_that_have_gone_silent_are_found_out(
+    make: Make, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That of rank 0, which sees the newcomer, and that of the other, which rank 0 tells."""
+    monkeypatch.setattr(etcd3_client, "QUIET", 1.0)
+    members = [make(2, 3, endpoint=proxy.endpoint, last_call_timeout=1) for _ in range(2)]
+    meet(*members)
+    proxy.silence()
+    newcomer = Attempt(make(2, 3, last_call_timeout=1).next_rendezvous)
+    assert becomes(lambda: all(member.num_nodes_waiting() for member in members), 5)
+    assert {info.world_size for info in meet(*members)} == {3}
+    assert newcomer.returned(5), newcomer.told()
+    leave(*members)
+
+
+def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
+    v3: EtcdV3, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd3_client, "QUIET", 0.2)
+    keys = tuple(model.Put(f"{prefix}/{number}", "", None) for number in range(100))
+    v3.perform(model.Txn((), keys), soon())
+    seen = v3.view(f"{prefix}/", soon())
+    answers: list[Any] = []
+    call = v3.http.call
+
+    def noted(*request: Any) -> Any:
+        answers.append(call(*request))
+        return answers[-1]
+
+    monkeypatch.setattr(v3.http, "call", noted)
+    end = time.monotonic() + 1
+    while time.monotonic() < end:
+        assert v3.perform(model.Await(f"{prefix}/", seen), end) is None
+    assert 1 <= len(answers) <= 5
+    assert {(answer.found, answer.count) for answer in answers} == {((), 100)}
+    v3.perform(model.Txn((), (model.Delete(keys[0].key),)), soon())
+    assert len(v3.view(f"{prefix}/", soon())) == 99
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", [Fault.DELAY_REPLY, Fault.DELAY_REQUEST], ids=lambda fault: fault.name)
+def test_a_slow_etcd_is_only_slow(make: Make, proxy: FaultProxy, fault: Fault) -> None:
+    """Each request takes a third of a lease's TTL."""
+    handlers = [make(2, 2, endpoint=proxy.endpoint, keep_alive_ttl=2) for _ in range(2)]
+    proxy.order(fault, is_any, times=10_000, seconds=0.7)
+    assert sorted(info.rank for info in meet(*handlers)) == [0, 1]
+    leave(*handlers)
+
+
+def test_rank_0_is_lost_and_another_leads(make: Make) -> None:
+    handlers = [make(2, 3, last_call_timeout=0.5) for _ in range(3)]
+    infos = meet(*handlers)
+    by_rank = [handlers[[info.rank for info in infos].index(rank)] for rank in range(3)]
+    by_rank[0]._rdzv_impl._driver.release()  # what a killed process does: it renews no more
+    deadline = time.monotonic() + 2 + 3
+    while not all(handler.num_nodes_waiting() for handler in by_rank[1:]):
+        assert time.monotonic() < deadline, "the loss was not told within the TTL and one poll"
+        time.sleep(0.05)
+    again = meet(*by_rank[1:])
+    assert sorted(info.rank for info in again) == [0, 1]
+    assert {info.world_size for info in again} == {2}
+
+
+def test_a_member_that_knows_its_lease_lost_meets_again(make: Make, v3: EtcdV3) -> None:
+    """As after a pause that was longer than the TTL."""
+    handler = make(1, 1)
+    handler.next_rendezvous()
+    v3.perform(model.Revoke(handler._rdzv_impl._worker.lease or ""), soon())
+    assert becomes(handler._rdzv_impl._driver.lease_lost, 5)
+    again = Attempt(handler.next_rendezvous)
+    assert again.returned(5), again.told()
+    assert again.value.world_size == 1
+
+
+def test_the_others_meet_again_also_while_rank_0_asks_nothing(make: Make) -> None:
+    """Its agent may wait for minutes in torch's exit barrier."""
+    handlers = [make(2, 3, last_call_timeout=0.5) for _ in range(3)]
+    infos = meet(*handlers)
+    _, lost, other = (handlers[[info.rank for info in infos].index(rank)] for rank in range(3))
+    leave(lost)
+    assert becomes(lambda: other.num_nodes_waiting() > 0, 5)
+    assert {info.world_size for info in meet(other, lost)} == {2}
+
+
+def test_a_last_call_is_a_whole_one_also_after_one_that_came_to_nothing(make: Make) -> None:
+    """min were in, one gave up: the time that has passed since is not taken from who comes later."""
+    first, short, third, fourth = (make(2, 3, last_call_timeout=1.5, timeout=end) for end in (20, 0.7, 20, 20))
+    with ThreadPoolExecutor(3) as pool:
+        infos = [pool.submit(first.next_rendezvous)]
+        with pytest.raises(RendezvousTimeoutError):
+            short.next_rendezvous()
+        time.sleep(1)
+        infos.append(pool.submit(third.next_rendezvous))
+        time.sleep(0.4)
+        infos.append(pool.submit(fourth.next_rendezvous))
+        assert [info.result(15).world_size for info in infos] == [3, 3, 3]
+
+
+def test_a_lost_lease_begins_the_attempt_anew(make: Make, v3: EtcdV3) -> None:
+    """Of the leader, while it waits for others: it registers again, and is found."""
+    first, second = make(2, 2), make(2, 2)
+    with ThreadPoolExecutor(2) as pool:
+        waiting = pool.submit(first.next_rendezvous)
+        while (lease := first._rdzv_impl._worker.lease) is None:
+            time.sleep(0.01)
+        v3.perform(model.Revoke(lease), soon())
+        meeting = pool.submit(second.next_rendezvous)
+        assert {waiting.result(15).rank, meeting.result(15).rank} == {0, 1}
+
+
+def test_tokens_are_renewed(own_etcd: EtcdServer) -> None:
+    """Etcd keeps them for five minutes, and forgets some when it starts."""
+    post(own_etcd, "auth/user/add", name="root", password="secret")
+    post(own_etcd, "auth/role/add", name="root")
+    post(own_etcd, "auth/user/grant", user="root", role="root")
+    post(own_etcd, "auth/enable")
+    options = {"username": "root", "password": "secret", "keep_alive_ttl": 5, "last_call_timeout": 0}
+    parameters = RendezvousParameters("x", own_etcd.get_endpoint(), "job", 1, 1, "127.0.0.1", **options)
+    member = etcd_rendezvous.create_etcd3_handler(parameters)
+    member.next_rendezvous()
+    run = member._rdzv_impl
+    run._http._token = "forgotten.1"
+    run._client.distrust()
+    assert [member.num_nodes_waiting() for _ in range(3)] == [0, 0, 0]
+    assert run._http._token not in ("", "forgotten.1")
+    assert member.shutdown()
+
+
+def test_a_fork_is_no_member_and_leaves_its_parent_one(make: Make) -> None:
+    member = make(1, 1)
+    member.next_rendezvous()
+
+    def child() -> tuple[int, int]:
+        waiting = member.num_nodes_waiting()
+        member._rdzv_impl.leave()
+        return waiting, make(1, 1, "of the child").next_rendezvous().world_size
+
+    assert in_fork(child) == "(0, 1)"
+    assert member.num_nodes_waiting() == 0
+    [lease] = member._rdzv_impl._driver._tickets
+    assert member._rdzv_impl._client.renew(lease, soon())
+
+
+def test_a_foreign_document_is_a_state_error(make: Make, v3: EtcdV3, prefix: str) -> None:
+    handler = make()
+    v3.perform(model.Txn((), (model.Put(f"{prefix}/run_job/rdzv3/run/version", "{}", None),)), soon())
+    for ask in (handler.num_nodes_waiting, handler.next_rendezvous):
+        with pytest.raises(RendezvousStateError, match="not a rendezvous document"):
+            ask()
+
+
+# What etcd says
+
+
+def test_replies_are_the_models(v3: EtcdV3, prefix: str) -> None:
+    """As ``model.etcd3.apply`` answers the same requests, but for the numbers of revisions and leases."""
+    key, store = f"{prefix}/a", model.Store()
+    requests: list[model.Request] = [
+        model.Grant(prefix, 10),
+        model.Grant(prefix, 10),
+        model.Txn((model.Created(key, 0),), (model.Put(key, "1", prefix),), (), f"{prefix}/"),
+        model.Txn((model.Created(key, 0),), (), (model.Put(key, "2", prefix),), f"{prefix}/"),
+        model.Txn((), (model.Put(key, "3", "no lease"),)),
+        model.Await(f"{prefix}/"),
+        model.Revoke(prefix),
+        model.Revoke(prefix),
+        model.Await(f"{prefix}/"),
+        model.Txn((), (model.Delete(key),)),
+    ]
+    for request in requests:
+        store, expected = model.apply(store, request)
+        reply = v3.perform(request, soon())
+        assert _plain(reply) == _plain(expected), request
+
+
+def test_who_waits_for_a_lease_waits_as_long_as_etcd_keeps_it() -> None:
+    """Here 5 s, as no lease is shorter than 1.5 times the election timeout: until then a dead leader is in the way."""
+    with EtcdServer(enable_v2=False, extra_args=["--heartbeat-interval=300", "--election-timeout=3000"]) as server:
+
+        def create(highest: int) -> Etcd3RendezvousHandler:
+            options = {"timeout": 20, "last_call_timeout": 0, "keep_alive_ttl": 1}
+            endpoint = server.get_endpoint()
+            return create_etcd3_handler(
+                RendezvousParameters("etcd", endpoint, "job", 1, highest, "127.0.0.1", **options)
+            )
+
+        dead, alive = create(1), create(2)
+        dead.next_rendezvous()
+        dead._rdzv_impl._driver.release()  # nobody renews its lease any more
+        assert alive.next_rendezvous().world_size == 1
+        leave(dead, alive)
+
+
+def test_a_wait_is_never_told_what_was_before_the_last_answer(v3: EtcdV3, server: EtcdServer, prefix: str) -> None:
+    """A watch of more keys than those that were read last lags behind: who led and meets again would ask in a loop."""
+    everything, some = f"{prefix}/", f"{prefix}/run/"
+    v3.perform(model.Await(everything), soon())
+    post(server, "kv/put", key=b64encode(f"{some}a".encode()).decode())
+    joined = v3.perform(model.Txn((), (), (), some), soon())
+    assert isinstance(joined, model.Done)
+    assert [node.key for node in joined.view] == [f"{some}a"]
+    assert v3.perform(model.Await(some, joined.view), time.monotonic() + 0.3) is None
+
+
+def _plain(reply: model.Reply | None) -> object:
+    if not isinstance(reply, model.Done):
+        return reply
+    return reply.held, [(node.key, node.value, node.created == node.modified) for node in reply.view]
+
+
+@pytest.mark.parametrize(
+    ("status", "content", "meaning"),
+    [
+        (404, b"404 page not found\n", "no v3 API"),
+        (200, b"<html>", "not one of etcd"),
+        (200, b"[1]", "not one of etcd"),
+        (400, b'{"error":"etcdserver: user name is empty","code":3}', "refused the user"),
+        (403, b'{"error":"etcdserver: permission denied","code":7}', "refused the user"),
+        (429, b'{"error":"etcdserver: mvcc: database space exceeded","code":8}', "database is full"),
+        (503, b'{"error":"etcdserver: no leader","code":14}', "no leader"),
+        (200, b'{"error":{"grpc_code":14,"message":"etcdserver: no leader"}}', "no leader"),
+    ],
+)
+def test_what_is_no_answer_has_a_name(status: int, content: bytes, meaning: str) -> None:
+    with pytest.raises((UnusableError, EtcdUnavailable), match=meaning):
+        read(status, content, "http://etcd:2379")
+
+
+def test_a_refusal_is_an_answer() -> None:
+    text = b'{"error":"etcdserver: requested lease not found","code":5}'
+    assert read(404, text, "http://etcd:2379") == Refusal(5, "etcdserver: requested lease not found")
+
+
+def test_a_lease_has_one_number_everywhere() -> None:
+    assert lease_id("a") == lease_id("a") != lease_id("b")
+    assert 0 < lease_id("a") < 1 << 63
+
+
+def test_a_store_that_has_lost_its_lease_loses_no_later_write(make: Make, v3: EtcdV3) -> None:
+    handler = make(1, 1)
+    store = handler.next_rendezvous().store
+    store.set("before", "v")
+    v3.perform(model.Revoke(handler._rdzv_impl._store_lease.name), soon())
+    store.set("after", "v")
+    assert (store.check(["before"]), store.check(["after"])) == (False, True)

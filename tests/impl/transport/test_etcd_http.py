@@ -1,0 +1,223 @@
+"""Single attempts at etcd: endpoints and connections (P-A, B-M, R78)."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import etcd
+import pytest
+from rallypoint.impl.etcd.client import EtcdV2
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.transport import connections
+from rallypoint.impl.transport.etcd_http import (
+    Access,
+    Answer,
+    EtcdHttp,
+    EtcdUnavailable,
+    endpoints_of,
+)
+from rallypoint.live.proxy import FaultProxy
+from rallypoint.model.etcd import store as model
+from rallypoint.model.etcd.store import (
+    Cas,
+    Create,
+    Done,
+    Get,
+    Put,
+)
+
+
+def soon(seconds: float = 10.0) -> float:
+    return time.monotonic() + seconds
+
+
+def test_P_A_R11_R78_the_configured_endpoint_is_never_forgotten() -> None:
+    """Etcd advertises an address where nobody is (a pod's, say); after an outage the configured one still works."""
+    server = EtcdServer(extra_args=["--advertise-client-urls", "http://127.0.0.1:1"])
+    server.start()
+    try:
+        v2 = EtcdV2(EtcdHttp.of_client(server.get_client()), "/r")
+        v2.perform(Put("/k", "v"), soon())
+        v2.perform(Put("/later", "v"), soon())  # see EtcdServer.kill
+        server.kill()
+        for _ in range(3):
+            with pytest.raises(EtcdUnavailable):
+                v2.perform(Get("/k"), soon())
+        server.start()
+        assert v2.perform(Get("/k"), soon()) == Done("v")
+    finally:
+        server.stop()
+
+
+def test_R78_endpoints_are_tried_in_a_circle(etcd_server: EtcdServer, prefix: str, dead_ports: tuple[int, int]) -> None:
+    endpoints = tuple(("127.0.0.1", port) for port in (dead_ports[0], etcd_server.get_port(), dead_ports[1]))
+    v2 = EtcdV2(EtcdHttp(Access(endpoints)), prefix)
+    with pytest.raises(EtcdUnavailable, match=str(dead_ports[0])):
+        v2.perform(Put("/k", "v"), soon())
+    for _ in range(3):
+        assert v2.perform(Put("/k", "v"), soon()) == Done("v")
+    EtcdV2(EtcdHttp(Access(endpoints)), prefix).check(soon())
+    with pytest.raises(EtcdUnavailable, match=str(dead_ports[1])):
+        EtcdV2(EtcdHttp(Access((endpoints[0], endpoints[2]))), prefix).check(soon())
+
+
+def test_R78_the_first_endpoint_is_tried_again_after_the_last(
+    proxy: FaultProxy, prefix: str, dead_ports: tuple[int, int]
+) -> None:
+    v2 = EtcdV2(EtcdHttp(Access(((proxy.host, proxy.port), ("127.0.0.1", dead_ports[0])))), prefix)
+    assert v2.perform(Put("/k", "v"), soon()) == Done("v")
+    proxy.refuse()
+    for port in (proxy.port, dead_ports[0]):
+        with pytest.raises(EtcdUnavailable, match=str(port)):
+            v2.perform(Get("/k"), soon())
+    proxy.admit()
+    assert v2.perform(Get("/k"), soon()) == Done("v")
+
+
+@pytest.mark.parametrize("method", ["on_header", "on_headers_complete", "on_body", "on_message_complete"])
+def test_ctrl_c_while_a_reply_is_parsed_is_no_outage(
+    http: EtcdHttp, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The parser would make an error of its own from it, and the caller would try again."""
+
+    def interrupted(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(connections._Incoming, method, interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        http.call("GET", "/", {}, soon())
+
+
+def test_a_cluster_that_loses_its_leader_answers_again() -> None:
+    with EtcdCluster() as cluster:
+        v2 = EtcdV2(EtcdHttp(Access(cluster.endpoints), attempt_timeout=1), "/r")
+        assert v2.perform(Create("/k", "0"), soon()) == Done("0")
+        cluster.kill(cluster.leader())
+        value, end = 0, soon(20)
+        while value < 3:
+            assert time.monotonic() < end
+            try:
+                reply = v2.perform(Cas("/k", str(value), str(value + 1)), soon(2))
+            except EtcdUnavailable as error:
+                if not error.maybe_applied:
+                    continue
+                reply = None
+            if reply != Done(str(value + 1)):
+                reply = read_until_answered(v2, end)
+            assert isinstance(reply, Done)
+            value = int(reply.value or "")
+        assert read_until_answered(v2, end) == Done("3")
+
+
+def read_until_answered(v2: EtcdV2, end: float) -> model.Reply | None:
+    while True:
+        try:
+            return v2.perform(Get("/k"), end)
+        except EtcdUnavailable:
+            assert time.monotonic() < end
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("h", (("h", 2379),)),
+        ("h:1", (("h", 1),)),
+        ("a:1, b ,[::1]:3", (("a", 1), ("b", 2379), ("::1", 3))),
+        ("::1", (("::1", 2379),)),
+        ("[::1]", (("::1", 2379),)),
+        ("", ()),
+    ],
+)
+def test_B_M_endpoints_of(text: str, expected: tuple[tuple[str, int], ...]) -> None:
+    assert endpoints_of(text) == expected
+
+
+@pytest.mark.parametrize("text", ["h:x", "h:70000", ":1", "u@h:1", "h/p", "[::1", "http://h:1"])
+def test_B_M_endpoints_that_are_none(text: str) -> None:
+    with pytest.raises(ValueError, match="not HOST:PORT"):
+        endpoints_of(text)
+
+
+def test_B_M_ipv6_endpoints(etcd_server: EtcdServer) -> None:
+    """The address is written as URLs want it; whether IPv6 is there is the machine's affair."""
+    client = etcd.Client("[::1]", etcd_server.get_port())
+    http = EtcdHttp.of_client(client)
+    assert http.access.endpoints == (("::1", etcd_server.get_port()),)
+    assert f"Host: [::1]:{etcd_server.get_port()}\r\n".encode() in http._connections[0]._request(
+        "GET", "/", {}, b"", "1.1"
+    )
+
+
+def test_messages_write_ipv6_endpoints_in_brackets() -> None:
+    http = EtcdHttp(Access((("::1", 1),)))
+    assert http.endpoint == "http://[::1]:1"
+    with pytest.raises(EtcdUnavailable, match=r"etcd at http://\[::1\]:1 cannot be reached"):
+        http.call("GET", "/k", {}, soon())
+
+
+def test_close_closes_the_sockets_at_once(proxy: FaultProxy, prefix: str) -> None:
+    """Not when the garbage collector finds the time: a test of thousands of histories ran out of descriptors."""
+    http = EtcdHttp(Access(((proxy.host, proxy.port),)))
+    http.call("GET", prefix, {}, soon())
+    [(_, connection)] = http._connections[0]._idle
+    assert connection.fileno() != -1
+    http.close()
+    assert connection.fileno() == -1
+    http.call("GET", prefix, {}, soon())
+    http.close()
+
+
+def test_the_given_client_is_left_alone(etcd_server: EtcdServer, prefix: str) -> None:
+    client = etcd.Client("127.0.0.1", etcd_server.get_port(), allow_reconnect=True, read_timeout=3)
+    EtcdV2(EtcdHttp.of_client(client), prefix).perform(Put("/k", "v"), soon())
+    assert client.http.connection_pool_kw.get("retries") is None
+    assert client.read(f"{prefix}/k").value == "v"
+
+
+def test_connections_that_have_gone_silent_cost_one_attempt() -> None:
+    """A proxy has forgotten them. Each answers once; the first three are open at the same time, and idle then."""
+    body = b'{"action":"get","node":{"key":"/k","value":"v"}}'
+    together, numbers = threading.Barrier(3), itertools.count()
+    opened: list[socket.socket] = []
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(7) as pool:
+        listener.settimeout(10)
+
+        def serve() -> None:
+            connection, _ = listener.accept()
+            opened.append(connection)
+            connection.recv(65536)
+            if next(numbers) < 3:
+                together.wait(5)
+            connection.sendall(b"HTTP/1.1 200 x\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
+
+        serving = [pool.submit(serve) for _ in range(4)]
+        http = EtcdHttp(Access((listener.getsockname(),)), attempt_timeout=0.5)
+        for asked in [pool.submit(http.call, "GET", "/k", {}, soon()) for _ in range(3)]:
+            assert isinstance(asked.result(5), Answer)
+        with pytest.raises(EtcdUnavailable, match="cannot be reached"):
+            http.call("GET", "/k", {}, soon())
+        assert isinstance(http.call("GET", "/k", {}, soon()), Answer)
+        for served in serving:
+            served.result(5)
+    http.close()
+    for connection in opened:
+        connection.close()
+
+
+def test_a_client_of_several_hosts_goes_on_when_one_dies(
+    proxy: FaultProxy, etcd_server: EtcdServer, prefix: str
+) -> None:
+    hosts = ((proxy.host, proxy.port), ("127.0.0.1", etcd_server.get_port()))
+    store = EtcdStore(etcd.Client(host=hosts, allow_reconnect=True), prefix, timedelta(seconds=5))
+    store.set("k", "v")
+    asked = len(proxy.seen())
+    proxy.refuse()
+    assert store.get("k") == b"v"
+    assert asked > 0

@@ -1,0 +1,147 @@
+"""Our client of c10d's TCPStore: the same answers as torch's own, but every call ends in time."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+import torch.distributed as dist
+from rallypoint.impl.transport import tcpstore
+from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, is_here, serve
+from rallypoint.live.network import isolated
+from rallypoint.live.torchrun_agents import PORT
+
+SHORT = timedelta(seconds=0.3)
+HOST = """
+import sys, time, torch.distributed as dist
+store = dist.TCPStore("127.0.0.1", int(sys.argv[1]), is_master=True, wait_for_workers=False)
+print("up", flush=True)
+time.sleep(60)
+"""
+
+
+def host() -> subprocess.Popen[str]:
+    """A store in a process of its own."""
+    process = subprocess.Popen([sys.executable, "-c", HOST, str(PORT)], stdout=subprocess.PIPE, text=True)
+    assert process.stdout is not None
+    assert process.stdout.readline() == "up\n"
+    return process
+
+
+@pytest.mark.parametrize("libuv", [True, False])
+@isolated(60)
+def test_both_clients_agree(libuv: bool) -> None:
+    torchs = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False, use_libuv=libuv)
+    ours = TcpStore("127.0.0.1", PORT, timedelta(seconds=10))
+    ours.set("k", b"\xff\n")
+    torchs.set("long", "x" * 100_000)
+    assert (torchs.get("k"), ours.get("long")) == (b"\xff\n", b"x" * 100_000)
+    assert (ours.add("n", 5), torchs.add("n", 2), ours.add("n", -8)) == (5, 7, -1)
+    ours.append("k", "more")
+    assert torchs.get("k") == b"\xff\nmore"
+    assert ours.compare_set("absent", "x", "y") == torchs.compare_set("absent", "x", "y") == b"x"
+    assert ours.compare_set("new", "", "y") == b"y"
+    assert ours.compare_set("new", "z", "w") == b"y"
+    assert (ours.check(["k", "new"]), ours.check(["k", "absent"]), ours.read("absent")) == (True, False, None)
+    assert ours.num_keys() == torchs.num_keys()
+    assert (ours.delete_key("new"), ours.delete_key("new")) == (True, False)
+    ours.multi_set(["a", "b"], ["1", "2"])
+    assert ours.multi_get(["b", "a"]) == [b"2", b"1"]
+
+
+@isolated(60)
+def test_a_wait_ends_with_the_key_or_in_time() -> None:
+    server = serve(PORT)
+    ours, other = TcpStore("127.0.0.1", PORT), TcpStore("127.0.0.1", PORT)
+    for _ in range(2):  # the connection goes on
+        with pytest.raises(dist.DistStoreError, match=r"not there after 0\.3 s: never"):
+            ours.wait(["never"], SHORT)
+    with pytest.raises(dist.DistStoreError, match="not there after 0 s"):
+        ours.wait(["never"], timedelta(0))
+    threading.Timer(0.2, other.set, ["soon", "v"]).start()
+    assert ours.get("soon") == b"v"
+    assert server is not None
+
+
+@isolated(60)
+def test_a_fork_has_a_connection_of_its_own() -> None:
+    server, store = serve(PORT), TcpStore("127.0.0.1", PORT)
+    store.multi_set(["parent", "fork"], ["parent", "fork"])
+    me = "parent" if (fork := os.fork()) else "fork"
+    right = all(store.get(me) == me.encode() for _ in range(500))
+    if not fork:
+        os._exit(not right)
+    assert (right, os.waitpid(fork, 0)[1], server is None) == (True, 0, False)
+
+
+def keep_silent(connection: socket.socket) -> None:
+    time.sleep(60)
+
+
+def hang_up(connection: socket.socket) -> None:
+    connection.close()
+
+
+def speak_http(connection: socket.socket) -> None:
+    connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+
+@pytest.mark.parametrize("answer", [keep_silent, hang_up, speak_http])
+@isolated(60)
+def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None:
+    tcpstore.ANSWER = 0.5
+    with socket.create_server(("127.0.0.1", PORT)) as server:
+
+        def listen() -> None:
+            while True:
+                answer(server.accept()[0])
+
+        threading.Thread(target=listen, daemon=True).start()
+        with pytest.raises(
+            NotAStoreError, match=f"what listens at 127.0.0.1:{PORT} does not answer as c10d's TCPStore"
+        ):
+            TcpStore("127.0.0.1", PORT).get("k")
+
+
+@pytest.mark.ci
+@isolated(60)
+def test_a_host_that_hangs_dies_or_comes_back() -> None:
+    tcpstore.ANSWER = 1.0
+    first = host()
+    store = TcpStore("127.0.0.1", PORT)
+    store.set("k", "v")
+    os.kill(first.pid, signal.SIGSTOP)
+    time.sleep(0.2)
+    for _ in range(2):
+        began = time.monotonic()
+        with pytest.raises(dist.DistNetworkError):
+            store.get("k")
+        assert time.monotonic() - began < 3
+    os.kill(first.pid, signal.SIGCONT)
+    assert store.get("k") == b"v"
+    first.kill()
+    first.wait()
+    with pytest.raises(dist.DistNetworkError, match="cannot be reached"):
+        store.get("k")
+    second = host()
+    assert store.read("k") is None
+    second.kill()
+
+
+@isolated(60)
+def test_the_first_on_its_machine_serves() -> None:
+    assert is_here("localhost")
+    assert is_here(socket.gethostname())
+    assert not is_here("192.0.2.1")  # an address that no machine has
+    first = serve(PORT)
+    assert first is not None
+    script = f"from rallypoint.impl.transport.tcpstore import serve; print(serve({PORT}))"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "None\n"

@@ -1,0 +1,230 @@
+"""A job over etcd's v3 API, recorded, judged by the model and by TLC; and the same with changed lines."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import socket
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rallypoint.cli.main import main
+from rallypoint.impl.core.trace import VARIABLE
+from rallypoint.impl.etcd3.client import EtcdV3
+from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.live.recorded import Deed, RecordedRun
+from rallypoint.live.replay import RejectedError, Replayed, replay
+from rallypoint.live.timeline import timeline
+from rallypoint.live.trace_file import Run, read, read_runs
+from rallypoint.live.trace_judge import Judgement, judge_by_tlc
+from rallypoint.live.verdicts import HOLDS
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.etcd3.store import Await
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+pytestmark = pytest.mark.v3
+
+TTL = 2
+LANES = ("worker 0", "worker 1", "worker 2")
+
+
+@pytest.fixture(scope="session")
+def recorded(etcd3_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return play(etcd3_server, tmp_path_factory.mktemp("traces3"), "traced")
+
+
+def play(etcd3_server: EtcdServer, place: Path, run_id: str, last_call: float = 0.2) -> Path:
+    """Two workers meet; a third is let in; one is lost, and the others meet again; the run is closed."""
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(3) as pool:
+        patch.setenv(VARIABLE, str(place))
+        where = etcd3_server.get_endpoint()
+        options: dict[str, Any] = {"last_call_timeout": last_call, "timeout": 30, "keep_alive_ttl": TTL}
+        handlers = [
+            create_etcd3_handler(RendezvousParameters("rallypoint-etcd3", where, run_id, 2, 3, **options))
+            for _ in range(3)
+        ]
+        first = list(pool.map(lambda handler: handler.next_rendezvous(), handlers[:2]))
+        assert sorted(info.rank for info in first) == [0, 1]
+        late = pool.submit(handlers[2].next_rendezvous)
+        while 0 in [handler.num_nodes_waiting() for handler in handlers[:2]]:  # rank 0 tells when it is asked
+            time.sleep(0.01)
+        again = [*pool.map(lambda handler: handler.next_rendezvous(), handlers[:2]), late.result()]
+        assert sorted(info.rank for info in again) == [0, 1, 2]
+        lost = next(handler for handler, info in zip(handlers, again, strict=True) if info.rank == 2)
+        lost._rdzv_impl._driver.release()  # its lease runs out, as after a crash
+        handlers.remove(lost)
+        while 0 in [handler.num_nodes_waiting() for handler in handlers]:
+            time.sleep(0.05)
+        assert {info.world_size for info in pool.map(lambda handler: handler.next_rendezvous(), handlers)} == {2}
+        assert [handler.shutdown() for handler in (*handlers, lost)] == [True] * 3
+    return place
+
+
+def run_of(place: Path) -> Run:
+    [run] = read_runs([place])
+    return run
+
+
+def replayed(place: Path) -> Replayed:
+    run = run_of(place)
+    return replay(run.rules, run.histories)
+
+
+def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
+    assert len(run_of(recorded).sources) == 3
+    assert replayed(recorded).requests > 40
+    assert replayed(recorded).expiries >= 1
+
+
+@pytest.mark.ci
+def test_it_holds_when_each_write_loses_its_first_reply(etcd3_server, tmp_path, monkeypatch) -> None:
+    perform, sent = EtcdV3.perform, set()
+
+    def lossy(self, request, deadline):
+        reply = perform(self, request, deadline)
+        if isinstance(request, Await) or request in sent:
+            return reply
+        sent.add(request)
+        raise EtcdUnavailable("the reply was lost", maybe_applied=True)
+
+    monkeypatch.setattr(EtcdV3, "perform", lossy)
+    run = run_of(play(etcd3_server, tmp_path, "lossy", 3))
+    assert replay(run.rules, run.histories).lost > 10
+    assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
+
+
+def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
+    """Each version in its time, what was done by itself told, nobody's host named."""
+    run = run_of(recorded)
+    events = RecordedRun(
+        "{}", run.rules, LANES, run.histories, (Deed("killed", "worker 2", (0, 0, 999)),), None
+    ).events()
+    versions = [int(found[1]) for event in events if (found := re.match(r"version (\d+)", event.document))]
+    assert versions == sorted(versions)
+    assert len(set(versions)) == 3
+    assert events[-1].document.endswith("closed")
+    assert [event.action for event in events].count("returns") == 2 + 3 + 2
+    assert [event.action for event in events if event.fault] == ["killed"]
+    tends = [event.request for event in events if event.action == "Tend"]
+    assert any("1 waiting" in request for request in tends), "rank 0 lets the third in"
+    assert "delete /run/version" in tends, "and ends the version that has lost one"
+    told = " ".join(" ".join(event[:5]) for event in events)
+    assert "0.0" in told
+    assert socket.gethostname() not in told
+
+
+def tampered(place: Path, change: Callable[[dict[str, Any]], bool]) -> None:
+    """Change the first line for which ``change`` does something."""
+    for file in sorted(place.glob("*.jsonl")):
+        lines = [json.loads(line) for line in file.read_text().splitlines()]
+        for line in lines:
+            if change(line):
+                file.write_text("".join(json.dumps(one) + "\n" for one in lines))
+                return
+    raise AssertionError("nothing was changed")
+
+
+def refused_join(line: dict[str, Any]) -> bool:
+    """Etcd says that a version was there when it was not, or the other way round."""
+    reply = line.get("reply")
+    if not reply or not reply["view"] or reply["is"] != "Done" or "joinable" not in str(reply["view"]):
+        return False
+    reply["held"] = not reply["held"]
+    return True
+
+
+def other_rank(line: dict[str, Any]) -> bool:
+    return line["event"] == "met" and bool(line.update(rank=line["rank"] + 1) or True)
+
+
+def other_value(line: dict[str, Any]) -> bool:
+    """A worker has seen a document that nobody wrote."""
+    reply = line.get("reply")
+    nodes = [node for node in (reply or {}).get("view", ()) if "frozen" in node["value"]]
+    for node in nodes:
+        node["value"] = node["value"].replace("frozen", "final")
+    return bool(nodes)
+
+
+def other_request(line: dict[str, Any]) -> bool:
+    """The leader does not compare with what it has seen."""
+    return line.get("action") == "Freeze" and bool(line["request"].update(compare=[]) or True)
+
+
+CHANGES = (
+    (refused_join, "found Done", "outcome"),
+    (other_rank, "next_rendezvous returned", "returned rank"),
+    (other_value, "expected to be at", "view"),
+    (other_request, "expected (freeze)", "request"),
+)
+
+
+@pytest.mark.ci
+def test_tlc_accepts_the_run_and_refuses_each_that_was_tampered_with(recorded: Path, tmp_path: Path) -> None:
+    runs = [run_of(recorded)]
+    for change, _, _ in CHANGES:
+        shutil.copytree(recorded, tmp_path / change.__name__)
+        tampered(tmp_path / change.__name__, change)
+        runs.append(run_of(tmp_path / change.__name__))
+    first, *others = judge_by_tlc([timeline(run.rules, run.histories) for run in runs])
+    assert first == Judgement(HOLDS)
+    for (change, _, guard), judgement in zip(CHANGES, others, strict=True):
+        assert judgement.rejection is not None, change.__name__
+        assert guard in judgement.rejection.guard
+
+
+@pytest.mark.parametrize(("change", "said"), [(change, said) for change, said, _ in CHANGES])
+def test_a_run_that_was_tampered_with_is_rejected(
+    recorded: Path, tmp_path: Path, change: Callable[[dict[str, Any]], bool], said: str
+) -> None:
+    shutil.copytree(recorded, tmp_path / "copy")
+    tampered(tmp_path / "copy", change)
+    with pytest.raises(RejectedError, match=re.escape(said)):
+        replayed(tmp_path / "copy")
+
+
+@pytest.mark.parametrize(
+    ("event", "field", "value"),
+    [
+        ("attempt", "worker", {"id": []}),
+        ("step", "by", "nobody"),
+        ("reply", "to", -1),
+    ],
+)
+def test_what_no_worker_writes_is_named_with_its_line(
+    recorded: Path, tmp_path: Path, event: str, field: str, value: Any
+) -> None:
+    file = sorted(recorded.glob("*.jsonl"))[0]
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    at = next(number for number, line in enumerate(lines) if line["event"] == event)
+    lines[at][field] = {**lines[at][field], **value} if isinstance(value, dict) else value
+    wrong = tmp_path / "wrong.jsonl"
+    wrong.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    with pytest.raises(UnusableError, match=rf"wrong\.jsonl, line {at + 1}: "):
+        read(wrong)
+
+
+@pytest.mark.ci
+def test_a_rejected_run_is_drawn(recorded: Path, tmp_path: Path) -> None:
+    shutil.copytree(recorded, tmp_path / "copy")
+    tampered(tmp_path / "copy", other_rank)
+    assert main(["trace", str(tmp_path / "copy"), "--svg", str(tmp_path / "run.svg")]) == 1
+    assert "refused by return" in (tmp_path / "run.svg").read_text()
+
+
+def test_a_worker_without_a_trace_is_missed(recorded: Path, tmp_path: Path) -> None:
+    shutil.copytree(recorded, tmp_path / "copy")
+    sorted((tmp_path / "copy").iterdir())[0].unlink()
+    with pytest.raises(RejectedError, match="etcd index"):
+        replayed(tmp_path / "copy")
+
+
+def test_a_lease_may_end_unseen_and_be_granted_again_without_a_reply() -> None:
+    assert replayed(Path(__file__).parent / "regranted").lost >= 1

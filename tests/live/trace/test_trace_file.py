@@ -1,0 +1,212 @@
+"""What a worker writes, and how it is read back: the format, a line that was cut off, and what is no trace."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rallypoint.cli.main import main
+from rallypoint.impl.core import trace
+from rallypoint.impl.etcd.client import EtcdV2
+from rallypoint.impl.etcd.rendezvous import Driver, EtcdRendezvous
+from rallypoint.impl.etcd.trace import TRACE_FORMAT
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.record import ASK, Met, Record
+from rallypoint.live.replay import RejectedError, replay, replay_worker
+from rallypoint.live.trace_file import FIELDS, HEAD, Run, read, read_runs
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd.rules import Rules, active
+from rallypoint.model.etcd.worker import Worker
+
+FORMAT = Path(__file__).parents[3] / "spec" / "TRACE_FORMAT.md"
+
+
+def test_the_page_names_every_event_and_every_field() -> None:
+    page = FORMAT.read_text(encoding="utf-8")
+    assert set(re.findall(r"^\| `(\w+)` \|", page, re.M)) == {*FIELDS, *HEAD}
+    for event, fields in FIELDS.items():
+        [row] = re.findall(rf"^\| `{event}` \| (.*) \| .* \|$", page, re.M)
+        named = {name for name in re.findall(r"`(\w+)`", row) if name in {*fields, *HEAD, "request", "reply"}}
+        assert named == set(fields), event
+    assert f"Format number: **{TRACE_FORMAT.number}**" in page
+
+
+STORED = Path(__file__).parent / "fe4b8a2"
+"""What two workers of that release wrote over each API of etcd: they meet twice, and close the run."""
+
+
+def test_traces_of_the_first_release_open_whole() -> None:
+    runs = read_runs([STORED])
+    assert [run.root.rpartition("/")[2] for run in runs] == ["rdzv", "rdzv3"]
+    for run in runs:
+        lines = [json.loads(line) for source in run.sources for line in source.path.read_text().splitlines()]
+        assert replay(run.rules, run.histories).requests == sum(bool(line.get("reply")) for line in lines) > 30
+        assert sorted(item.rank for one in run.histories for item in one if isinstance(item, Met)) == [0, 0, 1, 1]
+
+
+@pytest.mark.ci
+def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["trace", str(STORED)]) == 0
+    assert "2 runs, 111 events: 2 holds" in capsys.readouterr().out
+
+
+def test_off_there_is_nothing_on_the_way_of_a_request(
+    etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(trace.VARIABLE, raising=False)
+    run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
+    assert (type(run._driver), type(run._asking), type(run._driver.client)) == (Driver, Driver, EtcdV2)
+    assert run.trace is None
+    run.leave()
+
+
+def test_the_same_answer_is_written_once(
+    etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv(trace.VARIABLE, str(tmp_path))
+    run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
+    run.rendezvous_barrier()
+    [file] = tmp_path.iterdir()
+    questions = []
+    for _ in range(10):
+        run.standing()
+        questions.append(file.read_text().count('"kind":"ask"'))
+    run.set_closed()
+    run.standing()
+    questions.append(file.read_text().count('"kind":"ask"'))
+    run.leave()
+    assert len(set(questions[:-1])) == 1
+    assert questions[-1] > questions[0]
+
+
+def test_a_directory_that_cannot_be_written_is_one_line(
+    etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(trace.VARIABLE, "/dev/null/traces")
+    with pytest.raises(ValueError, match=r"no trace can be written .*RALLYPOINT_TRACE") as error:
+        EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
+    assert "\n" not in str(error.value)
+
+
+def test_what_cannot_be_written_any_more_stops_nobody(tmp_path: Path) -> None:
+    one = trace.Trace(str(tmp_path), Rules(1, 1), TRACE_FORMAT)
+    file = one._file
+    assert file is not None
+    os.close(file)
+    assert one.line("left", by="a", at="create") == 0
+    assert one.line("left", by="a", at="create") == 0
+    [path] = tmp_path.iterdir()
+    assert len(path.read_text().splitlines()) == 1
+
+
+def test_a_fork_goes_on_in_a_file_of_its_own(tmp_path: Path) -> None:
+    one = trace.Trace(str(tmp_path), Rules(1, 1), TRACE_FORMAT)
+    one.attempt(Worker("parent"))
+    pid = os.fork()
+    if pid == 0:
+        one.attempt(Worker("child"))
+        os._exit(0)
+    os.waitpid(pid, 0)
+    sources = [read(path) for path in tmp_path.iterdir()]
+    assert sorted(item.worker.id for source in sources for item in source.history) == ["child", "parent"]  # type: ignore[union-attr]
+
+
+def test_every_line_of_a_recorded_job_is_read(job: Run) -> None:
+    lines = sum(len(source.path.read_text().splitlines()) for source in job.sources)
+    items = sum(len(source.history) for source in job.sources)
+    assert items < lines < items * 4  # a request is two lines, and mostly a step
+    afters = [item.after for history in job.histories for item in history if isinstance(item, Record)]
+    assert sum(after is not None for after in afters) >= 30
+    assert not any(source.cut for source in job.sources)
+
+
+@pytest.mark.parametrize("lost", [1, 40, 400])
+def test_a_last_line_that_is_cut_off_is_told_and_the_rest_is_judged(lost: int, job: Run, tmp_path: Path) -> None:
+    for source in job.sources:
+        data = source.path.read_bytes()
+        (tmp_path / source.path.name).write_bytes(data[:-lost])
+    [run] = read_runs([tmp_path])
+    assert sum(source.cut for source in run.sources) >= len(run.sources) - 1  # one may end where a line does
+    assert replay(run.rules, run.histories).requests > 50
+
+
+def _edited(change: Callable[[dict[str, Any]], Any], line: int) -> Callable[[list[str]], None]:
+    def edit(lines: list[str]) -> None:
+        event = json.loads(lines[line])
+        change(event)
+        lines[line] = json.dumps(event)
+
+    return edit
+
+
+BAD: dict[str, tuple[Callable[[list[str]], Any], str]] = {
+    "empty": (lambda lines: lines.clear(), "line 1: the file is empty"),
+    "no JSON": (lambda lines: lines.insert(1, "{"), "line 2: no JSON"),
+    "deep": (lambda lines: lines.insert(1, "[" * 100_000), "line 2: no JSON"),
+    "no event": (lambda lines: lines.insert(1, '{"event": "party"}'), "line 2: no event"),
+    "list": (_edited(lambda e: e.update(event=[]), 1), "line 2: no event"),
+    "root": (_edited(lambda e: e["rules"].update(root=[1]), 0), "line 1: root is [1]"),
+    "gap": (lambda lines: lines.pop(3), "line 4: number 4 where 3 is due"),
+    "no opening": (lambda lines: lines.pop(0), "line 1: number 1 where 0 is due"),
+    "other format": (_edited(lambda e: e.update(format=3), 0), "line 1: format 3, known is 5 and 2"),
+    "other rules": (_edited(lambda e: e["rules"].pop("root"), 0), "line 1: missing or unknown fields: root"),
+    "bad rules": (_edited(lambda e: e["rules"].update(min_workers=0), 0), "line 1: min_workers=0"),
+    "field": (_edited(lambda e: e.update(colour=1), 2), "line 3: missing or unknown fields: colour"),
+    "type": (_edited(lambda e: e.update(index="7"), 2), "line 3: index is '7'"),
+    "kind": (_edited(lambda e: e.update(kind="party"), 1), "line 2: kind is 'party'"),
+    "request": (_edited(lambda e: e["request"].update(key=7), 1), "line 2: not a request or reply, key is 7"),
+    "reply": (_edited(lambda e: e.update(to=99), 2), "line 3: a reply to request 99"),
+    "worker": (_edited(lambda e: e["worker"].update(pc="lunch"), 3), "line 4: not a worker"),
+}
+
+
+@pytest.mark.parametrize("name", BAD)
+def test_what_is_no_trace_is_one_line_with_file_and_line(
+    name: str, job: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    change, message = BAD[name]
+    lines = job.sources[0].path.read_text().splitlines()
+    change(lines)
+    file = tmp_path / "bad.jsonl"
+    file.write_text("".join(line + "\n" for line in lines))
+    assert main(["trace", str(file)]) == 2
+    [told] = capsys.readouterr().err.splitlines()
+    assert f"{file}, {message}" in told
+
+
+def test_a_broken_document_is_a_rejection(job: Run) -> None:
+    look = etcd.Get(active(job.rules))
+    history, at = next(
+        (list(source.history), place)
+        for source in job.sources
+        for place, item in enumerate(source.history)
+        if isinstance(item, Record) and item.kind == ASK and item.request == look and isinstance(item.reply, etcd.Done)
+        if any(isinstance(earlier, Met) for earlier in source.history[:place])  # before, no member is told anything
+    )
+    record = history[at]
+    assert isinstance(record, Record)
+    history[at] = replace(record, reply=etcd.Done("{"))
+    with pytest.raises(RejectedError, match="not a rendezvous document"):
+        replay_worker(job.rules, 0, history)
+
+
+def test_folders_and_files_that_hold_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["trace", str(tmp_path)]) == 2
+    assert main(["trace", str(tmp_path / "nowhere")]) == 2
+    assert main(["trace"]) == 2
+    assert len(capsys.readouterr().err.splitlines()) == 3
+
+
+def test_one_run_with_two_sets_of_rules_is_refused(job: Run, tmp_path: Path) -> None:
+    lines = job.sources[0].path.read_text().splitlines()
+    _edited(lambda event: event["rules"].update(max_workers=5), 0)(lines)
+    (tmp_path / "other.jsonl").write_text("".join(line + "\n" for line in lines))
+    with pytest.raises(UnusableError, match="one run with two sets of rules"):
+        read_runs([tmp_path, job.sources[1].path])

@@ -1,0 +1,178 @@
+"""Labelled state graphs: read TLC's dump, and find the first place where two graphs differ.
+
+May live here: the graph, TLC's dot file, the comparison and its explanation.
+Must not live here: how either graph came about.
+
+What TLC 2.15 writes with ``-dump dot,actionlabels`` (tried):
+
+* one edge per *instance* of an action: two parameters, or two disjuncts, that lead to the same state give two lines.
+  So edges form a multiset, and are compared as one;
+* edges into states that are known already, and self loops, are there;
+* the label is the name of the action without its parameters, or of the definition around an unnamed disjunct;
+* initial states carry ``style = filled``;
+* a state that a CONSTRAINT cuts is absent, with every edge into it. Invariants are still checked in it;
+* with a liveness property each state gets a dashed stuttering loop, which is no transition of the specification
+  and is left out here;
+* with SYMMETRY or VIEW one arbitrary state stands for its class: such graphs must not be compared;
+* after a violation the dump is incomplete.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeAlias
+
+from rallypoint.tla.tools.values import State, UnreadableError, changes, in_order, parse_state, show
+
+Edge: TypeAlias = tuple[State, str, State]
+Moves: TypeAlias = Counter[tuple[str, State]]
+"""What can be done in one state: (action, next state) -> number of instances."""
+
+
+@dataclass(frozen=True, slots=True)
+class Graph:
+    """A labelled state graph. ``edges`` counts instances of (state, action, next state)."""
+
+    states: frozenset[State]
+    initial: frozenset[State]
+    edges: Counter[Edge]
+
+    @classmethod
+    def from_edges(cls, initial: Iterable[State], edges: Iterable[Edge] | Mapping[Edge, int]) -> Graph:
+        """The graph with these initial states and these edges, repeated edges counted."""
+        starts = frozenset(initial)
+        counted = Counter(edges)
+        states = {state for source, _, target in counted for state in (source, target)}
+        return cls(starts | states, starts, counted)
+
+    def moves(self) -> dict[State, Moves]:
+        """state -> what can be done in it."""
+        moves: dict[State, Moves] = defaultdict(Counter)
+        for (source, action, target), count in self.edges.items():
+            moves[source][action, target] += count
+        return moves
+
+
+# ------------------------------------------------------------------------------------------------------ TLC's dump
+
+_NODE = re.compile(r'(-?\d+) \[label="(.*)"(,style = filled)?\];?$')
+_EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="([^"]*)",color="[^"]*",fontcolor="[^"]*"\];$')
+_DASHED = re.compile(r'-?\d+ -> -?\d+ \[style="dashed"\];$')
+_FRAME = re.compile(r'(strict )?digraph \w+ \{|nodesep=.*|subgraph .*|color="white";|\{rank = same; .*\}|\}|$')
+
+
+def read_dot(path: Path) -> Graph:
+    """The graph that TLC dumped. Raises UnreadableError for any unknown line, a missing state or a missing end."""
+    names: dict[str, State] = {}
+    initial: list[State] = []
+    edges: Counter[tuple[str, str, str]] = Counter()
+    line = ""
+    with path.open(encoding="utf-8") as lines:
+        for number, raw in enumerate(lines, start=1):
+            line = raw.rstrip("\n")
+            if edge := _EDGE.match(line):
+                edges[edge[1], edge[3], edge[2]] += 1
+            elif node := _NODE.match(line):
+                names[node[1]] = _state(node[2])
+                if node[3]:
+                    initial.append(names[node[1]])
+            elif not (_FRAME.match(line) or _DASHED.match(line)):
+                raise UnreadableError(f"line {number} of {path.name}: {line[:80]!r}")
+    if line != "}":
+        raise UnreadableError(f"{path.name} has no end: the dump is incomplete")
+    try:
+        named = Counter({(names[source], action, names[target]): n for (source, action, target), n in edges.items()})
+    except KeyError as missing:
+        raise UnreadableError(f"{path.name} has an edge but no state for node {missing}") from missing
+    return Graph(frozenset(names.values()), frozenset(initial), named)
+
+
+def _state(label: str) -> State:
+    try:
+        return parse_state(json.loads(f'"{label}"', strict=False))  # its escapes are JSON's, too
+    except json.JSONDecodeError as error:
+        raise UnreadableError(f"{error}: {label[:80]!r}") from error
+
+
+# ------------------------------------------------------------------------------------------------------- comparison
+
+
+def compare(tlc: Graph, model: Graph) -> str:
+    """How the graphs differ in states, initial states, or edges with their numbers; "" if they do not.
+
+    It tells the first difference, how much differs in all, a shortest path there, and what each side can do there.
+    """
+    model = _sharing(tlc, model)
+    if tlc == model:
+        return ""
+    totals = f"Only in TLC: {_only(tlc, model)}. Only in model: {_only(model, tlc)}."
+    if tlc.initial != model.initial:
+        odd = min(tlc.initial ^ model.initial, key=show)
+        return f"Only {'TLC' if odd in tlc.initial else 'model'} starts in: {show(odd)}\n{totals}"
+    of_tlc, of_model = tlc.moves(), model.moves()
+    queue = sorted(tlc.initial, key=show)
+    came_from: dict[State, tuple[str, State] | None] = dict.fromkeys(queue)
+    for state in queue:
+        theirs, ours = of_tlc[state], of_model[state]
+        if theirs != ours:
+            lines = [_headline(state, theirs, ours, tlc.states & model.states), totals]
+            lines += ["", "Path to the last common state:", *_path_lines(state, came_from)]
+            lines += ["", "Enabled there in TLC:", *_moves_lines(state, theirs, ours)]
+            lines += ["", "Enabled there in model:", *_moves_lines(state, ours, theirs)]
+            return "\n".join(lines)
+        for action, target in theirs:
+            if target not in came_from:
+                came_from[target] = (action, state)
+                queue.append(target)
+    return f"The graphs agree wherever an initial state leads, and differ elsewhere\n{totals}"
+
+
+def _sharing(left: Graph, right: Graph) -> Graph:
+    """The right graph made of the left one's state objects where they are equal: what follows compares by identity."""
+    known = {state: state for state in left.states}
+    same = {state: known.get(state, state) for state in right.states}
+    edges = {(same[source], action, same[target]): count for (source, action, target), count in right.edges.items()}
+    return Graph(frozenset(same.values()), frozenset(same[state] for state in right.initial), Counter(edges))
+
+
+def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State]) -> str:
+    """Names one move that the sides do not share, preferring one that leads to a state of one side only."""
+    move = min((tlc - model) + (model - tlc), key=lambda move: (move[1] in shared, move[0], show(move[1])))
+    (least, fewer), (most, more) = sorted([(tlc[move], "TLC"), (model[move], "model")])
+    action, to = move[0], _effect(state, move[1])
+    if least:
+        return f"{more} has {action} {most} times and {fewer} {least} times, to: {to}"
+    unknown = "" if move[1] in shared else f" (a state that {fewer} never reaches)"
+    return f"Only {more} has {action}, to: {to}{unknown}"
+
+
+def _effect(before: State, after: State) -> str:
+    return ", ".join(changes(before, after)) or "the same state"
+
+
+def _path_lines(state: State, came_from: Mapping[State, tuple[str, State] | None]) -> list[str]:
+    steps = []
+    while step := came_from[state]:
+        action, before = step
+        steps.append(f"{action}: {_effect(before, state)}")
+        state = before
+    start = ["  0. start:", *(f"       {name} = {show(state[name])}" for name in in_order(state))]
+    return start + [f"  {number}. {line}" for number, line in enumerate(reversed(steps), start=1)]
+
+
+def _moves_lines(here: State, moves: Moves, others: Moves) -> list[str]:
+    lines = []
+    for (action, target), count in sorted(moves.items(), key=lambda item: (item[0][0], show(item[0][1]))):
+        mark = " " if others[action, target] == count else "*"
+        times = f" ({count} times)" if count > 1 else ""
+        lines.append(f"  {mark} {action}{times}: {_effect(here, target)}")
+    return lines or ["    nothing"]
+
+
+def _only(this: Graph, that: Graph) -> str:
+    return f"{len(this.states - that.states)} states and {(this.edges - that.edges).total()} edges"

@@ -1,0 +1,283 @@
+"""The manifest: which configurations TLC checks, with the verdict and the counts that each must have.
+
+May live here: the manifest's format, the cfg text made from an entry, the comparison of a result with an entry.
+Must not live here: how TLC is run, what is printed.
+
+One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unknown keys are errors:
+
+    name = "two-workers-lost-reply-upstream"
+    about = "One paragraph: what happens here, and why it is worth a run."
+    module = "Rendezvous"              # the file Rendezvous.tla
+    time = "quick"                     # or "full", or "long"
+    without = ["early_lease"]          # optional: names of [variants], or members of the set constant Rules
+    replace = { Step = "OtherStep" }   # optional: operators that others stand in for, or names of [variants]
+    constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
+    invariants = ["TypeOK", "RankUnique"]
+    properties = ["EventuallyFinal"]   # optional; to learn *which* one failed, list a liveness property alone
+    specification = "Spec"             # optional
+    expected = { verdict = "violated", property = "RankUnique", steps = 17 }     # or { verdict = "holds" }
+    counts = { states = 1201, edges = 4096, depth = 23 }                         # each optional
+
+``[defaults]`` may hold any of these keys except name; an entry's own key wins, and constants are merged by name.
+``[variants]`` says for each rule which operators are replaced ``without`` it: ``watch = { Watch = "Never" }``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.modules import declared, sources, uncommented
+from rallypoint.tla.tools.output import TEMPORAL, TlcResult
+from rallypoint.tla.tools.tables import filled, read, typed, wrong
+from rallypoint.tla.tools.tlc import Job
+
+Constant: TypeAlias = "int | str | bool | list[Any]"
+TimeClass: TypeAlias = Literal["quick", "full", "long"]
+
+LARGE = 20_000
+"""States from which on a JVM that compiles for speed is worth its start."""
+
+TIMEOUT_S: Mapping[TimeClass, float] = {"quick": 300.0, "full": 300.0, "long": 3600.0}
+"""How long a run of each class may take before it counts as a failed harness."""
+
+
+@dataclass(frozen=True, slots=True)
+class Expected:
+    """The verdict that a run must have. ``steps``: transitions of the shortest counterexample, None for any."""
+
+    verdict: Literal["holds", "violated"]
+    property: str | None = None
+    steps: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """Exact sizes of the state space, None where they are not pinned; meanings as in ``TlcResult``."""
+
+    states: int | None = None
+    edges: int | None = None
+    depth: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Config:
+    """One configuration of the manifest; the modules are those in ``spec_dir``."""
+
+    spec_dir: Path
+    name: str
+    about: str
+    module: str
+    time: TimeClass
+    constants: Mapping[str, Any]
+    expected: Expected
+    invariants: tuple[str, ...] = ()
+    properties: tuple[str, ...] = ()
+    counts: Counts = Counts()
+    specification: str = "Spec"
+    without: tuple[str, ...] = ()
+    replaced: Mapping[str, str] = field(default_factory=dict)
+
+    def source(self) -> str:
+        """The text of its module and of those that this one needs, without comments; "" if it is not there."""
+        return "".join(map(uncommented, sources(self.spec_dir, self.module).values()))
+
+    def cfg(self, *, checking: bool = True) -> str:
+        """The text of TLC's cfg file; without ``checking``, no property is in it (to get the whole state graph)."""
+        lines = [f"SPECIFICATION {self.specification}"]
+        lines += [f"CONSTANT {name} = {_constant(value)}" for name, value in self.constants.items()]
+        lines += [f"CONSTANT {name} <- {other}" for name, other in self.replaced.items()]
+        if checking:
+            lines += [f"INVARIANT {name}" for name in self.invariants]
+            lines += [f"PROPERTY {name}" for name in self.properties]
+        return "\n".join(lines) + "\n"
+
+    def job(self, *, workers: int = 1, checking: bool = True) -> Job:
+        """The run of TLC for this configuration; ``state_graph(config.job(checking=False))`` gives its graph."""
+        return Job(
+            self.spec_dir,
+            self.module,
+            self.cfg(checking=checking),
+            workers=workers,
+            timeout_s=TIMEOUT_S[self.time],
+            large=self.time == "long" or (self.counts.states or 0) > LARGE,
+        )
+
+    def violated(self, result: TlcResult) -> str | None:
+        """The name of what the result violates; a lone property gets its name although TLC does not say it."""
+        if result.violates == TEMPORAL and len(self.properties) == 1:
+            return self.properties[0]
+        return result.violates
+
+    def surprises(self, result: TlcResult, *, workers: int = 1) -> list[str]:
+        """How the result differs from the manifest, one phrase each; empty if it is as expected.
+
+        Depth and steps are compared for one worker only: with several, TLC does not promise the shortest trace.
+        """
+        if result.verdict == "harness failed":
+            return [result.reason]
+        want, have = self.expected, (result.verdict, self.violated(result))
+        if have != (want.verdict, want.property):
+            return [f"{_phrase(*have)} where {_phrase(want.verdict, want.property)} is expected"]
+        pairs = {"states": (result.states, self.counts.states), "edges": (result.edges, self.counts.edges)}
+        if workers == 1:
+            pairs |= {"depth": (result.depth, self.counts.depth), "steps": (result.steps, want.steps)}
+        return [
+            f"{name} {found} where {pinned} is expected"
+            for name, (found, pinned) in pairs.items()
+            if pinned is not None and found != pinned
+        ]
+
+
+def load_manifest(*paths: Path) -> tuple[Config, ...]:
+    """The configurations in the order of the files; without any, of the project's own, one for each protocol.
+
+    Raises UnusableError for a file that does not keep the format, and for two configurations of one name.
+    """
+    paths = paths or tuple(sorted(SPEC_DIR.glob("manifest*.toml")))
+    configs = tuple(config for path in paths for config in _load(path))
+    names = [config.name for config in configs]
+    if twice := sorted({name for name in names if names.count(name) > 1}):
+        what = f"configurations of the same name: {', '.join(twice)}"
+        raise UnusableError(what, paths[-1].name, "give each [[config]] a name of its own")
+    return configs
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    config: tuple[dict[str, Any], ...] = ()
+    defaults: dict[str, Any] = field(default_factory=dict)
+    variants: dict[str, Any] = field(default_factory=dict)
+
+
+def _load(path: Path) -> tuple[Config, ...]:
+    file = filled(_File, read(path), path.name)
+    if not file.config:
+        raise UnusableError("no configuration", path.name, "give each [[config]] a name of its own")
+    return tuple(_config(entry, file, path) for entry in file.config)
+
+
+@cache
+def replacements(file: str, *names: str) -> Mapping[str, str]:
+    """What these ``[variants]`` of one of the project's own manifests replace; of two for one operator, the later."""
+    variants = read(SPEC_DIR / file)["variants"]
+    return {old: new for name in names for old, new in variants[name].items()}
+
+
+def changed(config: Config, changes: Sequence[str]) -> Config:
+    """The configuration with other numbers, each as "NAME=NUMBER". Raises UnusableError for what is none."""
+    constants = dict(config.constants)
+    source = config.source()
+    numbers = [name for name, value in constants.items() if type(value) is int and re.search(rf"\b{name}\b", source)]
+    for change in changes:
+        name, _, number = change.partition("=")
+        allowed = range(1, 101) if name == "N" else range(1001)  # more would only fill the memory
+        number_fits = number.isdecimal() and len(number) <= 4 and int(number) in allowed
+        if name not in numbers or not number_fits:
+            known = ", ".join(sorted(numbers))
+            raise UnusableError(
+                f"--set {change!r}", "NAME=NUMBER", f"a whole number up to 1000 (N: 1 to 100) for one of {known}"
+            )
+        constants[name] = int(number)
+    for low, high in (("Min", "Max"), ("OtherMin", "OtherMax")):
+        lowest, highest = constants.get(low, 1), constants.get(high, 1)
+        if not 1 <= lowest <= highest:
+            raise UnusableError(f"{low}={lowest}, {high}={highest}", config.name, f"choose 1 <= {low} <= {high}")
+    named = [slot for name in ("Theirs", "Others") for slot in constants.get(name, [])]
+    if named and max(named) >= constants["N"]:
+        raise UnusableError(f"N={constants['N']}", config.name, f"its workers differ: choose N > {max(named)}")
+    return replace(config, constants=constants)
+
+
+def select(configs: Sequence[Config], names: Sequence[str]) -> list[Config]:
+    """The named configurations, in the order of the manifest. Raises UnusableError for an unknown name."""
+    known = [config.name for config in configs]
+    unknown = [name for name in names if name not in known]
+    if unknown:
+        raise UnusableError(
+            f"no configuration {', '.join(map(repr, unknown))}", "tla/manifest.toml", f"name one of {', '.join(known)}"
+        )
+    return [config for config in configs if config.name in names]
+
+
+def _config(entry: dict[str, Any], file: _File, path: Path) -> Config:
+    where = f"{path.name}: config {entry.get('name', '?')!r}"
+    usual, own = (typed("constants", table.get("constants", {}), dict, where) for table in (file.defaults, entry))
+    table, constants = file.defaults | entry, usual | own
+    table.pop("constants", None)
+    instead = table.pop("replace", {})
+    named = typed("replace", instead, tuple[str, ...], where) if isinstance(instead, list) else ()
+    replaced = {} if isinstance(instead, list) else dict(typed("replace", instead, dict, where))
+    without = typed("without", table.get("without", []), tuple[str, ...], where)
+    for name in named:
+        if name not in file.variants:
+            raise wrong(f"replace {name!r}, which is none of the [variants]", where)
+    for name in without:
+        rules = constants.get("Rules")
+        if isinstance(rules, list) and name in rules:
+            constants["Rules"] = [rule for rule in rules if rule != name]
+        elif name not in file.variants:
+            raise wrong(f"without {name!r}, which Rules does not have, and which is none of the [variants]", where)
+    for name in (*named, *without):
+        replaced |= typed(name, file.variants.get(name, {}), dict, where)
+    config: Config = filled(Config, table, where, spec_dir=path.parent, constants=constants, replaced=replaced)
+    for fault in (*_nonsense(config), *_unknown(config, set(own), file.variants)):
+        raise wrong(fault, where)
+    return replace(config, about=" ".join(config.about.split()))
+
+
+def _nonsense(config: Config) -> Iterator[str]:
+    """Combinations that TLC would run, and whose verdict would then mean nothing."""
+    checked = [*config.invariants, *config.properties]
+    want = config.expected
+    if not checked:
+        yield "nothing to check: no invariant, no property"
+    if want.verdict == "violated" and want.property not in [*checked, TEMPORAL]:
+        yield f"expected to violate {want.property!r}, which it does not check"
+    if want.verdict == "holds" and (want.property is not None or want.steps is not None):
+        yield "expected to hold, yet with a property or steps of a violation"
+    for name, value in config.constants.items():
+        try:
+            _constant(value)
+        except TypeError:
+            yield f"constant {name} = {value!r} is no number, text, truth value or list of these"
+
+
+def _unknown(config: Config, own: set[str], variants: Mapping[str, Any]) -> Iterator[str]:
+    """TLC takes a constant that its module does not declare, and a text that occurs nowhere in it, without a word.
+
+    ``own``: the constants that this entry names itself; the defaults are for several modules. ``Rules`` is for the
+    model, too: a module need not declare it, and then its members are names of ``variants``.
+    """
+    source = config.source()
+    if not source:  # TLC says so
+        return
+    known = {*declared(source), "Rules"}
+    for name in sorted(own - known):
+        yield f"constant {name!r}, which {config.module} does not declare"
+    for name, value in config.constants.items():
+        for text in value if isinstance(value, list) and name in known else ():
+            if isinstance(text, str) and text not in variants and f'"{text}"' not in source:
+                yield f"{name} has {text!r}, of which {config.module} knows nothing"
+
+
+def _constant(value: Constant) -> str:
+    if isinstance(value, bool):
+        return "TRUE" if value else "FALSE"
+    if isinstance(value, int):
+        return str(value)
+    if isinstance(value, str) and not set(value) & set('"\\\n'):
+        return f'"{value}"'
+    if isinstance(value, list):
+        return "{" + ", ".join(map(_constant, value)) + "}"
+    raise TypeError(value)
+
+
+def _phrase(verdict: str, named: str | None) -> str:
+    return f"{named} {verdict}" if named else verdict

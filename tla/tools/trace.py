@@ -1,0 +1,197 @@
+"""Recorded runs as a generated module for TLC, which finds out whether their protocol's specification can do the same.
+
+May live here: what a recorded run is, how TLC is asked, and what its answer means. Must not live here: files of traces,
+what the model in Python thinks of them (``rallypoint.live``): the two judges share no judgement; or one protocol's
+values (``trace_PROTOCOL.py``).
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rallypoint.tla.tools.modules import flattened
+from rallypoint.tla.tools.output import TlcResult
+from rallypoint.tla.tools.tlc import Job, run
+from rallypoint.tla.tools.values import Value, parse, show
+
+MANY = 5000  # events for which a small JVM may lack the memory
+MODULE = "MCTrace"
+CFG = "INIT TraceInit\nNEXT TraceNext\n"
+GENEROUS = 1_000  # of each fault and free choice: recorded runs have what they have
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One recorded thing, in etcd's order, of the worker in ``slot``. ``kind``:
+
+    "attempt", a new start; "close", the start of closing with this ``outcome``, by a member of the version in ``met``
+    (0: by anybody); "met", what next_rendezvous returned: ``met`` is (version, rank, world size); "lost", a request
+    whose reply did not come. Else a request that was answered, as the protocol's specification tells them apart.
+    ``after``: the line of the worker's table that it was at then, "" if that was not recorded. ``index``: etcd's.
+    ``by``: the id of its worker. ``worker``: as an attempt starts. ``address``: what next_rendezvous returned.
+    """
+
+    slot: int
+    kind: str
+    request: Any = None
+    reply: Any = None
+    met: tuple[int, int, int] = (0, 0, 0)
+    after: str = ""
+    outcome: str = ""
+    index: int = 0
+    by: str = ""
+    worker: Any = None
+    address: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """One run. ``names``: the id of each attempt -> (slot, number of the attempt in it). ``others``: by slot, the rules
+    of workers that were started with others."""
+
+    rules: Any
+    items: Sequence[Item]
+    names: dict[str, tuple[int, int]]
+    others: Mapping[int, Any] = field(default_factory=dict)
+
+
+class Specification(NamedTuple):
+    """A module that TLC validates traces by: ``name`` and ``name``Trace, which has these ``variables``.
+
+    ``constants``: but for the number of workers; ``own``: those that each run has its own values of. ``events``: the
+    items of a run as that module has them, beyond what ``Tables.event`` gives all. ``replaced``: the operators that
+    others stand in for under a run's rules.
+    """
+
+    name: str
+    variables: str
+    constants: Mapping[str, object]
+    own: Callable[[Any], Mapping[str, Any]]
+    events: Callable[[Trace, Tables], Iterable[Mapping[str, str]]]
+    replaced: Callable[[Any], Mapping[str, str]] = lambda rules: {}
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """Where TLC got stuck: the place of the item, the worker's line there, and what is wrong with the item."""
+
+    place: int
+    line: str
+    wrong: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Validated:
+    """By trace: None for an accepted one. ``states``: distinct states that TLC visited, both runs together."""
+
+    refusals: tuple[Refusal | None, ...]
+    states: int
+    seconds: float
+    failure: str = ""
+
+
+def validate(
+    traces: Sequence[Trace], specification: Specification, *, workers: int = 1, timeout_s: float = 300.0
+) -> Validated:
+    """Have TLC explain all traces in one JVM; what it does not explain, it is asked once more for the reason."""
+    if not traces:
+        return Validated((), 0, 0.0, "no trace to validate")
+    result = _run(specification, traces, False, workers, timeout_s)
+    if result.verdict != "holds":
+        return Validated((), result.states, result.seconds, result.reason or f"TLC: {result.verdict}")
+    accepted = {int(line.removeprefix("accepted ")) - 1 for line in result.printed if line.startswith("accepted ")}
+    left = [number for number in range(len(traces)) if number not in accepted]
+    if not left:
+        return Validated((None,) * len(traces), result.states, result.seconds)
+    second = _run(specification, [traces[number] for number in left], True, 1, timeout_s)
+    states, seconds = result.states + second.states, result.seconds + second.seconds
+    if second.verdict != "holds":
+        return Validated((), states, seconds, second.reason or f"TLC: {second.verdict}")
+    said: list[Any] = [parse(line.removeprefix("wrong ")) for line in second.printed if line.startswith("wrong ")]
+    reasons = {number: _refusal([it[1:] for it in said if it[0] == at]) for at, number in enumerate(left, 1)}
+    return Validated(tuple(reasons.get(number) for number in range(len(traces))), states, seconds)
+
+
+def _refusal(said: Sequence[tuple[int, str, Iterable[str]]]) -> Refusal:
+    """Of a trace's furthest item, from all the ways that lead there."""
+    furthest, line, _ = max(said, key=lambda it: it[0], default=(1, "", ()))
+    wrong = {name for position, _, names in said if position == furthest for name in names}
+    return Refusal(furthest - 1, line, tuple(sorted(wrong)))
+
+
+def _run(
+    specification: Specification, traces: Sequence[Trace], diagnose: bool, workers: int, timeout_s: float
+) -> TlcResult:
+    with tempfile.TemporaryDirectory(prefix="rallypoint-trace-") as place:
+        for name, text in modules(specification, traces, diagnose).items():
+            (Path(place) / f"{name}.tla").write_text(text, encoding="utf-8")
+        large = sum(len(trace.items) for trace in traces) > MANY
+        return run(Job(Path(place), MODULE, CFG, workers, timeout_s=timeout_s, large=large, coverage=False))
+
+
+def modules(specification: Specification, traces: Sequence[Trace], diagnose: bool = False) -> dict[str, str]:
+    """The generated modules. Equal documents and equal events are written once, whatever trace they belong to."""
+    kinds: dict[tuple[tuple[str, str], ...], str] = {}
+    tables = Tables()
+    parameters: dict[str, int] = {}
+    lines = []
+    for trace in traces:
+        own = ", ".join(f"{name} <- {show(value)}" for name, value in specification.own(trace).items())
+        kind = kinds.setdefault(tuple(specification.replaced(trace.rules).items()), f"Kind{len(kinds)}")
+        number = parameters.setdefault(f"{kind} WITH {own}", len(parameters) + 1)
+        events = map(tables.event, trace.items, specification.events(trace, tables))
+        lines.append(f"[parameters |-> {number}, events |-> <<{', '.join(map(str, events))}>>]")
+    named = {slot for trace in traces for slot, _ in trace.names.values()}
+    slots = 1 + max(0, *named, *(item.slot for trace in traces for item in trace.items))  # who left may still look
+    constants = {"N": slots, **specification.constants, "Diagnose": str(diagnose).upper()}
+    constants |= {"D": _sequence(map(show, tables.documents)), "Events": _sequence(tables.events)}
+    constants |= {"Traces": _sequence(lines)}
+    parts = [f"---- MODULE {MODULE} ----", "EXTENDS Integers, Sequences", f"VARIABLES {specification.variables}"]
+    parts += [f"{name} == {value}" for name, value in constants.items()]
+    parts += [f"R{number} == INSTANCE {own}" for own, number in parameters.items()]
+    parts += ["TraceInit == \\E k \\in DOMAIN Traces :"]
+    parts += [f"  \\/ Traces[k].parameters = {number} /\\ R{number}!Started(k)" for number in parameters.values()]
+    parts += ["TraceNext =="]
+    parts += [f"  \\/ Traces[trace].parameters = {number} /\\ R{number}!TraceNext" for number in parameters.values()]
+    texts = {kind: flattened(f"{specification.name}Trace", dict(replaced), kind) for replaced, kind in kinds.items()}
+    return texts | {MODULE: "\n".join([*parts, "====", ""])}
+
+
+def generous(budget: Any) -> dict[str, int]:
+    """The constants that stand for the fields of a model's ``Budget``."""
+    return {it.name.title().replace("_", ""): GENEROUS for it in fields(budget)}
+
+
+def bounds(trace: Trace) -> dict[str, int]:
+    """Of the world size: the run's, and those of the workers that were started with others."""
+    pairs = [(rules.min_workers, rules.max_workers) for rules in (trace.rules, *trace.others.values())]
+    return dict(zip(("Min", "Max", "OtherMin", "OtherMax"), (*pairs[0], *pairs[-1]), strict=True))
+
+
+def record(parts: Mapping[str, str]) -> str:
+    """A record of TLA+ from the texts of its fields."""
+    return "[" + ", ".join(f"{name} |-> {value}" for name, value in parts.items()) + "]"
+
+
+def _sequence(texts: Iterable[str]) -> str:
+    return "<<\n" + ",\n".join(texts) + ">>"
+
+
+@dataclass(slots=True)
+class Tables:
+    """Documents and texts of events -> their numbers, from 1."""
+
+    documents: dict[Value, int] = field(default_factory=dict)
+    events: dict[str, int] = field(default_factory=dict)
+
+    def document(self, value: Value) -> str:
+        return f"D[{self.documents.setdefault(value, len(self.documents) + 1)}]"
+
+    def event(self, item: Item, parts: Mapping[str, str]) -> int:
+        plain = {name: show(getattr(item, name)) for name in ("kind", "slot", "after", "outcome")}
+        text = record({**plain, "rank": show(item.met[1]), "world": show(item.met[2]), **parts})
+        return self.events.setdefault(text, len(self.events) + 1)

@@ -1,0 +1,128 @@
+"""Recorded runs over etcd's v3 API in the values of ``Rendezvous3Trace``.
+
+Ids become <<slot, attempt>>, and revisions are counted anew, by writes of the document.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.etcd3 import document as docs
+from rallypoint.model.etcd3 import worker as machine
+from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Modified, Node, NoLease, Put, Revoke, Txn, View
+from rallypoint.model.etcd3.system import Budget
+from rallypoint.tla.tools.trace import Item, Specification, Trace, bounds, generous
+from rallypoint.tla.tools.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark, replaced
+from rallypoint.tla.tools.values import canonical, show
+
+UNKNOWN = "99.0"  # a participant whose trace is not there
+NO_REQUEST = canonical({"what": "none", "by": (), "rev": 0, "doc": NO_DOCUMENT, "outcome": UNTOLD})
+
+
+class _Translation:
+    """One trace in the specification's values."""
+
+    def __init__(self, trace: Trace) -> None:
+        self.rules = trace.rules
+        self._names = {name: f"{slot}.{attempt}" for name, (slot, attempt) in trace.names.items()}
+        self._version = machine.version_key(self.rules)
+        self._items = trace.items
+        self._revisions = sorted(set(self._written()))
+
+    def _written(self) -> Iterator[int]:
+        """The revisions of the document's writes, also of those without a reply."""
+        for item in self._items:
+            for node in getattr(item.reply, "view", ()):
+                if node.key == self._version:
+                    yield from (node.created, node.modified)
+            compared = getattr(item.request, "compare", ())
+            yield from (it.revision for it in compared if it.key == self._version and it.revision)
+            done = isinstance(item.request, Txn) and isinstance(item.reply, Done) and item.reply.held
+            if done and any(isinstance(it, Put) and it.key == self._version for it in item.request.then):
+                yield item.index
+
+    def _revision(self, live: int) -> int:
+        return bisect_right(self._revisions, live)
+
+    def _name(self, live: str) -> str:
+        """Of a worker, and of a lease."""
+        own = live.removesuffix(machine.CLOSED)
+        return self._names.get(own, UNKNOWN) + live[len(own) :]
+
+    def _key(self, live: str) -> str:
+        for prefix in (machine.worker_key(self.rules, ""), machine.confirmed_key(self.rules, "")):
+            if live.startswith(prefix):
+                return prefix + self._name(live.removeprefix(prefix))
+        return live
+
+    def _value(self, key: str, value: str) -> str:
+        if key.startswith(machine.confirmed_key(self.rules, "")):
+            return str(self._revision(int(value)))
+        if key == machine.closed_key(self.rules):
+            outcome, _, version = value.partition(" ")
+            return f"{outcome} {self._revision(int(version))}" if version else value
+        if key != self._version:
+            return value
+        try:
+            document = docs.parse(value)
+        except BrokenDocumentError:
+            return docs.render(docs.opened(UNKNOWN, 1, 1))  # as good as any that nobody can have written
+        members = tuple(map(self._name, document.members))
+        return docs.render(replace(document, leader=self._name(document.leader), members=members))
+
+    def _node(self, node: Node, opened: int) -> Node:
+        """``opened``: when the version was; of a worker's key only matters whether it is younger."""
+        of_document = node.key == self._version
+        return Node(
+            self._key(node.key),
+            self._value(node.key, node.value),
+            self._revision(node.created) if of_document else node.created,
+            self._revision(node.modified) if of_document else self._revision(opened) + (node.modified > opened),
+        )
+
+    def _seen(self, view: View) -> dict[str, object]:
+        opened = next((node.created for node in view if node.key == self._version), 0)
+        nodes = tuple(sorted(self._node(node, opened) for node in view))
+        return {**_view(self.rules, nodes), "closed": closed_mark(self.rules, nodes)}
+
+    def _write(self, write: Put | Delete) -> Put | Delete:
+        if isinstance(write, Delete):
+            return write
+        lease = None if write.lease is None else self._name(write.lease)
+        return Put(self._key(write.key), self._value(write.key, write.value), lease)
+
+    def _asked(self, request: Any) -> Any:
+        if isinstance(request, Revoke):
+            return _request(self.rules, Revoke(self._name(request.lease)))
+        if not isinstance(request, Txn):
+            return NO_REQUEST
+        compare = tuple(
+            (Created if isinstance(one, Created) else Modified)(one.key, self._revision(one.revision))
+            for one in request.compare
+        )
+        return _request(self.rules, Txn(compare, tuple(map(self._write, request.then))))
+
+    def event(self, item: Item) -> Mapping[str, str]:
+        values = {
+            "ask": self._asked(item.request),
+            "all": isinstance(item.request, Await) and item.request.prefix == machine.everything(self.rules),
+            "held": getattr(item.reply, "held", False),
+            "unleased": isinstance(item.reply, NoLease),
+            "view": canonical(self._seen(getattr(item.reply, "view", ()))),
+            "version": self._revision(item.met[0]),
+        }
+        return {name: show(value) for name, value in values.items()}
+
+
+ETCD3 = Specification(
+    "Rendezvous3",
+    "store, late, w, left, hist, trace, pos, past",
+    generous(Budget),
+    lambda trace: {**bounds(trace), "Others": frozenset(trace.others)},
+    lambda trace, _: map(_Translation(trace).event, trace.items),
+    replaced,
+)

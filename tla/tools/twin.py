@@ -1,0 +1,70 @@
+"""What the twins of all protocols share: the model's workers, states and graph in the values of TLA+.
+
+A twin (``twin_PROTOCOL.py``) has ``model_config``, the model's configuration for an entry of the manifest, and
+``tla_state``, a state of the model as TLC prints it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, fields
+from typing import Any
+
+from rallypoint.model.explorer import Explorer
+from rallypoint.model.relation import fair_steps
+from rallypoint.tla.tools.graph import Graph
+from rallypoint.tla.tools.values import State, Value, canonical, function
+
+TTLS_RUN_OUT = {"Fair": True, "FairWithoutTtl": False}
+"""The formulas whose twin is a protocol's ``fair.py``, and whether TTLs run out in them."""
+
+
+def budget(kind: Any, constants: Mapping[str, Any]) -> Any:
+    """The budget of this class: ``lost_replies`` is the constant LostReplies."""
+    return kind(**{field.name: constants[field.name.title().replace("_", "")] for field in fields(kind)})
+
+
+def sizes(kind: Any, constants: Mapping[str, Any]) -> dict[str, Any]:
+    """What the configurations of all protocols have besides their rules. ``kind``: the class of the budget."""
+    others = {"others": tuple(constants["Others"]), "other_bounds": (constants["OtherMin"], constants["OtherMax"])}
+    return {"workers": constants["N"], "budget": budget(kind, constants), **others}
+
+
+def worker(it: Any, **own: object) -> Value:
+    """A worker as a record: what those of all protocols have, and the fields that are its protocol's ``own``."""
+    place = {"version": it.version or 0, "rank": -1 if it.rank is None else it.rank, "world": it.world or 0}
+    return canonical({"pc": it.pc, "outcome": it.outcome, **place, **own})
+
+
+def variables(state: Any, record: Callable[[Any], Value], **own: Value) -> State:
+    """The same for a state, in which each worker is its ``record``."""
+    workers = function(dict(enumerate(map(record, state.workers))))
+    return State({"w": workers, "left": canonical(asdict(state.left)), "hist": canonical(asdict(state.history)), **own})
+
+
+def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[str, int]]]]:
+    """Every state, breadth first, with its steps: the action, and the place of its target in this order."""
+    explorer, ttls = Explorer(config), TTLS_RUN_OUT.get(specification)
+    queue = [explorer.start]
+    numbers = {queue[0]: 0}
+    for code in queue:
+        state = explorer.decode(code)
+        if ttls is None:
+            steps = list(explorer.successors(code))
+        else:
+            steps = [(step.action, explorer.encode(step.state)) for _, step in fair_steps(config, state, ttls)]
+        for _, target in steps:
+            if numbers.setdefault(target, len(queue)) == len(queue):
+                queue.append(target)
+        yield state, [(action, numbers[target]) for action, target in steps]
+
+
+def model_graph(config: Any, tla_state: Callable[[Any, Any], State], specification: str = "Spec") -> Graph:
+    """The labelled state graph of the model, to be compared with TLC's dump of the ``specification`` of that name."""
+    found = [(tla_state(config, state), steps) for state, steps in numbered(config, specification)]
+    states = [state for state, _ in found]
+    if len(set(states)) != len(states):
+        raise ValueError("two states of the model are one of the specification")
+    edges = Counter((state, action, states[target]) for state, steps in found for action, target in steps)
+    return Graph.from_edges(states[:1], edges)

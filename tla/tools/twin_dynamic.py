@@ -1,0 +1,82 @@
+"""The dynamic protocol's model and its spec side by side: one configuration for both, one form of a state for both.
+
+May live here: the translation of a manifest entry of the modules Dynamic* into a model configuration, and of a model
+state into TLA+ values. Must not live here: rules of the protocol.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from rallypoint.model.dynamic.document import PLAIN, Document
+from rallypoint.model.dynamic.store import Round, Store, View
+from rallypoint.model.dynamic.system import Budget, Config, State
+from rallypoint.model.dynamic.variants import without
+from rallypoint.model.dynamic.worker import Worker
+from rallypoint.tla.tools import manifest, twin
+from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.values import Value, canonical
+
+UNSEEN = View(Document(round=-1))
+"""The view of a node that has not looked."""
+
+
+def model_config(config: manifest.Config) -> Config:
+    """The model's configuration with the constants of a manifest entry."""
+    constants = config.constants
+    return Config(
+        without(*config.without)(constants["Min"], constants["Max"]),
+        theirs=tuple(constants["Theirs"]),
+        sharing=constants.get("Sharing", True),
+        host=tuple(constants["Host"]),
+        **twin.sizes(Budget, constants),
+    )
+
+
+def _id(name: str) -> tuple[int, ...]:
+    return tuple(map(int, name.removesuffix(PLAIN).split(".")))
+
+
+def _address(address: str) -> tuple[object, ...]:
+    node, _, number = address.partition("@")
+    return (_id(node), int(number)) if address else ()
+
+
+def _document(document: Document) -> dict[str, object]:
+    nodes = {name: set(map(_id, getattr(document, name))) for name in ("waiting", "spares", "beating")}
+    return {**document._asdict(), **nodes, "participants": {(_id(node), rank) for node, rank in document.participants}}
+
+
+def _view(view: View | None) -> dict[str, object]:
+    document, lost = view or UNSEEN
+    return {"document": _document(document), "lost": set(map(_id, lost))}
+
+
+def _round(one: Round) -> Value:
+    ranks = {name: set(getattr(one, name)) for name in ("confirmed", "here", "done")}
+    return canonical({**one._asdict(), **ranks, "address": _address(one.address)})
+
+
+@lru_cache(maxsize=1 << 14)
+def _store(store: Store) -> Value:
+    rounds, silent = set(map(_round, store.rounds)), set(map(_id, store.silent))
+    return canonical({"document": _document(store.document), "rounds": rounds, "silent": silent, "away": store.away})
+
+
+@lru_cache(maxsize=1 << 14)
+def _worker(worker: Worker) -> Value:
+    return twin.worker(
+        worker,
+        id=_id(worker.id),
+        seen=_view(worker.seen),
+        version=-1 if worker.version is None else worker.version,
+        roster=list(map(_id, worker.roster)),
+        expected=set(map(_id, worker.expected)),
+        address=_address(worker.address),
+        then=worker.then,
+    )
+
+
+def tla_state(config: Config, state: State) -> tla.State:
+    """A model state as TLC prints it, in canonical values."""
+    return twin.variables(state, _worker, store=_store(state.store))

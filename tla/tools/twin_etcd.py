@@ -1,0 +1,105 @@
+"""The model and the spec side by side: one configuration for both, one form of a state for both.
+
+May live here: the translation of a manifest entry into a model configuration, and of a model state into TLA+ values.
+Must not live here: rules of the protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from rallypoint.model.etcd import document as docs
+from rallypoint.model.etcd import system
+from rallypoint.model.etcd import worker as machine
+from rallypoint.model.etcd.document import Document
+from rallypoint.model.etcd.participant import READY
+from rallypoint.model.etcd.rules import Rules
+from rallypoint.model.etcd.store import Store
+from rallypoint.model.etcd.system import Budget
+from rallypoint.model.etcd.variants import VARIANTS
+from rallypoint.model.etcd.worker import Worker
+from rallypoint.tla.tools import manifest, twin
+from rallypoint.tla.tools.values import State, Value, canonical
+
+MODULE = "Rendezvous"
+MODULES = (MODULE, "RendezvousPyTorch", "RendezvousVariants")
+"""The modules whose twin is ``rallypoint.model.etcd.system``."""
+
+
+def model_config(config: manifest.Config) -> system.Config:
+    """The model's configuration with the constants of a manifest entry of module Rendezvous."""
+    constants = config.constants
+    on = {name: name in constants["Rules"] for name in (*machine.HARDENING, "reread")}
+    rules = Rules(constants["Min"], constants["Max"], bootstrap=constants["Bootstrap"], **on)  # type: ignore[arg-type]
+    return system.Config(rules, theirs=tuple(constants["Theirs"]), **twin.sizes(Budget, constants))
+
+
+def replaced(rules: Rules, *, mixed: bool = False) -> Mapping[str, str]:
+    """The operators of RendezvousVariants for workers of these rules; ``mixed``: beside some of PyTorch's."""
+    names = ["reread"] if rules.reread else [name for name in VARIANTS if not getattr(rules, name)]
+    return manifest.replacements("manifest.toml", *["pytorch"] * (mixed or rules.reread), *names)
+
+
+def _id(text: str) -> tuple[int, int]:
+    slot, incarnation = text.split(".")
+    return int(slot), int(incarnation)
+
+
+def _key(key: str) -> tuple[str, int, int | tuple[int, int]]:
+    _, directory, name = key.split("/")
+    kind, owner = name.split("_")
+    return kind, int(directory.removeprefix("v_")), int(owner) if kind == "rank" else _id(owner)
+
+
+def _document(document: Document | None) -> dict[str, object]:
+    if document is None:
+        document = Document("absent")
+    owners = dict(document.owners or ())
+    return {
+        "status": document.status,
+        "version": document.version or 0,
+        "size": docs.size(document),
+        "bounds": list(document.bounds or ()),
+        "owners": [_id(owners[rank]) if rank in owners else () for rank in document.participants or ()],
+        "frozen": document.keep_alives is not None,
+        "keeps": [_key(key) for key in document.keep_alives or ()],
+        "waiting": -1 if document.num_workers_waiting is None else document.num_workers_waiting,
+        "creator": [] if document.creator is None else _id(document.creator),
+        "waiters": [_id(waiter) for waiter in document.waiters or ()],
+        "outcome": document.outcome or "",
+    }
+
+
+def _seen(worker: Worker) -> dict[str, object]:
+    """The document that the worker remembers, or the version counter."""
+    if worker.pc == "bump":
+        return {**_document(None), "version": int(worker.seen or 0)}
+    return _document(None if worker.seen is None else docs.parse(worker.seen))
+
+
+def _worker(worker: Worker) -> Value:
+    lease = [] if worker.lease is None else _key(worker.lease)
+    guests = [_id(guest) for guest in worker.guests]
+    return twin.worker(worker, id=_id(worker.id), seen=_seen(worker), lease=lease, guests=guests, mixed=worker.mixed)
+
+
+def _store(rules: Rules, store: Store) -> Value:
+    active, count = store.get(machine.active(rules)), store.value(machine.counter(rules))
+    names = [key for key, _ in store.nodes if key not in (machine.active(rules), machine.counter(rules))]
+    return canonical(
+        {
+            "doc": _document(system.document(rules, store)),
+            "ttl": active is not None and active.ttl,
+            "count": -1 if count is None else int(count),
+            "floor": store.index,
+            "dirs": {int(name.removeprefix("/v_")) for name in names if name.count("/") == 1},
+            "keys": {_key(name) for name in names if name.count("/") == 2 and "_" in name.rpartition("/")[2]},
+            "ready": {_key(key) for key, node in store.nodes if node.value == READY},
+            "addresses": {int(name.split("/")[1].removeprefix("v_")) for name in names if name.endswith("/address")},
+        }
+    )
+
+
+def tla_state(config: system.Config, state: system.State) -> State:
+    """A model state as TLC prints it, in canonical values."""
+    return twin.variables(state, _worker, store=_store(config.rules, state.store))

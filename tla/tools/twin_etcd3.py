@@ -1,0 +1,127 @@
+"""The v3 protocol's model and its spec side by side: one configuration for both, one form of a state for both.
+
+May live here: the translation of a manifest entry of module Rendezvous3 into a model configuration, and of a model
+state into TLA+ values. Must not live here: rules of the protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rallypoint.model.etcd3 import worker as machine
+from rallypoint.model.etcd3.document import Document
+from rallypoint.model.etcd3.store import Created, Delete, Node, Put, Request, Revoke, Txn, View
+from rallypoint.model.etcd3.system import Budget, Config, State
+from rallypoint.model.etcd3.worker import SWITCHES, Rules, Worker
+from rallypoint.tla.tools import manifest, twin
+from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.values import Value, canonical
+
+MODULE = "Rendezvous3"
+MODULES = (MODULE, "Rendezvous3Variants")
+"""The modules whose twin is ``rallypoint.model.etcd3.system``."""
+
+NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "members": (), "waiting": 0}
+
+
+def model_config(config: manifest.Config) -> Config:
+    """The model's configuration with the constants of a manifest entry of module Rendezvous3."""
+    constants = config.constants
+    on: dict[str, Any] = {name: name in constants["Rules"] for name in SWITCHES}
+    return Config(Rules(constants["Min"], constants["Max"], **on), **twin.sizes(Budget, constants))
+
+
+def replaced(rules: Rules) -> Mapping[str, str]:
+    """The operators of Rendezvous3Variants for workers of these rules."""
+    return manifest.replacements("manifest_etcd3.toml", *(name for name in SWITCHES if not getattr(rules, name)))
+
+
+UNSEEN = {"doc": {**NO_DOCUMENT, "status": "unseen"}, "workers": (), "asked": set(), "confirmed": set()}
+"""The view of a worker that has not looked."""
+UNTOLD = "untold"
+"""The outcome, if an older release closes the run."""
+
+
+def _id(name: str | None) -> tuple[int, ...]:
+    """A worker's id, and its lease; that of a closed mark has a third part."""
+    if name is None:
+        return ()
+    slot, incarnation = name.removesuffix(machine.CLOSED).split(".")
+    return (int(slot), int(incarnation), *((0,) if name.endswith(machine.CLOSED) else ()))
+
+
+def _document(node: Node | None, document: Document | None) -> dict[str, object]:
+    if document is None:
+        return NO_DOCUMENT
+    return {
+        "status": document.status,
+        "created": node.created if node else 0,
+        "modified": node.modified if node else 0,
+        "leader": _id(document.leader),
+        "members": [_id(name) for name in document.members],
+        "waiting": document.waiting,
+    }
+
+
+def _view(rules: Rules, view: View) -> dict[str, object]:
+    """What the specification tells apart of the keys that are there."""
+    workers, confirmed = machine.worker_key(rules, ""), machine.confirmed_key(rules, "")
+    registered = sorted((node for node in view if node.key.startswith(workers)), key=lambda node: node.created)
+    version, document = machine.document(rules, view) or (None, None)
+    return {
+        "doc": _document(version, document),
+        "workers": [_id(node.key[len(workers) :]) for node in registered],
+        "asked": {_id(node.key[len(workers) :]) for node in registered if version and node.modified > version.created},
+        "confirmed": {
+            (_id(node.key[len(confirmed) :]), int(node.value)) for node in view if node.key.startswith(confirmed)
+        },
+    }
+
+
+def _worker(rules: Rules, worker: Worker) -> Value:
+    seen = UNSEEN if worker.seen is None else _view(rules, worker.seen)
+    return twin.worker(worker, id=_id(worker.id), seen=seen, lease=_id(worker.lease), then=worker.then)
+
+
+def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
+    """What the closed mark says: the job's outcome, and the version; () if there is none."""
+    mark = machine.mark(rules, view)
+    if mark is None:
+        return ()
+    return (mark.outcome, int(mark.version)) if mark.version else (UNTOLD, -1)
+
+
+def _request(rules: Rules, request: Request) -> Value:
+    """A write that is under way, as the specification names it: by its first write, and what it compares with."""
+    named = {"rev": 0, "doc": NO_DOCUMENT, "outcome": UNTOLD}
+    if isinstance(request, Revoke):
+        return canonical({**named, "what": "revoke", "by": _id(request.lease)})
+    assert isinstance(request, Txn)
+    rev = next((it.revision for it in request.compare if not isinstance(it, Created)), 0)
+    first, last = request.then[0], request.then[-1]
+    if isinstance(first, Delete):
+        return canonical({**named, "what": "drop", "by": (), "rev": rev})
+    assert isinstance(last, Put)
+    written = machine.document(rules, (Node(last.key, last.value, 0, 0),))
+    document = _document(None, written[1]) if written else NO_DOCUMENT
+    kinds = {machine.version_key(rules): "write", machine.closed_key(rules): "close"}
+    what = "join" if len(request.then) > 1 else kinds.get(first.key, "confirm")
+    rev = int(first.value) if what == "confirm" else rev
+    by = _id(first.lease)[:2]
+    outcome = closed_mark(rules, (Node(first.key, first.value, 0, 0),))[:1] or (UNTOLD,)
+    return canonical({"what": what, "by": by, "rev": rev, "doc": document, "outcome": outcome[0]})
+
+
+def tla_state(config: Config, state: State) -> tla.State:
+    """A model state as TLC prints it, in canonical values."""
+    rules, keys = config.rules, state.store.keys
+    closed = keys.get(machine.closed_key(rules))
+    store = {
+        "rev": keys.revision,
+        "closed": (_id(closed.lease), *closed_mark(rules, keys.nodes)) if closed else (),
+        "leases": set(map(_id, keys.leases)),
+        **_view(rules, keys.nodes),
+    }
+    late = frozenset(_request(rules, request) for request in state.store.late)
+    return twin.variables(state, lambda worker: _worker(rules, worker), store=canonical(store), late=late)

@@ -1,0 +1,67 @@
+"""The register's model and its spec side by side: one configuration for both, one form of a state for both.
+
+May live here: the translation of a manifest entry of module Register into a model configuration, and of a model state
+into TLA+ values. Must not live here: rules of the register.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, fields
+
+from rallypoint.model.etcd.store import CasIndex
+from rallypoint.model.register.operation import KEY, Client, Rules
+from rallypoint.model.register.system import Budget, Config, Late, State, given
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.twin import budget
+from rallypoint.tla.tools.values import Value, canonical
+
+MODULE = "Register"
+"""The module whose twin is ``rallypoint.model.register.system``."""
+
+
+def model_config(config: manifest.Config) -> Config:
+    """The model's configuration with the constants of a manifest entry of module Register."""
+    constants = config.constants
+    switches, clients = constants["Rules"], constants["N"]
+    rules = Rules(**{field.name: field.name in switches for field in fields(Rules)})
+    return Config(rules, clients, budget(Budget, constants), bool(constants["LateCreates"]))
+
+
+def _token(token: int | None) -> int:
+    return -1 if token is None else token
+
+
+def _value(value: str | None) -> tuple[int, ...]:
+    if value is None:
+        return ()
+    slot, call, _ = value.split(".")
+    return int(slot), int(call), _token(given(value))
+
+
+def _client(client: Client) -> Value:
+    tokens = {"token": _token(client.token), "given": _token(client.given)}
+    return canonical({**asdict(client), **tokens, "value": _value(client.value)})
+
+
+def _late(late: Late) -> Value:
+    swap = isinstance(late.request, CasIndex)
+    value = _value(getattr(late.request, "value", None))
+    return canonical((late.number, "swap" if swap else "create", value[2], value))
+
+
+def tla_state(config: Config, state: State) -> tla.State:
+    """A model state as TLC prints it, in canonical values."""
+    node = state.store.keys.get(KEY)
+    value, modified = (None, 0) if node is None else (node.value, node.modified)
+    return tla.State(
+        {
+            "store": canonical({"value": _value(value), "modified": modified, "index": state.store.keys.index}),
+            "effects": canonical(
+                [(effect.modified, _value(effect.value), effect.over) for effect in state.store.effects]
+            ),
+            "c": canonical({slot: _client(client) for slot, client in state.workers}),
+            "flying": frozenset(map(_late, state.store.flying)),
+            "left": canonical(asdict(state.left)),
+        }
+    )
