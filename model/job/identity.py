@@ -1,0 +1,59 @@
+"""Whether a node that finds its job succeeded belongs to that very job, and so may exit with 0 without any work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+ANY = "*"
+
+
+class Launch(NamedTuple):
+    """How a node was started: its role, a digest of each word of its command, and its Slurm job, restart and step."""
+
+    role: str
+    command: tuple[str, ...]
+    slurm: tuple[str, ...] = ()
+
+
+def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
+    """Summarise the launches of a job's nodes. A word in which the nodes of one role differ becomes ANY."""
+    merged: dict[tuple[str, int, int], Launch] = {}
+    for launch in launches:
+        kind = launch.role, len(launch.command), len(launch.slurm)
+        other = merged.get(kind, launch)
+        merged[kind] = Launch(launch.role, _merge(launch.command, other.command), _merge(launch.slurm, other.slurm))
+    return tuple(merged.values())
+
+
+def why_another_job(mine: Launch, launches: Iterable[Launch], *, came_late: bool, ran_before: bool) -> str:
+    """Return why this node does not belong to the job with these ``launches``, or "" if it does.
+
+    ``came_late``: the job was over when the node started. ``ran_before``: an earlier call in this process was part of
+    it. ``launches`` is empty if the job left no record, because it had a node of PyTorch or of an earlier release.
+    """
+    known = tuple(launches)
+    if came_late and ran_before:
+        return "this process has run it before"
+    if not known:
+        return "it left no record of its command" if came_late else ""
+    alike = [launch for launch in known if launch.role == mine.role and _matches(launch.command, mine.command)]
+    if not alike:
+        return "it ran another command"
+    if came_late and not any(_matches(launch.slurm, mine.slurm) for launch in alike):
+        return "it ran in another Slurm job or step"
+    return ""
+
+
+def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> bool:
+    """Is this another step, or a requeue, of the Slurm job in which these launches ran?"""
+    same_job = [launch.slurm for launch in launches if mine and launch.slurm[:1] == mine[:1]]
+    return bool(same_job) and not any(_matches(slurm, mine) for slurm in same_job)
+
+
+def _merge(first: tuple[str, ...], second: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(one if one == other else ANY for one, other in zip(first, second, strict=True))
+
+
+def _matches(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
+    return len(pattern) == len(words) and _merge(pattern, words) == pattern

@@ -1,0 +1,172 @@
+"""Every decision of a node between the start of its workers and the end of its round.
+
+The driver looks at its workers, the record and the rendezvous, calls ``decide``, performs the action, and looks again.
+A node decides by what is there now, so a refused or repeated write only leads to another look.
+
+Failed workers do not say why they failed: a collective also fails when a peer is lost. So the first node whose workers
+fail starts a roll call. If every node answers, it was a worker failure. Otherwise it was a change of membership.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.record import (
+    ENDED,
+    FINISHED,
+    FINISHING,
+    INTERRUPTED,
+    LEFT,
+    MEMBERSHIP_CHANGE,
+    PRESENT,
+    REGROUPING,
+    RUNNING,
+    SUSPECTED,
+    WORKER_FAILURE,
+    Record,
+    RollCall,
+    interrupted,
+    suspected,
+)
+from rallypoint.model.job.rules import Rules
+
+WAIT = "wait"
+REPORT = "report"  # Write ``Action.report`` under this node's ticket.
+WRITE = "write"  # Replace the observed record by ``Action.record``.
+CALL_ROLL = "call roll"  # Decide again with a roll call.
+REGROUP = "regroup"  # Join the rendezvous again while the workers keep running.
+RESTART = "restart"  # Stop the workers and join again.
+STAND_DOWN = "stand down"  # Stop the workers, let the next round form, and join as a standby.
+DEPART = "depart"  # Exit, while the job goes on.
+EXIT = "exit"  # Exit with the outcome of the job.
+
+
+class Node(NamedTuple):
+    """What a member knows about itself.
+
+    ``workers`` is RUNNING, SUCCEEDED or FAILED. ``serves`` is true if it hosts the rendezvous store or the workers'
+    store. ``leaving`` is true once its agent has been told to exit.
+    """
+
+    name: str
+    round_id: str
+    rank: int
+    serves: bool = False
+    workers: str = RUNNING
+    report: str = ""
+    leaving: bool = False
+
+
+class Observation(NamedTuple):
+    """What a member has found out.
+
+    ``broken``: the rendezvous says that this round has lost a node. ``newcomers``: nodes wait, and there is room.
+    ``grace_over``: a missing or silent node has had its time to come back. ``barrier_over``: this node has waited long
+    enough for the others to finish. ``call`` is taken after the record was read.
+    """
+
+    record: Record
+    broken: bool = False
+    newcomers: bool = False
+    grace_over: bool = False
+    barrier_over: bool = False
+    call: RollCall | None = None
+
+
+class Action(NamedTuple):
+    """What the driver is to do next."""
+
+    kind: str
+    record: Record = Record()
+    report: str = ""
+
+
+def decide(rules: Rules, node: Node, seen: Observation) -> Action:
+    """Return the next action of a member."""
+    action = _decide(rules, node, seen)
+    is_needed = node.serves and node.report == FINISHED
+    if node.leaving and (action.kind in (REGROUP, RESTART, STAND_DOWN) or (action.kind == WAIT and not is_needed)):
+        return Action(DEPART)
+    return action
+
+
+def _decide(rules: Rules, node: Node, seen: Observation) -> Action:
+    record = seen.record
+    if record.round_id != node.round_id:
+        return Action(RESTART)
+    if record.phase in ENDED:
+        return Action(EXIT)
+    if record.phase == INTERRUPTED:
+        return Action(STAND_DOWN if record.replace_suspect and record.suspect == node.name else RESTART)
+    if record.probed == node.rank:
+        return Action(WRITE, record._replace(probed=None))
+    if record.phase == REGROUPING:
+        return Action(WRITE, interrupted(record)) if node.leaving else Action(REGROUP)
+    if node.workers == FAILED and record.phase != SUSPECTED and not node.leaving:
+        return Action(WRITE, suspected(record, node.name))
+    if node.workers == SUCCEEDED and record.phase == RUNNING:
+        return Action(WRITE, record._replace(phase=FINISHING))
+    if not node.report and (report := _due_report(node, record)):
+        return Action(REPORT, report=report)
+    if not node.report and not seen.broken:
+        return Action(WRITE, interrupted(record)) if seen.newcomers and record.phase == RUNNING else Action(WAIT)
+    if seen.call is None:
+        return Action(CALL_ROLL)
+    if record.phase == SUSPECTED:
+        return _judge_failure(rules, seen, seen.call)
+    return _judge_round(rules, node, seen, seen.call)
+
+
+def _due_report(node: Node, record: Record) -> str:
+    if node.workers == SUCCEEDED:
+        return FINISHED
+    if node.leaving:
+        return LEFT
+    return PRESENT if record.phase == SUSPECTED else ""
+
+
+def _judge_failure(rules: Rules, seen: Observation, call: RollCall) -> Action:
+    """Decide what a failure of workers costs, once every node is accounted for."""
+    record = seen.record
+    if call.silent and not seen.grace_over:
+        return Action(WAIT)
+    may_restart = rules.has_restart_left(record, call)
+    if rules.is_worker_failure(call):
+        record = record._replace(cause=WORKER_FAILURE, streak=record.streak + 1)
+        if not may_restart:
+            return Action(WRITE, record._replace(phase=FAILED))
+        replace = rules.should_replace(record.streak, call)
+        return Action(WRITE, record._replace(phase=INTERRUPTED, restarts=record.restarts + 1, replace_suspect=replace))
+    if may_restart or call.withdrawn or rules.can_form_round(call):
+        return Action(WRITE, interrupted(record))
+    return Action(WRITE, record._replace(phase=FAILED, cause=MEMBERSHIP_CHANGE, missing=call.missing + call.silent))
+
+
+def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) -> Action:
+    """Decide whether a round in which no worker has failed is complete, goes on, or must be given up."""
+    record = seen.record
+    if rules.has_succeeded(call):
+        return Action(WRITE, record._replace(phase=SUCCEEDED))
+    if call.withdrawn:
+        return Action(WRITE, interrupted(record))
+    if record.phase == RUNNING and not node.leaving and (node.rank in call.missing or not call.missing):
+        return Action(WRITE, record._replace(phase=REGROUPING))
+    if rules.is_disturbed(call):
+        return Action(WRITE, interrupted(record)) if rules.can_form_round(call) or seen.grace_over else Action(WAIT)
+    return Action(DEPART if node.report == FINISHED and seen.barrier_over and not node.serves else WAIT)
+
+
+def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool) -> bool:
+    """Does a node that cannot reach the store exit with an error, instead of waiting for the store to come back?"""
+    return node.leaving or barrier_over or (node.workers == FAILED and restarts_left <= 0)
+
+
+def decide_in_mixed_round(workers: str, restarts_left: int, called_back: bool) -> str:
+    """Return the kind of the next action under PyTorch's rules, where every node counts its own restarts.
+
+    They hold in a round with a node of PyTorch or of an earlier release, which knows nothing of the record.
+    """
+    if workers == RUNNING:
+        return RESTART if called_back else WAIT
+    return RESTART if workers == FAILED and restarts_left > 0 else EXIT

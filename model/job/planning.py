@@ -1,0 +1,79 @@
+"""What the coordinator makes of the offers after a rendezvous. The coordinator is the node with rank 0 there.
+
+It reads all offers and the record, writes the plan's record by compare-and-set, and only then tells the nodes. A node
+starts workers only on a plan. One that gives up waiting for it reports that it has withdrawn, and joins again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
+from rallypoint.model.job.record import ACTIVE, ENDED, REGROUPING, RUNNING, Record, RollCall, interrupted
+from rallypoint.model.job.rules import Rules
+
+START = "start"  # Start new workers.
+RESUME = "resume"  # The running workers go on.
+RETRY = "retry"  # Stop any workers and join again.
+REFUSE = "refuse"  # The ``nodes`` exit with an error, and the others join again.
+EXIT = "exit"  # The job has ended.
+
+
+class Plan(NamedTuple):
+    """What the nodes are to do, and the record that says so. ``nodes`` and ``ranks`` are in the order of ranks."""
+
+    action: str
+    record: Record
+    nodes: tuple[Offer, ...] = ()
+    ranks: tuple[Ranks, ...] = ()
+
+
+def plan_round(rules: Rules, record: Record, call: RollCall | None, offers: Sequence[Offer], new_id: str) -> Plan:
+    """Plan the round of the nodes that made these offers.
+
+    ``call`` is the roll call of the recorded round, if that is still active. ``new_id`` has never been used.
+    """
+    is_new_job = bool(record.job_id) and all(offer.predecessor == record.job_id for offer in offers)
+    if record.phase in ENDED and not is_new_job:
+        return Plan(EXIT, record)
+    if record.phase in ACTIVE and call is not None and rules.has_succeeded(call) and not is_new_job:
+        return Plan(EXIT, record._replace(phase=SUCCEEDED))
+    if record.phase == REGROUPING and call is not None and _are_all_back(record, call, offers):
+        ordered = tuple(sorted(offers, key=lambda offer: offer.last_rank or 0))
+        return Plan(RESUME, record._replace(phase=RUNNING), ordered, rules.assign_ranks(ordered))
+    if record.phase == REGROUPING:
+        return Plan(RETRY, interrupted(record))
+    if any(offer.workers_running for offer in offers) or is_attended(record, call):
+        return Plan(RETRY, record)
+    # If the store has lost the record, the nodes remember it.
+    last = max((record, *(offer.known for offer in offers)), key=lambda known: (known.round, known.restarts))
+    if (conflict := find_rank_conflict(offers)) is not None:
+        return Plan(REFUSE, record, _refused(conflict, offers, last))
+    if is_new_job:
+        last = Record(round=last.round)
+    opened = Record(
+        last.job_id or new_id, new_id, last.round + 1, RUNNING, last.restarts, suspect=last.suspect, streak=last.streak
+    )
+    ordered = rules.order_nodes(offers, last.round_id)
+    return Plan(START, opened, ordered, rules.assign_ranks(ordered))
+
+
+def is_attended(record: Record, call: RollCall | None) -> bool:
+    """Is a node still at work in the recorded round? Then it is for that node to end the round."""
+    if record.phase not in ACTIVE or call is None:
+        return False
+    return len(call.finished) + len(call.withdrawn) + len(call.missing) < len(call.members)
+
+
+def _are_all_back(record: Record, call: RollCall, offers: Sequence[Offer]) -> bool:
+    still_running = all(offer.workers_running and offer.known.round_id == record.round_id for offer in offers)
+    return still_running and len(offers) == len(call.members)
+
+
+def _refused(conflict: tuple[Offer, Offer], offers: Sequence[Offer], last: Record) -> tuple[Offer, ...]:
+    """A job that has not started yet fails as a whole. A running job only turns the newcomers away."""
+    if all(offer.last_rank is None for offer in offers):
+        return tuple(offers)
+    return tuple(offer for offer in conflict if offer.known.round_id != last.round_id)

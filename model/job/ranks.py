@@ -1,0 +1,90 @@
+"""Which node gets which rank, and which ranks its workers get."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rallypoint.model.job.record import Member, Record
+
+
+class Offer(NamedTuple):
+    """What a node tells the coordinator of a new round about itself.
+
+    ``node_rank`` is the rank that the user asked for. ``known`` is the record as the node last saw it in a round of its
+    own, and ``last_rank`` its rank there. ``workers_running`` is true if the workers of that round still run.
+    ``predecessor`` is the id of a job that was already over when the node started.
+    """
+
+    member: Member
+    role: str = "default"
+    workers: int = 1
+    hosts_store: bool = False
+    node_rank: int | None = None
+    known: Record = Record()
+    last_rank: int | None = None
+    workers_running: bool = False
+    predecessor: str = ""
+
+
+class Ranks(NamedTuple):
+    """The ranks of one node. Its workers count up from ``first_rank`` and ``first_role_rank``."""
+
+    group_rank: int
+    group_world_size: int
+    first_rank: int
+    world_size: int
+    first_role_rank: int
+    role_world_size: int
+
+
+def natural_key(name: str) -> list[tuple[int, str]]:
+    """Return a sort key that puts gpu2 before gpu10."""
+    parts = re.split("([0-9]+)", name)
+    return [(int(part), "") if index % 2 else (0, part) for index, part in enumerate(parts)]
+
+
+def order_nodes(offers: Sequence[Offer], last_round_id: str) -> tuple[Offer, ...]:
+    """Return the offers in the order of their new ranks.
+
+    A node gets the rank that the user asked for, or else the one that it had in the last round. The others fill the
+    vacant ranks and then follow, the store's host first and the rest in natural order. Gaps are closed at the end.
+    """
+    ordered = sorted(offers, key=lambda offer: (not offer.hosts_store, natural_key(offer.member.label)))
+    claims = [(offer.node_rank, offer) for offer in ordered]
+    claims += [(offer.last_rank, offer) for offer in ordered if offer.known.round_id == last_round_id]
+    places: dict[int, Offer] = {}
+    unplaced = {offer.member.node: offer for offer in ordered}
+    for rank, offer in claims:
+        if rank is not None and rank not in places and offer.member.node in unplaced:
+            places[rank] = unplaced.pop(offer.member.node)
+    vacant = (rank for rank in itertools.count() if rank not in places)
+    for offer in unplaced.values():
+        places[next(vacant)] = offer
+    return tuple(places[rank] for rank in sorted(places))
+
+
+def assign_ranks(ordered: Sequence[Offer]) -> tuple[Ranks, ...]:
+    """Number the workers of these nodes without gaps, over the whole job and within each role."""
+    role_sizes: Counter[str] = Counter()
+    for offer in ordered:
+        role_sizes[offer.role] += offer.workers
+    taken: Counter[str] = Counter()
+    ranks = []
+    for rank, offer in enumerate(ordered):
+        role = offer.role
+        ranks.append(Ranks(rank, len(ordered), taken.total(), role_sizes.total(), taken[role], role_sizes[role]))
+        taken[role] += offer.workers
+    return tuple(ranks)
+
+
+def find_rank_conflict(offers: Sequence[Offer]) -> tuple[Offer, Offer] | None:
+    """Return two nodes that ask for the same rank, if there are any."""
+    claimed: dict[int, Offer] = {}
+    for offer in offers:
+        if offer.node_rank is not None and (first := claimed.setdefault(offer.node_rank, offer)) is not offer:
+            return first, offer
+    return None

@@ -1,0 +1,64 @@
+"""The parameters of a job, and the rules that its guarantees rest on.
+
+Each rule is a method, so that a variant can replace it alone and show which property depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rallypoint.model.job import FAILED, check_bounds
+from rallypoint.model.job.ranks import Offer, Ranks, assign_ranks, order_nodes
+from rallypoint.model.job.record import ENDED, NOT_STARTED, STORE_HOST_LEFT, Record, RollCall
+
+FAILURES_BEFORE_REPLACEMENT = 2
+
+
+@dataclass(frozen=True)
+class Rules:
+    """The rules of a job that runs on ``min_nodes`` to ``max_nodes`` nodes."""
+
+    min_nodes: int
+    max_nodes: int
+
+    def __post_init__(self) -> None:
+        check_bounds(self.min_nodes, self.max_nodes)
+
+    def order_nodes(self, offers: Sequence[Offer], last_round_id: str) -> tuple[Offer, ...]:
+        """Nodes keep their ranks from round to round, as far as the ranks can stay dense."""
+        return order_nodes(offers, last_round_id)
+
+    def assign_ranks(self, ordered: Sequence[Offer]) -> tuple[Ranks, ...]:
+        """The workers' ranks come from the offers of all nodes. Nothing is assumed about another node."""
+        return assign_ranks(ordered)
+
+    def is_worker_failure(self, call: RollCall) -> bool:
+        """Failed workers cost a restart only if every node of the round was still there after the failure."""
+        return not (call.missing or call.withdrawn or call.silent)
+
+    def has_restart_left(self, record: Record, call: RollCall) -> bool:
+        """The job has one restart count. The limit is the ``--max-restarts`` of the node whose workers failed first."""
+        return any(record.restarts < member.max_restarts for member in call.members if member.node == record.suspect)
+
+    def can_form_round(self, call: RollCall) -> bool:
+        """Healthy workers are stopped for a missing node only if enough nodes remain to go on without it."""
+        return call.available >= self.min_nodes
+
+    def should_replace(self, streak: int, call: RollCall) -> bool:
+        """A node whose workers keep failing first gives its place to a standby."""
+        return streak >= FAILURES_BEFORE_REPLACEMENT and call.available > self.max_nodes
+
+    def is_disturbed(self, call: RollCall) -> bool:
+        """A round misses only the nodes that have not finished."""
+        return bool(call.missing)
+
+    def has_succeeded(self, call: RollCall) -> bool:
+        """A job has succeeded when every node of one round has finished."""
+        return len(call.finished) == len(call.members)
+
+    def store_host_leaves(self, record: Record) -> Record:
+        """The node that hosts the store ends the job for all before it takes the store away."""
+        if record.phase in (NOT_STARTED, *ENDED):
+            return record
+        return record._replace(phase=FAILED, cause=STORE_HOST_LEFT)
