@@ -12,16 +12,18 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import asdict
 from typing import Any, TypeVar
 
 from rallypoint.impl.core.handler import Handler, failure_recorded
+from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
 from rallypoint.impl.core.retry import answered
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
-from rallypoint.impl.etcd_options import OPTIONS, TTLS, rendezvous_parameters, settings_of
+from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rendezvous_parameters
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_access import access_of, is_open
+from rallypoint.impl.transport.etcd_access import access_to, check_password, is_open
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
@@ -74,15 +76,13 @@ def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool
     """
     params = rendezvous_parameters(params) if isinstance(params, str) else params
     with failure_recorded(params, "create_rdzv_handler"):
-        rendezvous = _run_of(params, EtcdRendezvous, EtcdHttp, TTLS)
-        return EtcdRendezvousHandler(rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store)
+        return _v2_handler(params, parse_etcd_options(params.config), agent_store)
 
 
 def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = False) -> Etcd3RendezvousHandler:
     """As ``create_rdzv_handler``, over etcd's v3 API: with a protocol of its own, which only its like understand."""
     with failure_recorded(params, "create_etcd3_handler"):
-        rendezvous = _run_of(params, Etcd3Rendezvous, Etcd3Http, ("keep_alive_ttl", "closed_ttl"))
-        return Etcd3RendezvousHandler(rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store)
+        return _v3_handler(params, parse_etcd_options(params.config), agent_store)
 
 
 def create_handler(
@@ -94,25 +94,44 @@ def create_handler(
     And where there is v2, workers of PyTorch's own class may be in the run, which know nothing else.
     """
     with failure_recorded(params, "create_handler"):
-        settings = settings_of(params.config)
-        http, prefix = _connected(params, settings["protocol"], EtcdHttp), settings["etcd_prefix"]
+        options = parse_etcd_options(params.config)
+        http, prefix = _connect(params, options, EtcdHttp), options.etcd_prefix
         with rendezvous_errors("cannot use etcd"), contextlib.closing(http):
-            deadline = time.monotonic() + min(REQUEST_TIMEOUT_S, settings["timeout"])
+            deadline = time.monotonic() + min(REQUEST_TIMEOUT_S, options.timeout)
             offered = answered(lambda: http.offered(prefix, deadline), deadline)
             if offered and is_open(http, prefix, deadline):
                 logger.warning(OPEN, params.run_id, http.endpoint)
-    return (create_rdzv_handler if offered else create_etcd3_handler)(params, agent_store=agent_store)
+        return (_v2_handler if offered else _v3_handler)(params, options, agent_store)
 
 
-def _connected(params: RendezvousParameters, protocol: str, api: Callable[..., _Http]) -> _Http:
-    access = access_of(params, protocol)
+def _v2_handler(params: RendezvousParameters, options: Options, agent_store: bool) -> EtcdRendezvousHandler:
+    http = _connect(params, options, EtcdHttp)
+    with rendezvous_errors("cannot use etcd"):
+        check_password(http, options.etcd_prefix)
+    rendezvous = _rendezvous(EtcdRendezvous, http, params, options, TTLS)
+    return EtcdRendezvousHandler(
+        rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store, options=options
+    )
+
+
+def _v3_handler(params: RendezvousParameters, options: Options, agent_store: bool) -> Etcd3RendezvousHandler:
+    http = _connect(params, options, Etcd3Http)
+    rendezvous = _rendezvous(Etcd3Rendezvous, http, params, options, ("keep_alive_ttl", "closed_ttl"))
+    return Etcd3RendezvousHandler(
+        rendezvous, params.local_addr, backend=params.backend, agent_store=agent_store, options=options
+    )
+
+
+def _connect(params: RendezvousParameters, options: Options, api: Callable[..., _Http]) -> _Http:
+    access = access_to(params.endpoint, options.protocol, asdict(options))
     with rendezvous_errors("cannot use etcd"):
         # Endpoints that hang, or whose machines are off, leave time for the last one.
         return api(access, attempt_timeout=REQUEST_TIMEOUT_S / (len(access.endpoints) + 1))
 
 
-def _run_of(params: RendezvousParameters, kind: Callable[..., _Run], api: type, ttls: Iterable[str]) -> _Run:
-    settings = settings_of(params.config)
-    place = _connected(params, settings["protocol"], api), settings["etcd_prefix"], params.run_id
-    times = settings["timeout"], settings["last_call_timeout"]
-    return kind(*place, params.min_nodes, params.max_nodes, *times, ttls={name: settings[name] for name in ttls})
+def _rendezvous(
+    kind: Callable[..., _Run], http: object, params: RendezvousParameters, options: Options, ttls: Iterable[str]
+) -> _Run:
+    run = options.etcd_prefix, params.run_id, params.min_nodes, params.max_nodes
+    times = options.timeout, options.last_call_timeout
+    return kind(http, *run, *times, ttls={name: getattr(options, name) for name in ttls})

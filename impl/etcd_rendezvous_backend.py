@@ -77,14 +77,18 @@ class EtcdRendezvousBackend(RendezvousBackend):
             raise ValueError("The run id must be a non-empty string.")
         self._http = client if isinstance(client, EtcdHttp) else EtcdHttp.of_client(client)
         self._timeout = self._http.read_timeout
-        self._key = checked_key(joined_key(key_prefix or "", key_segment(run_id)))
+        self.key = checked_key(joined_key(key_prefix or "", key_segment(run_id)))
         self._ttl = ttl if ttl and ttl > 0 else self._DEFAULT_TTL
-        self._before_creation: Callable[[int, float], None] | None = None
+        self.before_creation: Callable[[int, float], None] | None = None
 
     @property
     def name(self) -> str:
         """ "etcd-v2"."""
         return "etcd-v2"
+
+    def limit_timeout(self, seconds: float) -> None:
+        """Let no later call take longer than this."""
+        self._timeout = min(seconds, self._timeout)
 
     def get_state(self) -> Current | None:
         """The state and its token; None if there is none. Raises RendezvousConnectionError, RendezvousStateError."""
@@ -108,28 +112,28 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
     def _vacancy(self, deadline: float) -> tuple[int, int] | None:
         """The absence of a state, as ``write_once`` takes it; None: there is one."""
-        before = insist(self._http, "GET", self._key, {}, deadline).reply
+        before = insist(self._http, "GET", self.key, {}, deadline).reply
         if not is_absent(before):
             return None
-        if self._before_creation is not None:
-            self._before_creation(before.index, deadline)
+        if self.before_creation is not None:
+            self.before_creation(before.index, deadline)
         return 0, before.index
 
     def _write(self, state: bytes, was: tuple[int, int], deadline: float) -> Answer | Refusal:
         params = {"value": _encoded(state), "ttl": str(self._ttl)}
-        reply = write_once(self._http, self._key, params, was, deadline)
+        reply = write_once(self._http, self.key, params, was, deadline)
         if isinstance(reply, Refusal) and reply.code == TOO_LARGE:
             raise RendezvousStateError(f"The state of {len(state)} bytes is too large for etcd (10 MB as base64).")
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
-            raise RendezvousStateError(f"etcd refuses the key {self._key}: {reply.cause}")
+            raise RendezvousStateError(f"etcd refuses the key {self.key}: {reply.cause}")
         return reply
 
     def _read(self, deadline: float) -> Current | None:
-        reply = insist(self._http, "GET", self._key, {}, deadline).reply
+        reply = insist(self._http, "GET", self.key, {}, deadline).reply
         if is_absent(reply):
             return None
         if isinstance(reply, Refusal) or reply.node.value is None:
-            raise RendezvousStateError(f"The key {self._key} cannot hold a state: a directory is in its place.")
+            raise RendezvousStateError(f"The key {self.key} cannot hold a state: a directory is in its place.")
         return _decoded(reply.node.value), reply.node.modified
 
     def _deadline(self) -> float:
@@ -160,10 +164,10 @@ def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend,
         raise ValueError(f"The ttl must be a positive integer, and at most {LONGEST} s.")
     backend = EtcdRendezvousBackend(http, params.run_id, STATE_PREFIX, ttl)
     store = EtcdStore(http, STORE_PREFIX)
-    backend._before_creation = _sweeper(KeyValue(http, STORE_PREFIX), params.run_id)
+    backend.before_creation = _sweeper(KeyValue(http, STORE_PREFIX), params.run_id)
     with _rendezvous_errors():
         try:
-            http.check(backend._key, backend._deadline())
+            http.check(backend.key, time.monotonic() + http.read_timeout)
         except EtcdUnavailable as error:  # in upstream's words
             message = "The connection to etcd has failed. See inner exception for details."
             raise RendezvousConnectionError(message) from error

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 Text: TypeAlias = str | bytes | bytearray
 
-LOOK = 5.0  # seconds between two questions whether a wait is in vain
+LOOK = 1.0  # seconds between two questions whether a wait is in vain
 GRACE = 0.5  # seconds that a request may take even if the store's timeout is shorter
 INT64 = 1 << 63
 

@@ -6,113 +6,125 @@ creator that it returns. So nothing heavy is imported before a creator is called
 
 from __future__ import annotations
 
-import importlib
+import logging
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
+    from rallypoint.impl.core.handler import AnyHandler
     from torch.distributed.elastic.rendezvous.api import RendezvousHandler, RendezvousParameters
 
     Creator: TypeAlias = Callable[[RendezvousParameters], RendezvousHandler]
 
-# What PyTorch's dynamic handler reads, and what its backends read.
-HANDLER_OPTIONS = frozenset(
-    {
-        "join_timeout",
-        "last_call_timeout",
-        "close_timeout",
-        "heartbeat_timeout",
-        "keep_alive_interval",
-        "keep_alive_max_attempt",
-        "cas_backoff_max_seconds",
-    }
-)
-BACKEND_OPTIONS = frozenset(
-    {
-        "read_timeout",
-        "protocol",
-        "ssl_cert",
-        "cert",
-        "ssl_cert_key",
-        "key",
-        "ca_cert",
-        "cacert",
-        "username",
-        "password",
-        "password_file",
-        "ttl",
-    }
-)
-C10D_OPTIONS = frozenset({"read_timeout", "is_host", "store_type"})
-# The names that torchrun itself and the documentation use, and those that the handler reads (defect B-J).
-OTHER_NAMES = {"timeout": "join_timeout", "heartbeat": "heartbeat_timeout"}
+    class HandlerFactory(Protocol):
+        def __call__(self, params: RendezvousParameters, /, *, agent_store: bool) -> AnyHandler: ...
+
+
+logger = logging.getLogger(__name__)
 
 
 def rallypoint() -> Creator:
-    """``--rdzv-backend=rallypoint``: our handler, on etcd's v2 API where the server offers it, and on v3 elsewhere."""
-    return _creator("etcd", "create_handler", with_own_id)
+    """``--rdzv-backend=rallypoint``: etcd's v2 API where the server offers it, and its v3 API elsewhere."""
 
+    def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.etcd_rendezvous import create_handler
 
-def rallypoint_etcd() -> Creator:
-    """``--rdzv-backend=rallypoint-etcd``: our handler on etcd's v2 API."""
-    return _creator("etcd", "create_rdzv_handler", with_own_id)
-
-
-def rallypoint_etcd3() -> Creator:
-    """``--rdzv-backend=rallypoint-etcd3``: our handler on etcd's v3 API."""
-    return _creator("etcd", "create_etcd3_handler", with_own_id)
-
-
-def rallypoint_c10d() -> Creator:
-    """``--rdzv-backend=rallypoint-c10d``: our handler on c10d's TCPStore; no etcd is needed."""
-    return _creator("dynamic", "create_c10d_handler", _for_c10d)
-
-
-def rallypoint_etcd_v2() -> Creator:
-    """``--rdzv-backend=rallypoint-etcd-v2``: the same handler on the keys of PyTorch's ``etcd-v2``."""
-    return _creator("dynamic", "create_etcd_v2_handler", lambda one: with_known_options(with_own_id(one)))
-
-
-def _creator(module: str, name: str, prepared: Callable[[RendezvousParameters], RendezvousParameters]) -> Creator:
-    """The agent serves the workers' store, unless torch's own switch says that the workers do."""
-
-    def create(params: RendezvousParameters) -> Any:
-        make = getattr(importlib.import_module(f"rallypoint.impl.{module}_rendezvous"), name)
-        return make(prepared(params), agent_store=os.environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE") != "1")
+        return _create(create_handler, with_own_id(params))
 
     return create
 
 
-def _for_c10d(params: RendezvousParameters) -> RendezvousParameters:
-    """A job of several nodes needs no id here: the endpoint is its own."""
-    return with_known_options(with_own_id(params) if params.max_nodes == 1 else params, C10D_OPTIONS)
+def rallypoint_etcd() -> Creator:
+    """``--rdzv-backend=rallypoint-etcd``: the protocol of PyTorch's ``etcd``, on etcd's v2 API."""
+
+    def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
+
+        return _create(create_rdzv_handler, with_own_id(params))
+
+    return create
+
+
+def rallypoint_etcd3() -> Creator:
+    """``--rdzv-backend=rallypoint-etcd3``: our protocol on etcd's v3 API."""
+
+    def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
+
+        return _create(create_etcd3_handler, with_own_id(params))
+
+    return create
+
+
+def rallypoint_c10d() -> Creator:
+    """``--rdzv-backend=rallypoint-c10d``: the protocol of PyTorch's ``c10d``, on a TCPStore that one node hosts."""
+
+    def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
+
+        return _create(create_c10d_handler, with_own_id(params) if params.max_nodes == 1 else _with_endpoint(params))
+
+    return create
+
+
+def rallypoint_etcd_v2() -> Creator:
+    """``--rdzv-backend=rallypoint-etcd-v2``: the protocol of PyTorch's ``etcd-v2``, on etcd's v2 API."""
+
+    def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
+
+        return _create(create_etcd_v2_handler, with_own_id(params))
+
+    return create
+
+
+def _create(factory: HandlerFactory, params: RendezvousParameters) -> RendezvousHandler:
+    """Create the handler, and have PyTorch's launcher pair it with our agent."""
+    from rallypoint.impl.agent.elastic_agent import install_agent
+    from rallypoint.impl.agent.launch import successor_run_id
+    from rallypoint.impl.agent.launch_line import read_launch_line
+    from rallypoint.impl.core.options import ANY_PORT, normalize_config
+
+    config, line = normalize_config(params.config), read_launch_line()
+    if "rank" not in config and params.max_nodes > 1:
+        config.setdefault("node_rank", line.node_rank)
+    if line.master_port is not None and not params.endpoint.endswith(f":{line.master_port}"):
+        config.setdefault("ports", (line.master_port, *ANY_PORT))
+    agent_store = os.environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE") != "1"
+    handler = factory(_changed(params, params.run_id, config), agent_store=agent_store)
+    if run_id := successor_run_id(handler):
+        handler.rendezvous.leave()
+        handler = factory(_changed(params, run_id, config), agent_store=agent_store)
+        handler.run_id = params.run_id
+    install_agent()
+    return handler
+
+
+def _with_endpoint(params: RendezvousParameters) -> RendezvousParameters:
+    """Without ``--rdzv-endpoint``, put the store where ``static`` has it: on rank 0, at the master's address."""
+    from rallypoint.impl.agent.launch_line import read_launch_line
+
+    if params.endpoint:
+        return params
+    line = read_launch_line()
+    if not line.master:
+        logger.warning("only nodes on this machine can join: give --rdzv-endpoint or --master-addr for the others")
+        return params
+    is_host = None if line.node_rank is None else line.node_rank == 0
+    params = _changed(params, params.run_id, {"is_host": is_host, **params.config})
+    params.endpoint = line.master
+    return params
 
 
 def with_own_id(params: RendezvousParameters) -> RendezvousParameters:
-    """The parameters; a job of one node that was given no id gets one of its own (R05).
+    """Return the parameters with a unique run id, if they are for a job of one node that was given none.
 
-    Raises ValueError for one of several nodes: all jobs without an id would meet.
+    Raises ValueError for a job of several nodes without an id, because all such jobs would join each other.
     """
-    from rallypoint.impl.etcd_options import own_run_id
+    from rallypoint.impl.core.options import own_run_id
 
     return _changed(params, own_run_id(params.run_id, params.max_nodes), params.config)
-
-
-def with_known_options(
-    params: RendezvousParameters, of_backend: frozenset[str] = BACKEND_OPTIONS
-) -> RendezvousParameters:
-    """The parameters under the names that our handler reads. Raises ValueError for an option nobody reads."""
-    known = HANDLER_OPTIONS | of_backend
-    unknown = sorted(set(params.config) - known - set(OTHER_NAMES))
-    if unknown:
-        names = ", ".join(sorted(known | set(OTHER_NAMES)))
-        raise ValueError(f"unknown rendezvous option {', '.join(unknown)}; the known ones are {names}")
-    config = {name: value for name, value in params.config.items() if name in known and value is not None}
-    for name, meaning in OTHER_NAMES.items():
-        if name in params.config:
-            config.setdefault(meaning, params.config[name])
-    return _changed(params, params.run_id, config)
 
 
 def _changed(params: RendezvousParameters, run_id: str, config: dict[str, Any]) -> RendezvousParameters:

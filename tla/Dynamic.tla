@@ -257,7 +257,7 @@ StartClosing(x, outcome) ==
 MayFinish(x, d) == d.closed /\ d.outcome # "failed" /\ d.round = x.version /\ x.id \in Inside(d)
 
 \* num_nodes_waiting: more than 0 tells the agent to meet again.
-Standing(x, v) ==
+MembershipStatus(x, v) ==
     LET d == v.document
     IN  IF d.outcome = "failed" \/ x.then = "wait" THEN 1
         ELSE IF x.pc = "closed" \/ MayFinish(x, d) THEN 0
@@ -281,7 +281,7 @@ Ended == {"closed", "overruled", "timed_out", "mismatch", "failed", "crashed"}
 Runs(i) == w[i].pc \notin Ended /\ w[i].id \notin store.silent
 Reaches(i) == Runs(i) /\ store.away = ""
 FullView(x) == View(store.document, store.silent \ {x.id})
-Told(x) == Standing(x, FullView(x)) > 0
+Told(x) == MembershipStatus(x, FullView(x)) > 0
 Silenced(id) == [store EXCEPT !.silent = (@ \cup {id}) \cap store.document.beating]
 
 Remember(s) ==

@@ -96,7 +96,7 @@ MixedReenter(x) == IF IsPlain(x.id) THEN [Begun(x.id, "exit") EXCEPT !.address =
 MixedStartClosing(x, outcome) == IF IsPlain(x.id) THEN Begun(x.id, "close") ELSE Ours!StartClosing(x, outcome)
 
 \* Only who waits calls a member back to meet again, room or not.
-MixedStanding(x, v) == IF IsPlain(x.id) THEN Cardinality(Sanitized(x, v).waiting) ELSE Ours!Standing(x, v)
+MixedStanding(x, v) == IF IsPlain(x.id) THEN Cardinality(Sanitized(x, v).waiting) ELSE Ours!MembershipStatus(x, v)
 
 MixedUpkeep(x, v) ==
     IF ~IsPlain(x.id) THEN Ours!Upkeep(x, v)

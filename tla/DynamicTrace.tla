@@ -55,7 +55,7 @@ Wrong(e) ==
     IN  CASE e.kind \in {"meet", "lost"} -> Unless(x.pc \in Lines /\ Want(x).what = e.ask.what /\ Want(x) = e.ask, "request")
           [] e.kind \in {"tend", "sent"} -> Unless(IsOwed(x, e.ask), "upkeep")
           [] e.kind = "look" -> Unless(e.ask.what = "await", "request")
-          [] e.kind = "told" -> Unless(Standing(Noticed(e), e.view) = e.waiting, "number of waiting nodes")
+          [] e.kind = "told" -> Unless(MembershipStatus(Noticed(e), e.view) = e.waiting, "number of waiting nodes")
           [] e.kind = "attempt" -> Unless(e.worker \in {Reenter(x), Deadline(Fresh(x.id))}, "start")
           [] e.kind = "met" ->
                  IF x.pc # "member" THEN {"return before the end"}

@@ -367,7 +367,7 @@ Stale(x) ==
 HasRoom(x) == store.doc.size < MaxOf(x)
 
 \* What num_nodes_waiting() answers to member x.
-Standing(x) == IF Stale(x) THEN 1 ELSE IF store.doc.status = "final" /\ HasRoom(x) THEN Waiting(store.doc) ELSE 0
+MembershipStatus(x) == IF Stale(x) THEN 1 ELSE IF store.doc.status = "final" /\ HasRoom(x) THEN Waiting(store.doc) ELSE 0
 
 -----------------------------------------------------------------------------
 (* Steps (model/etcd/system.py) *)
@@ -745,7 +745,7 @@ FinalAllConfirmed ==
                   IN  key \in store.keys => key \in store.ready
 
 OneLiveVersion ==
-    \A i, j \in Members : w[i].version < w[j].version => Standing(w[i]) > 0
+    \A i, j \in Members : w[i].version < w[j].version => MembershipStatus(w[i]) > 0
 
 VersionNeverReused == ~hist.reused
 
@@ -765,13 +765,13 @@ CountMatchesWaiters ==
                                           w[i].pc = "monitor" /\ w[i].lease \in store.keys \cup {None}})
         IN  Waiting(store.doc) \in announced .. (IF live > leased THEN live ELSE leased)
 
-\* To whom the promises about Standing are made.
+\* To whom the promises about MembershipStatus are made.
 Promised == Members
 
 \* A member that is told of waiting workers has room for one, or its version is over anyway.
 ToldIfRoom ==
     \A i \in Promised :
-        Standing(w[i]) > 0 /\ store.doc.status = "final" /\ store.doc.version = w[i].version
+        MembershipStatus(w[i]) > 0 /\ store.doc.status = "final" /\ store.doc.version = w[i].version
         /\ Elements(store.doc.keeps) \subseteq store.keys => store.doc.size < MaxOf(w[i])
 
 RECURSIVE Attempts(_)
@@ -795,7 +795,7 @@ OnlyMembersDecide ==
           w[i].pc = "close" /\ w[i].outcome # "" /\ w[i].seen.status = "final" => w[i].seen.version = w[i].version
 
 \* Nobody works on for a job that has failed.
-FailureIsTold == store.doc.outcome = "failed" => \A i \in Promised : Standing(w[i]) > 0
+FailureIsTold == store.doc.outcome = "failed" => \A i \in Promised : MembershipStatus(w[i]) > 0
 
 -----------------------------------------------------------------------------
 (* What must come to pass (spec/etcd.py).      Time passes only while nobody has anything to do: a last call and a   *)
@@ -820,7 +820,7 @@ KeepsDocument(x) ==
 RunOut == Quiet /\ (\A i \in Slots : ~KeepsDocument(w[i])) /\ DocumentExpires /\ UNCHANGED left
 
 \* fair.steps; of the agent, which calls next_rendezvous again.
-MeetAgain(i) == w[i].pc = "member" /\ Standing(w[i]) > 0 /\ MeetsAgain(i) /\ UNCHANGED left
+MeetAgain(i) == w[i].pc = "member" /\ MembershipStatus(w[i]) > 0 /\ MeetsAgain(i) /\ UNCHANGED left
 
 Calm(i) == Progress(i) \/ LastCallEnds(i) \/ OthersHaveStayed(i)
 
@@ -841,7 +841,7 @@ Trying(x) == x.pc \notin Ended \cup {"withdraw", "close_read", "close", "close_c
 Live(x) == Trying(x) \/ x.pc = "member"
 
 \* Tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long.
-Present(x) == Trying(x) \/ (x.pc = "member" /\ Standing(x) = 0)
+Present(x) == Trying(x) \/ (x.pc = "member" /\ MembershipStatus(x) = 0)
 
 \* Somebody tries to meet, and enough are present.
 EnoughTry ==
@@ -859,7 +859,7 @@ EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 SomebodyUntold ==
     /\ ~IsClosed
     /\ \E i \in Members :
-          /\ Standing(w[i]) = 0
+          /\ MembershipStatus(w[i]) = 0
           /\ \/ w[i].version < hist.published /\ w[i].version # store.doc.version
              \/ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
 

@@ -217,7 +217,7 @@ Upkeep(x) ==
 Stale == 1
 
 \* What num_nodes_waiting() answers to member x.
-Standing(x) ==
+MembershipStatus(x) ==
     LET d == store.doc
     IN  IF store.closed # None /\ store.closed[2] = "failed" THEN 1
         ELSE IF x.pc = "closed" \/ MayFinish(x) THEN 0
@@ -458,7 +458,7 @@ FinalAllConfirmed == left.lost_leases = LostLeases => ~hist.unconfirmed
 FinalStays ==
     store.doc.status \in {"joinable", "frozen"} => \A i \in Members : w[i].version # Number(store.doc)
 
-OneLiveVersion == \A i, j \in Members : w[i].version < w[j].version => Standing(w[i]) > 0
+OneLiveVersion == \A i, j \in Members : w[i].version < w[j].version => MembershipStatus(w[i]) > 0
 
 VersionNeverReused == ~hist.reused
 
@@ -487,7 +487,7 @@ OnlyMembersDecide ==
 FailureIsTold ==
     /\ store.closed # None /\ left.expiries = Expiries /\ left.lost_runs = LostRuns
     /\ \E i \in Slots : w[i].pc = "closed" /\ w[i].outcome = "failed"
-    => \A i \in Members \cup {k \in Slots : w[k].pc = "closed" /\ w[k].version # 0} : Standing(w[i]) > 0
+    => \A i \in Members \cup {k \in Slots : w[k].pc = "closed" /\ w[k].version # 0} : MembershipStatus(w[i]) > 0
 
 -----------------------------------------------------------------------------
 (* What must come to pass, as in Rendezvous.tla.  Time passes only while nobody has anything to do; a member that is told *)
@@ -511,7 +511,7 @@ RunOut ==
     /\ \E lease \in store.leases : IsMark(lease) /\ Ends(lease)
     /\ UNCHANGED left
 
-MeetAgain(i) == w[i].pc = "member" /\ Standing(w[i]) > 0 /\ MeetsAgain(i) /\ UNCHANGED left
+MeetAgain(i) == w[i].pc = "member" /\ MembershipStatus(w[i]) > 0 /\ MeetsAgain(i) /\ UNCHANGED left
 
 Calm(i) == Progress(i) \/ LastCallEnds(i) \/ OthersHaveStayed(i)
 
@@ -532,7 +532,7 @@ Trying(x) == x.pc \notin Ended /\ (x.pc \in Between => x.then = "grant")
 Live(x) == Trying(x) \/ x.pc = "member"
 
 \* Tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long.
-Present(x) == Trying(x) \/ (x.pc = "member" /\ Standing(x) = 0)
+Present(x) == Trying(x) \/ (x.pc = "member" /\ MembershipStatus(x) = 0)
 
 EnoughTry ==
     /\ ~IsClosed
@@ -548,7 +548,7 @@ EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 SomebodyUntold ==
     /\ ~IsClosed
     /\ \E i \in Members :
-          /\ Standing(w[i]) = 0
+          /\ MembershipStatus(w[i]) = 0
           /\ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
 
 EventuallyTold == SomebodyUntold ~> ~SomebodyUntold

@@ -19,6 +19,7 @@ from rallypoint.model.errors import Unavailable
 
 logger = logging.getLogger(__name__)
 
+LAST_CALL_POLL_S = 0.25
 EXPIRY_LAG_S = 1.0  # seconds by which etcd may be late to remove a key whose TTL has run out
 WITHDRAWAL_GRACE_S = 2.0  # seconds after the deadline for giving up the lease
 
@@ -87,6 +88,8 @@ class ProtocolDriver(Generic[R, W]):
     """
 
     agent_store: WorkerStore | None = None
+    is_everyone_here: Callable[[int], bool] | None = None
+    """Cuts the last call short: see ``JoinPolicy``."""
 
     def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
         self.worker = self._nobody = nobody
@@ -122,7 +125,9 @@ class ProtocolDriver(Generic[R, W]):
             if machine.owns_last_call(self.rules, worker):
                 if last_call_ends is None or last_call_ends[0] != worker.version:
                     last_call_ends = (worker.version, worker.pc, now + last_call)
-                if now >= last_call_ends[2]:
+                if self.is_everyone_here is not None and (joined := self._count_joined(worker)):
+                    until = now if self.is_everyone_here(joined) else min(until, now + LAST_CALL_POLL_S)
+                if now >= min(until, last_call_ends[2]):
                     worker = self._moved(machine.last_call_over(worker), on_step)
                     continue
                 until = min(until, last_call_ends[2])
@@ -177,6 +182,10 @@ class ProtocolDriver(Generic[R, W]):
     def reason(self, worker: W) -> str:
         """What it waits for, or why it has ended."""
         return self.machine.reason(self.rules, worker)
+
+    def _count_joined(self, worker: W) -> int:
+        """Return how many nodes are in during the last call, or 0 if the protocol knows by itself whom to expect."""
+        return 0
 
     def _longest_lease(self) -> float:
         """Seconds for which etcd keeps the lease of a participant that has died."""

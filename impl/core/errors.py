@@ -1,14 +1,8 @@
-"""How the end of a job passes between agents: what one says when it ends, and how others end by it.
-
-May live here: what torch's launcher and its agent make of exceptions. Must not live here: whose word counts
-(``model/etcd/worker.py``), or how it is passed on (``run.py``).
-"""
+"""The errors that end a node's wait: for a round, or for a key in the store of its round."""
 
 from __future__ import annotations
 
 import contextlib
-import sys
-import traceback
 import weakref
 from collections.abc import Callable
 
@@ -17,22 +11,18 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousError
 
 
-class JobSucceededError(RendezvousClosedError, SystemExit):
-    """The job has succeeded, so it does not need this node, whose process ends with exit code 0."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__(message)
-        self.code = 0
+class JobSucceededError(RendezvousClosedError):
+    """A job has succeeded under this run id. Only an agent can tell whether this node belonged to it."""
 
 
 class SupersededError(Exception):
-    """The version ended before its members had the address of rank 0."""
+    """The round ended before its members had the address of rank 0."""
 
 
 class AbortCheck:
-    """What a store asks while it waits for a key: will nobody write it any more? False if that is not known.
+    """Tells a store that waits for a key whether nobody will write it any more. In doubt, the answer is no.
 
-    The method that answers is held weakly, so that who keeps the store does not stay in the run.
+    The method that answers is held weakly, so that a program that keeps the store does not stay in the run.
     """
 
     def __init__(self, method: Callable[[], bool] | None = None) -> None:
@@ -45,16 +35,12 @@ class AbortCheck:
 
 
 def outcome_by(error: BaseException | None) -> str:
-    """The outcome of the job of an agent that ends with ``error``; "": that is the agent's own trouble."""
-    if error is None:
-        # The agent of torch 2.7 shuts its handler down as it stops failed workers, before there is any exception.
-        stopping = any(frame.f_code.co_name == "_stop_workers" for frame, _ in traceback.walk_stack(sys._getframe()))
-        return FAILED if stopping else SUCCEEDED
+    """Return the outcome of the job that ``error`` proves, or "". The absence of an error proves no success."""
     return FAILED if isinstance(error, ChildFailedError) else ""
 
 
 def closed(run_id: str, outcome: str) -> RendezvousClosedError:
-    """What who wants to meet in a closed run is told."""
+    """Return the error for a node that tries to join a closed run."""
     if outcome == SUCCEEDED:
-        return JobSucceededError(f"run {run_id!r} is closed: the job has succeeded")
+        return JobSucceededError(f"run {run_id!r} is closed: the job has succeeded. A new job needs its own --rdzv-id")
     return RendezvousClosedError(f"run {run_id!r} is closed" + (f": {NODE_FAILED}" if outcome == FAILED else ""))

@@ -6,17 +6,18 @@ import logging
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
+from contextlib import contextmanager, suppress
+from typing import Generic, TypeAlias, TypeVar
 
-from rallypoint.impl.core.errors import AbortCheck, JobSucceededError, SupersededError, outcome_by
+from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_by
+from rallypoint.impl.core.options import DEFAULTS, Options
 from rallypoint.impl.core.outage import OutageTolerance
-from rallypoint.impl.core.rendezvous import Rendezvous
-from rallypoint.model.job import Standing
+from rallypoint.impl.core.rendezvous import AnyRendezvous, JoinPolicy
+from rallypoint.model.job import MembershipStatus
 from torch.distributed.elastic.events import construct_and_record_rdzv_event
 from torch.distributed.elastic.events.api import NodeState
 from torch.distributed.elastic.rendezvous import (
-    RendezvousClosedError,
+    RendezvousConnectionError,
     RendezvousError,
     RendezvousHandler,
     RendezvousInfo,
@@ -25,126 +26,166 @@ from torch.distributed.elastic.rendezvous import (
 
 logger = logging.getLogger(__name__)
 
-_Run = TypeVar("_Run", bound=Rendezvous[Any])
+_Rendezvous_co = TypeVar("_Rendezvous_co", bound=AnyRendezvous, covariant=True)
 
 
-class Handler(RendezvousHandler, Generic[_Run]):
-    """torch's handler interface over the rendezvous of one run. Records torch's rendezvous events.
+class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
+    """PyTorch's handler interface on the rendezvous of one run.
 
-    ``local_addr``: what rank 0 publishes; None: its FQDN. ``backend``: the name under which torch asked for the
-    handler; torch refuses a handler with another name. ``agent_store``: this process serves the workers' store.
+    ``local_addr`` is what rank 0 publishes; without it, the address is detected. ``backend`` is the name under which
+    PyTorch asked for the handler. With ``agent_store``, this process serves the workers' store.
+
+    Our agent attaches itself and says how the job ends. Under any other agent, the handler never records a success.
     """
 
     def __init__(
-        self, rdzv_impl: _Run, local_addr: str | None = None, *, backend: str = "etcd", agent_store: bool = False
+        self,
+        rdzv_impl: _Rendezvous_co,
+        local_addr: str | None = None,
+        *,
+        backend: str = "etcd",
+        agent_store: bool = False,
+        options: Options = DEFAULTS,
     ) -> None:
-        self._rdzv_impl: _Run = rdzv_impl
-        self._local_addr = local_addr
+        self._rdzv_impl: _Rendezvous_co = rdzv_impl  # Programs written for PyTorch's class use this name.
+        self.run_id = rdzv_impl.run_id
+        self.local_addr = local_addr
+        self.options = options
+        self.has_joined: bool | None = None
+        """Whether the last attempt to join has succeeded. It is None before the first one."""
         self._backend = backend
         self._agent_store = agent_store
-        self._outage = OutageTolerance(rdzv_impl._timeout, rdzv_impl.where)
-        self._told = ""
-        self._met: bool | None = None  # None: it has not tried to
-        self._handled = sys.exc_info()[1]  # before this job, so none of its ends
+        self._outage = OutageTolerance(rdzv_impl.timeout, rdzv_impl.where)
+        self._logged_reason = ""
+        self._earlier_error = sys.exc_info()[1]
+
+    @property
+    def rendezvous(self) -> _Rendezvous_co:
+        return self._rdzv_impl
+
+    @property
+    def use_agent_store(self) -> bool:
+        """Whether workers connect to the store at the published address, instead of starting it."""
+        return self._agent_store
 
     def get_backend(self) -> str:
         return self._backend
 
-    @property
-    def use_agent_store(self) -> bool:
-        """Workers are to connect to the store at the published address, not to start it."""
-        return self._agent_store
-
     def get_run_id(self) -> str:
-        return self._rdzv_impl._run_id
+        return self.run_id
+
+    def attach_agent(self, policy: JoinPolicy) -> None:
+        """From now on an agent ends the job and leaves the run by itself, and ``shutdown`` does nothing."""
+        self.rendezvous.policy = policy
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Meet, and agree on the address of rank 0. Raises as ``EtcdRendezvous.rendezvous_barrier`` does.
+        """Join the next round, and agree on the address of rank 0.
 
-        If the job has succeeded, that is a JobSucceededError, but for a member whose own workers have failed.
+        Raises as ``Rendezvous.rendezvous_barrier`` does. If a job has succeeded, that error is a JobSucceededError.
         """
-        workers_failed = self._met is True and not self._told  # nobody has called it back
-        self._met = False
-        try:
-            info = self._next_rendezvous()
-        except JobSucceededError as error:
-            if workers_failed:
-                raise RendezvousClosedError(f"{error}, but the workers of this node have failed") from None
-            logger.warning("%s; this node is not needed. A new job needs an --rdzv-id of its own", error)
-            raise
-        self._met = True
-        return info
+        self.rendezvous.publish_by(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
+        return self._join(None)
 
-    def _next_rendezvous(self) -> RendezvousInfo:
-        started = time.monotonic()
-        with self._failures_recorded("next_rendezvous"):
-            self._record("next_rendezvous", f"trying to meet in run {self.get_run_id()!r}")
-            self._rdzv_impl.publish_by(self._local_addr, agent_store=self._agent_store)
-            version, rank, world_size = self._rdzv_impl.rendezvous_barrier()
-            while True:
-                store = self._rdzv_impl.setup_kv_store(version)
-                try:
-                    bootstrap = self._rdzv_impl.bootstrap(version, rank, store)
-                    break
-                except SupersededError as ended:
-                    logger.warning("run %r: meeting again: %s", self.get_run_id(), ended)
-                    self._record("next_rendezvous", f"meeting again: {ended}", rank=rank)
-                    version, rank, world_size = self._rdzv_impl._meet()
-        self._told = ""
-        if (trace := self._rdzv_impl.trace) is not None:
-            trace.met(version, rank, world_size, f"{bootstrap.master_addr}:{bootstrap.master_port}")
-        met = f"met as rank {rank} of {world_size} in version {version}, after {time.monotonic() - started:.2f} s"
-        self._record("next_rendezvous", met, rank=rank, master=f"{bootstrap.master_addr}:{bootstrap.master_port}")
-        store.in_vain = AbortCheck(self._rdzv_impl.waits_in_vain)
-        return RendezvousInfo(store, rank, world_size, bootstrap)
+    def rejoin(self, timeout: float) -> RendezvousInfo:
+        """Join the next round for workers that keep running, and so need no new store."""
+        self.rendezvous.publish_by(self.local_addr)
+        return self._join(timeout)
 
     def is_closed(self) -> bool:
-        """True once the run is closed; while etcd is away, what is known: not closed."""
+        """Return whether the run is closed. During an outage of the store, it is not known to be."""
         with self._failures_recorded("is_closed"):
-            return self._outage.ask(self._rdzv_impl.is_closed, False)
+            return self._outage.ask(self.rendezvous.is_closed, False)
 
     def set_closed(self) -> None:
-        """As ``EtcdRendezvous.set_closed``."""
-        self._close("")
+        """Close the run without an outcome. No node can join any more, and the members may finish their work."""
+        self.end_job("")
 
-    def _close(self, outcome: str) -> None:
+    def end_job(self, outcome: str) -> bool:
+        """Close the run as "succeeded" or "failed". Return False if the job goes on without this member."""
         with self._failures_recorded("set_closed"):
-            self._rdzv_impl.set_closed(outcome)
-        self._record("set_closed", f"closed run {self.get_run_id()!r}", NodeState.SUCCEEDED)
+            if closed := self.rendezvous.close_run(outcome):
+                self._record("set_closed", f"closed run {self.run_id!r}", NodeState.SUCCEEDED)
+        return closed
 
     def num_nodes_waiting(self) -> int:
-        """How many workers wait to be let in; at least 1 if this member must meet again (the reason is logged).
+        """Return how many nodes wait to join, and at least 1 if this member must join again.
 
-        While etcd is away the answer is 0: healthy workers go on (G-A).
+        During an outage of the store the answer is 0, so that healthy workers go on.
         """
         with self._failures_recorded("num_nodes_waiting"):
-            standing = self._outage.ask(self._rdzv_impl.standing, Standing(0, False, ""))
-        if standing.reason and standing.reason != self._told:
-            logger.log(
-                logging.WARNING if standing.stale else logging.INFO, "run %r: %s", self.get_run_id(), standing.reason
-            )
-            self._record("num_nodes_waiting", standing.reason)
-        self._told = standing.reason
-        return standing.waiting
+            return self._outage.ask(self.membership_status, MembershipStatus(0, False, "")).waiting
+
+    def membership_status(self) -> MembershipStatus:
+        """Return whether this member must join again, and log each new reason."""
+        status = self.rendezvous.standing()
+        if status.reason and status.reason != self._logged_reason:
+            level = logging.WARNING if status.stale and not self._has_agent else logging.INFO
+            logger.log(level, "run %r: %s", self.run_id, status.reason)
+            self._record("num_nodes_waiting", status.reason)
+        self._logged_reason = status.reason
+        return status
 
     def shutdown(self) -> bool:
-        """The end of an agent: it leaves, and if it is a member, its job is over and the run is closed for everybody.
+        """Leave the run, and close it without an outcome unless it goes on without this node.
 
-        Called while an exception is handled, it closes only for torch's ChildFailedError, by which the others learn
-        that the job has failed. Who has not tried to meet ends the job of others by it, as by ``set_closed``.
-        False (and a log entry) if the run could not be closed.
+        While an exception is handled, only PyTorch's ChildFailedError closes the run, as failed. Returns False, and
+        logs why, if the run could not be closed.
         """
-        error = sys.exc_info()[1]
-        outcome = outcome_by(None if error is self._handled else error)
+        if self._has_agent:
+            return True
+        error = None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
         try:
-            if outcome and (self._met is None or self._rdzv_impl.is_member):
-                self._close(outcome if self._met else "")
-        except RendezvousError as error:
-            logger.warning("shutdown: %s", error)
+            if error is None or outcome_by(error):
+                self._close_without_agent(outcome_by(error))
+        except RendezvousError as problem:
+            logger.warning("shutdown: %s", problem)
             return False
         finally:
-            self._rdzv_impl.leave()
+            self.rendezvous.close()
         return True
+
+    @property
+    def _has_agent(self) -> bool:
+        return self.rendezvous.policy is not None
+
+    def _close_without_agent(self, outcome: str) -> None:
+        if self.has_joined is None:
+            self.set_closed()
+        elif self.rendezvous.is_member and ((not outcome and self._is_left_behind()) or not self.end_job(outcome)):
+            logger.warning("run %r: it goes on without this node, and stays open", self.run_id)
+            self.rendezvous.host_until_unused()
+
+    def _is_left_behind(self) -> bool:
+        with suppress(RendezvousConnectionError):
+            others = self.rendezvous.living_nodes() - {self.rendezvous.node_id}
+            return len(others) >= self.rendezvous.bounds[0] and self.rendezvous.waits_in_vain()
+        return False
+
+    def _join(self, timeout: float | None) -> RendezvousInfo:
+        started, self.has_joined = time.monotonic(), False
+        with self._failures_recorded("next_rendezvous"):
+            self._record("next_rendezvous", f"trying to meet in run {self.run_id!r}")
+            version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
+            while True:
+                store = self.rendezvous.setup_kv_store(version)
+                try:
+                    bootstrap = self.rendezvous.bootstrap(version, rank, store)
+                    break
+                except SupersededError as ended:
+                    logger.warning("run %r: meeting again: %s", self.run_id, ended)
+                    self._record("next_rendezvous", f"meeting again: {ended}", rank=rank)
+                    version, rank, world_size = self.rendezvous.join_by_deadline()
+        self._logged_reason, self.has_joined = "", True
+        address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
+        if (trace := self.rendezvous.trace) is not None:
+            trace.met(version, rank, world_size, address)
+        joined = f"met as rank {rank} of {world_size} in version {version}, after {time.monotonic() - started:.2f} s"
+        self._record("next_rendezvous", joined, rank=rank, master=address)
+        store.in_vain = AbortCheck(self._is_round_broken if self._has_agent else self.rendezvous.waits_in_vain)
+        return RendezvousInfo(store, rank, world_size, bootstrap)
+
+    def _is_round_broken(self) -> bool:
+        return self.rendezvous.standing().stale
 
     @contextmanager
     def _failures_recorded(self, call: str) -> Iterator[None]:
@@ -169,10 +210,13 @@ class Handler(RendezvousHandler, Generic[_Run]):
             message,
             state,
             name=f"{type(self).__name__}.{call}",
-            hostname=self._local_addr or "",
+            hostname=self.local_addr or "",
             master_endpoint=master,
             rank=rank,
         )
+
+
+AnyHandler: TypeAlias = Handler[AnyRendezvous]
 
 
 @contextmanager

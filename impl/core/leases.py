@@ -16,11 +16,9 @@ import os
 import threading
 import time
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from rallypoint.model.errors import Unavailable, UnusableError
-from rallypoint.model.etcd import standing
-from rallypoint.model.etcd3 import worker as worker3
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +26,12 @@ LONGEST_WAIT = 3600.0  # seconds; what a Condition can wait is limited, and a TT
 RETRY = 0.5  # seconds between two attempts to renew while etcd cannot be reached
 
 
-Lease: TypeAlias = standing.Lease | worker3.Lease
+class Lease(Protocol):
+    """A protocol's lease or heartbeat: a tuple that begins with its name."""
+
+    @property
+    def ttl(self) -> float: ...
+    def __getitem__(self, index: int, /) -> object: ...
 
 
 class Renewing(Protocol):

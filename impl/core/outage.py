@@ -1,4 +1,4 @@
-"""What an agent is told while etcd is away: a short outage is no reason to end healthy workers (defect G-A)."""
+"""Rides out an outage of the store: a short one is no reason to stop healthy workers."""
 
 from __future__ import annotations
 
@@ -11,31 +11,33 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 logger = logging.getLogger(__name__)
 
-POLL_TIMEOUT_S = (
-    2.0  # seconds for a question that an agent asks again and again, and that must not keep it from its workers
-)
+POLL_TIMEOUT_S = 2.0  # For a request that an agent repeats anyway, and that must not keep it from its workers.
 
 _T = TypeVar("_T")
 
 
 class OutageTolerance:
-    """Answers in the place of ``where`` for ``limit`` seconds after its last answer."""
+    """Tolerates connection errors of the store called ``where`` for ``limit`` seconds in a row."""
 
     def __init__(self, limit: float, where: str = "etcd") -> None:
         self._limit = limit
         self._where = where
         self._since: float | None = None
 
-    def ask(self, question: Callable[[], _T], meanwhile: _T) -> _T:
-        """The answer, or ``meanwhile``. Raises RendezvousConnectionError when the outage is longer than the limit."""
-        asked = time.monotonic()
+    def ask(self, question: Callable[[], _T], meanwhile: _T, limit: float | None = None) -> _T:
+        """Return the answer, or ``meanwhile`` during an outage. ``limit`` replaces the usual one for this call.
+
+        Raises RendezvousConnectionError when the outage has lasted longer than the limit.
+        """
+        asked, limit = time.monotonic(), self._limit if limit is None else limit
         try:
             answer = question()
         except RendezvousConnectionError as error:
             if self._since is None:
                 self._since = asked
-                logger.warning("going on without %s, for %g s at most: %s", self._where, self._limit, error)
-            if time.monotonic() - self._since > self._limit:
+                if limit:
+                    logger.warning("going on without %s, for %g s at most: %s", self._where, limit, error)
+            if time.monotonic() - self._since > limit:
                 raise
             return meanwhile
         if self._since is not None:

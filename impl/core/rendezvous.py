@@ -1,7 +1,7 @@
-"""The rendezvous of one run id, as far as it is the same in every protocol. Each has the rest in its ``*_run.py``.
+"""One node's part in the rendezvous of one run, as far as it is the same in every protocol.
 
-May live here: the questions and orders of one process to its run, and how their failures reach torch. Must not live
-here: decisions (``model/``), torch's handler interface (``etcd_rendezvous.py``), or requests (``*_client.py``).
+Each protocol has a subclass in its ``rendezvous.py``. Decisions belong in ``model/``, requests in a protocol's
+``client.py``, and PyTorch's handler interface in ``handler.py``.
 """
 
 from __future__ import annotations
@@ -9,17 +9,18 @@ from __future__ import annotations
 import logging
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, Generic
+from typing import Any, Generic, Protocol, TypeAlias
 
 from rallypoint.impl.core import errors
 from rallypoint.impl.core.driver import ProtocolDriver, W
+from rallypoint.impl.core.options import ANY_PORT, duration, duration_or_none, run_id_of
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.core.worker_store import WorkerStore
-from rallypoint.impl.etcd_options import duration, duration_or_none, run_id_of
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
+from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
     RendezvousError,
@@ -45,11 +46,20 @@ def rendezvous_errors(where: str) -> Iterator[None]:
         raise RendezvousStateError(f"{where}: {error}") from error
 
 
-class Rendezvous(ABC, Generic[W]):
-    """Not for use by several threads at once, but for ``standing`` and ``is_closed``. Timeouts are in seconds.
+class JoinPolicy(Protocol):
+    """What an agent knows about the next round, beyond what the protocol knows."""
 
-    Raises ValueError for unusable arguments; all questions and orders raise RendezvousConnectionError and
-    RendezvousStateError.
+    def is_everyone_here(self, joined: int) -> bool:
+        """Can the last call end now, with so many nodes?"""
+
+    def wait_for_turn(self, *, is_standby: bool) -> None:
+        """Block while this node would take a place that is reserved for another."""
+
+
+class Rendezvous(ABC, Generic[W]):
+    """Only ``standing`` and ``is_closed`` may be called from several threads at once. Timeouts are in seconds.
+
+    Raises ValueError for invalid arguments. All requests raise RendezvousConnectionError and RendezvousStateError.
     """
 
     where = "etcd"
@@ -57,7 +67,7 @@ class Rendezvous(ABC, Generic[W]):
     _endpoint: tuple[str, int]
     _driver: ProtocolDriver[Any, W]
     _asking: ProtocolDriver[Any, W]
-    """For all that is no part of a meeting."""
+    """Performs the requests that are not part of joining."""
 
     def __init__(self, run_id: str, timeout: float, last_call_timeout: float) -> None:
         self._run_id = run_id_of(run_id)
@@ -65,24 +75,67 @@ class Rendezvous(ABC, Generic[W]):
         self._last_call_timeout = duration_or_none("last_call_timeout", last_call_timeout)
         self._answer = min(REQUEST_TIMEOUT_S, self._timeout)
         self._deadline = 0.0
-        self._waited_for = "nothing"
+        self._waited_for = "waiting for the store"
+        self._is_spare = False
+        self._has_own_timeout = False
+        self.policy: JoinPolicy | None = None
 
-    def publish_by(self, local_addr: str | None, *, agent_store: bool = False) -> None:
-        """If this worker becomes rank 0 in its next meeting, all get an address at ``local_addr`` (None: its FQDN).
+    @property
+    def run_id(self) -> str:
+        return self._run_id
+
+    @property
+    def timeout(self) -> float:
+        """How long joining, or an outage of the store, may take."""
+        return self._timeout
+
+    @property
+    def bounds(self) -> tuple[int, int]:
+        """The smallest and the largest number of nodes."""
+        return self._driver.rules.min_workers, self._driver.rules.max_workers
+
+    @property
+    def node_id(self) -> str:
+        """The id under which ``living_nodes`` lists this node."""
+        return self._worker.id
+
+    @property
+    def round_number(self) -> int:
+        """The protocol's number of this member's round."""
+        return self._worker.version or 0
+
+    @property
+    def waiting_for(self) -> str:
+        """What this node is waiting for while it joins."""
+        return self._driver.cut_off or self._waited_for
+
+    @property
+    def hosts_store(self) -> bool:
+        """Whether the store of the rendezvous lives in this process."""
+        return False
+
+    def publish_by(self, local_addr: str | None, *, agent_store: bool = False, ports: Sequence[int] = ANY_PORT) -> None:
+        """Say which address all nodes get if this one becomes rank 0. Without ``local_addr``, it is detected.
 
         With ``agent_store`` this process serves the workers' store there, until the next call or ``leave``.
-        The host's name is looked up now: that can take long, and no version is to expire over it.
         """
-        self._driver.publish_by(WorkerStore(self._endpoint, local_addr, serves=agent_store))
+        self._driver.publish_by(WorkerStore(self._endpoint, local_addr, serves=agent_store, ports=ports))
 
-    def rendezvous_barrier(self) -> tuple[str, int, int]:
-        """Meet: blocks until this worker is a member of a version with min to max members.
+    def take_worker_store(self) -> WorkerStore:
+        """Hand the workers' store over to the caller, who then has to close it."""
+        store, self._driver.agent_store = self._driver.agent_store, None
+        assert store is not None
+        return store
 
-        Returns (version, rank, world size); the version as decimal text, as PyTorch's class does. A member that calls
-        again leaves its version first. Raises RendezvousTimeoutError after ``timeout`` seconds, RendezvousClosedError.
+    def rendezvous_barrier(self, timeout: float | None = None) -> tuple[str, int, int]:
+        """Block until this node is a member of a round, and return the round's number as text, rank and world size.
+
+        A member that calls again leaves its round first. ``timeout`` replaces the usual one, and binds a standby, too.
+        Raises RendezvousTimeoutError and RendezvousClosedError.
         """
-        self._deadline = time.monotonic() + self._timeout
-        return self._meet()
+        self._deadline = time.monotonic() + (timeout or self._timeout)
+        self._has_own_timeout = timeout is not None
+        return self.join_by_deadline()
 
     def bootstrap(self, version: str, rank: int, store: Any) -> RendezvousStoreInfo:
         """The address of this version's rank 0."""
@@ -96,26 +149,56 @@ class Rendezvous(ABC, Generic[W]):
         return self._worker.pc == self._driver.machine.MEMBER
 
     def set_closed(self, outcome: str = "") -> None:
-        """Nobody may meet under this run id any more; also before anybody has (L-D).
+        """Close the run, so that no node can join under this id any more. See ``close_run``."""
+        self.close_run(outcome)
 
-        ``outcome``: "succeeded" or "failed" is a member's word about its job. If that goes on in a version without
-        this member, nothing is closed.
+    def close_run(self, outcome: str) -> bool:
+        """Close the run, and return whether it is closed.
+
+        An ``outcome`` is a member's verdict on its job. If the job goes on without that member, nothing is closed.
         """
         with self._errors():
             ended = self._asking.run(self._closer(outcome), time.monotonic() + self._answer, 0, lambda _: None)
         if ended.pc == "overruled":
-            logger.warning("run %r: it goes on without this node, and stays open", self._run_id)
+            logger.info("run %r: it goes on without this node, and stays open", self._run_id)
         elif ended.pc != "closed":
             raise RendezvousConnectionError(f"run {self._run_id!r}: could not be closed in {self._answer:g} s")
         elif self.is_member:
-            self.is_closed()  # it notices
+            self.is_closed()  # The member notices it, and stops its heartbeat.
+        return ended.pc == "closed"
+
+    def close(self) -> None:
+        """Leave for good, and stop hosting the store."""
+        self.leave()
+
+    def host_until_unused(self) -> None:
+        """If this node hosts the store, leave and block while the run is open and other nodes live."""
+
+    def forget_earlier_rounds(self) -> None:
+        """Delete what this node has written in earlier rounds, where the store does not let it expire."""
+
+    @abstractmethod
+    def living_nodes(self) -> frozenset[str]:
+        """Read the ids of all members, waiting nodes and standbys whose heartbeat or lease is alive."""
+
+    @abstractmethod
+    def expire(self, node_id: str) -> None:
+        """Let the heartbeat or lease of another member expire now, because its process is known to have ended."""
+
+    @abstractmethod
+    def job_store(self) -> Store:
+        """Return the store of the keys that outlive rounds. Its requests time out within seconds."""
+
+    @abstractmethod
+    def _is_standby(self, worker: W) -> bool:
+        """Does the node wait behind a complete round?"""
 
     @abstractmethod
     def setup_kv_store(self, rdzv_version: str | int) -> Any:
         """The store of one version; versions never share a key."""
 
     @abstractmethod
-    def standing(self) -> Standing:
+    def standing(self) -> MembershipStatus:
         """How many workers wait to be let in, and why this member should meet again."""
 
     @abstractmethod
@@ -145,7 +228,8 @@ class Rendezvous(ABC, Generic[W]):
     def _errors(self) -> AbstractContextManager[None]:
         return rendezvous_errors(f"run {self._run_id!r}")
 
-    def _meet(self) -> tuple[str, int, int]:
+    def join_by_deadline(self) -> tuple[str, int, int]:
+        """Do the work of ``rendezvous_barrier``, within the time that its last call has left."""
         self._driver.forked()
         try:
             with self._errors():
@@ -163,11 +247,15 @@ class Rendezvous(ABC, Generic[W]):
 
     def _enter(self, name: str) -> W:
         start = self._driver.machine.reenter(self._driver.rules, self._worker, name)
+        self._driver.is_everyone_here = None if self.policy is None else self.policy.is_everyone_here
         return self._driver.run(start, self._deadline, self._last_call_timeout, self._note)
 
     def _note(self, worker: W) -> None:
         if worker.pc not in (*self._driver.machine.ENDED, "withdraw", "leave"):
             self._waited_for = self._driver.reason(worker)
+            was_standby, self._is_spare = self._is_spare, self._is_standby(worker)
+            if was_standby and not self._is_spare and self.policy is not None:
+                self.policy.wait_for_turn(is_standby=True)
 
     def _failure(self, ended: W) -> RendezvousError:
         if ended.pc == "closed":
@@ -184,3 +272,6 @@ class Rendezvous(ABC, Generic[W]):
             self._asking.once(request, time.monotonic() + LEAVE_TIMEOUT_S)
         except (Unavailable, UnusableError) as error:
             logger.warning("run %r: %s is left to its TTL: %s", self._run_id, lease, error)
+
+
+AnyRendezvous: TypeAlias = Rendezvous[Any]

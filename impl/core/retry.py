@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
 from rallypoint.model.errors import Unavailable
 
 PAUSE = 0.2  # seconds between two attempts of a worker while its store cannot be reached
@@ -32,16 +31,3 @@ def answered(ask: Callable[[], _T], deadline: float) -> _T:
             rest(PAUSE, deadline)
             if time.monotonic() >= deadline:
                 raise
-
-
-def persist(attempt: Callable[[bool], _T], deadline: float, *, writes: bool) -> _T:
-    """As ``answered``; each attempt is told whether an earlier one may have been carried out. Raises OutOfTimeError."""
-    unsure, pauses = False, iter(PAUSES)
-    while True:
-        try:
-            return attempt(unsure)
-        except EtcdUnavailable as error:
-            unsure, pause = unsure or error.maybe_applied, next(pauses, PAUSES[-1])
-            if time.monotonic() + pause >= deadline:
-                raise OutOfTimeError(error.reason + "; it may have taken effect" * (unsure and writes)) from error
-            time.sleep(pause)

@@ -1,58 +1,60 @@
-"""Where the workers' store is if this node becomes rank 0: the address that all members get.
+"""The workers' store, at MASTER_ADDR and MASTER_PORT, on the node that has rank 0.
 
-Under torchrun the agent serves the store, as PyTorch's own ``c10d`` and ``etcd-v2`` do: the port is taken from the
-moment at which it is chosen, so nobody else gets it before the first worker connects. Who drives a handler by himself
-and never asks ``use_agent_store`` starts the store in his workers: for him the port is only looked for.
+Under torchrun the agent serves it, so the port is taken from the moment at which it is chosen. A program that drives a
+handler itself and never asks ``use_agent_store`` starts the store in its workers. For it, a free port is only chosen.
 """
 
 from __future__ import annotations
 
-import contextlib
 import socket
+from collections.abc import Sequence
 
+from rallypoint.impl.core.addresses import own_address
+from rallypoint.impl.core.options import ANY_PORT
 from rallypoint.model.errors import UnusableError
 from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
-from torch.distributed.elastic.utils.distributed import get_free_port
 
 
 class WorkerStore:
-    """One node's address, and its store where ``serves``.
+    """One node's address, and its store if it ``serves``, on the first free one of ``ports``.
 
-    ``local_addr`` None: the host's name, which is looked up now; that can take long.
+    Without ``local_addr`` the address is looked up now, so that no round has to wait for a slow name server.
     """
 
-    def __init__(self, endpoint: tuple[str, int], local_addr: str | None, *, serves: bool) -> None:
-        self._host = local_addr or _own_name(*endpoint)
+    def __init__(
+        self, endpoint: tuple[str, int], local_addr: str | None, *, serves: bool, ports: Sequence[int] = ANY_PORT
+    ) -> None:
+        self._endpoint_host = endpoint[0]
+        self._local_addr = local_addr
         self._serves = serves
+        self._ports = ports
         self._server: TCPStore | None = None
+        self.host()
+
+    def host(self, *peers: str) -> str:
+        """Return the address under which the other nodes reach this one. ``peers`` are addresses of some of them."""
+        return self._local_addr or own_address(self._endpoint_host, *peers)
 
     def address(self) -> str:
-        """ "HOST:PORT" for a new version of which this node is rank 0; its store is empty. Raises UnusableError."""
-        port = self._serve() if self._serves else get_free_port()  # type: ignore[no-untyped-call]
-        return f"{self._host}:{port}"
+        """Open an empty store for a new round and return "HOST:PORT". Raises UnusableError."""
+        return f"{self.host()}:{self.open()}"
 
-    def _serve(self) -> int:
+    def open(self) -> int:
+        """Open an empty store for a new round and return its port. Raises UnusableError."""
         self.close()
-        try:
-            self._server = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, multi_tenant=True)
-        except DistError as error:
-            raise UnusableError(f"the workers' store cannot be served: {error}", self._host, "free a port") from error
-        return int(self._server.port)
+        problem = ""
+        for port in self._ports:
+            try:
+                with socket.create_server(("", port)) as probe:  # TCPStore logs a stack trace for a port that is taken.
+                    if not self._serves:
+                        return int(probe.getsockname()[1])
+                self._server = TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+                return int(self._server.port)
+            except (OSError, DistError) as error:
+                problem = str(error)
+        advice = "free a port, or allow more with --rdzv-conf=ports=FIRST-LAST"
+        raise UnusableError(f"the workers' store cannot be served: {problem}", self.host(), advice)
 
     def close(self) -> None:
-        """End the store; may be repeated."""
+        """End the store, if there is one."""
         self._server = None
-
-
-def _own_name(host: str, port: int) -> str:
-    """This host's name; if that leads nowhere (R53), the address by which it reaches another host."""
-    name = socket.getfqdn()
-    with contextlib.suppress(OSError):
-        socket.getaddrinfo(name, None)
-        return name
-    with contextlib.suppress(OSError):
-        family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.connect(address)  # sends nothing
-            return str(probe.getsockname()[0])
-    return name

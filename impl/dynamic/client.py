@@ -9,9 +9,11 @@ Nobody can wait for a change of the state, only for a new key. So who completes 
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta, timezone
@@ -32,6 +34,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousS
 LONGEST = 1.0  # seconds between two looks
 SLOT = 0.004  # seconds that one node takes to read the state and write it
 CROWD = 24  # nodes up to which the times of heartbeats are as given
+MAX_REMEMBERED_KEYS = 64
 ALERT = 3  # pauses after a change in which a node listens for the bell, which costs requests
 
 
@@ -55,6 +58,7 @@ class StoreLocation(NamedTuple):
     name: str
     todo: str
     is_kept_here: Callable[[], bool] = lambda: False
+    stop_hosting: Callable[[], None] = lambda: None
 
 
 class Beat(NamedTuple):
@@ -68,6 +72,11 @@ class Beat(NamedTuple):
 def round_key(run_id: str, number: int) -> str:
     """What all keys of this round begin with, as PyTorch names them."""
     return f"torch.rendezvous.{run_id}.{number}"
+
+
+def job_key(run_id: str) -> str:
+    """Return the prefix of the job's keys. They lie among those of round 0, so that every release cleans them up."""
+    return f"{round_key(run_id, 0)}/job"
 
 
 class StateClient:
@@ -93,6 +102,7 @@ class StateClient:
         self._state, self._document = _RendezvousState(), NOTHING
         self._token: Any = None
         self._beats: dict[str, Beat] = {}
+        self._written: deque[tuple[int, str]] = deque(maxlen=MAX_REMEMBERED_KEYS)
         self._refusals = 0
         self._unanswered: tuple[dict[str, str], int] | None = None
         self.looked = 0.0
@@ -114,10 +124,10 @@ class StateClient:
             address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
             ours = f"{key}/rallypoint/{self.last_index // LIFE}"  # a late write for a state that is lost reaches nobody
             if isinstance(request, requests.Confirm):
-                return self._set({f"{ours}/confirmed/{request.rank}": "1"})
+                return self._set(request.round, {f"{ours}/confirmed/{request.rank}": "1"})
             if isinstance(request, requests.Publish):
                 plain = dict(zip(address, request.address.rsplit(":", 1), strict=True))
-                return self._set({**plain, f"{ours}/address": request.address})
+                return self._set(request.round, {**plain, f"{ours}/address": request.address})
             if isinstance(request, requests.Gather):
                 awaited, told = [f"{ours}/confirmed/{rank}" for rank in request.ranks], []
             elif request.seen is None or any(map(is_plain, members(request.seen.document)[:1])):
@@ -156,7 +166,24 @@ class StateClient:
         self.recent()
         return self.node in self._beats
 
-    def _set(self, values: dict[str, str]) -> Done:
+    def expire(self, node: str) -> None:
+        """Count this node as lost, unless it sends another heartbeat."""
+        with self._lock:
+            self.look()
+            if node in self._beats:
+                self._beats[node] = self._beats[node]._replace(new=-math.inf)
+
+    def delete_keys_before(self, round_number: int) -> None:
+        """Delete the keys that this node has written for earlier rounds. Nothing depends on the success."""
+        with suppress(DistError):
+            for _ in range(len(self._written)):
+                number, key = self._written.popleft()
+                if number < round_number:
+                    self._store.delete_key(key)
+                else:
+                    self._written.append((number, key))
+
+    def _set(self, number: int, values: dict[str, str]) -> Done:
         """A write is not repeated into a store that has come back empty: it counts as lost with the old one."""
         life = now = self.last_index // LIFE
         if self._unanswered == (values, life):
@@ -165,6 +192,7 @@ class StateClient:
         self._unanswered = values, life
         if now == life:
             self._store.multi_set(list(values), list(values.values()))
+            self._written.extend((number, key) for key in values)
         self._unanswered = None
         return Done()
 
@@ -179,7 +207,7 @@ class StateClient:
         while view == seen or (seen is None and any(map(self._is_doubtful, self._beats))):
             if time.monotonic() >= deadline:
                 return None
-            if (pauses := pauses + 1) <= ALERT:
+            if (pauses := pauses + 1) <= ALERT or view.document.complete:
                 self._come([self._bell(view.document)], deadline)
             else:
                 time.sleep(self._pause(deadline))
@@ -222,6 +250,7 @@ class StateClient:
                 if self._write(wire.state_of(request.document, self._state, self.node, self._last_call)):
                     if self._bell(request.document) != (bell := self._bell(request.seen)):
                         self._store.set(bell, "1")
+                        self._written.append((request.seen.round, bell))
                     break
                 if time.monotonic() >= deadline:
                     return None

@@ -1,70 +1,52 @@
-"""The store of one round of a dynamic rendezvous, as torch's agent gets it: a lost peer does not keep it waiting.
-
-After the handler has returned, the agent exchanges the ranks of its workers over this store, and at the end of the job
-it waits there for the others. torch has no way out of either but a timeout, and the first one ends the agent. Here both
-go on as soon as ``in_vain`` says that the round is over. The agent starts its workers all the same, until it is told to
-meet again. Their ranks are unique: for a peer that has not said how many workers it has, the first node that gives up
-on it says so, and all count by that. Only without a store each node must assume that all have as many as itself.
-"""
+"""The keys of one round, in the store that all rounds of a dynamic rendezvous share."""
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 from rallypoint.impl.core.errors import AbortCheck
+from rallypoint.impl.core.retry import PAUSE, rest
 from torch.distributed import DistError, DistNetworkError, DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-LOOK = 1.0  # seconds between two questions whether a wait is in vain
-WORKERS = "torchelastic/role_info/"  # what the agents write there: how many workers they have
-EXCHANGED = (WORKERS, "torchelastic/assigned_ranks/")  # and rank 0: which ranks these get
+LOOK = 0.5
 
 
 class RoundStore(PrefixStore):
-    """``store`` below ``prefix``, for the node with this ``rank`` of ``world``."""
+    """``store`` below ``prefix``. A wait outlasts network errors, and ends with an error once the round is over.
+
+    ``rank`` and ``world`` are accepted for callers of earlier releases, and not used.
+    """
 
     in_vain = AbortCheck()
 
-    def __init__(self, prefix: str, store: Store, rank: int, world: int) -> None:
+    def __init__(self, prefix: str, store: Store, rank: int = 0, world: int = 1) -> None:
         super().__init__(prefix, store)
-        self._store: Any = store  # torch keeps its C++ half only
-        self._prefix = prefix
-        self._rank = rank
-        self._world = world
-        self._workers = b"{}"
-        self._answers = True
-        self.let_go = False
-        """The exchange of ranks was broken off: this node's workers are to meet again."""
+        self._store: Any = store  # PrefixStore keeps only the C++ half of a store alive.
+        self.prefix = prefix
+        self._written: dict[str, None] = {}
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Write a value. If that breaks the exchange of ranks, the agent goes on."""
-        if key.startswith(WORKERS):
-            self._workers = value.encode() if isinstance(value, str) else value
-        try:
-            self._store.set(self._name(key), value)
-        except DistNetworkError:
-            if not key.startswith(EXCHANGED):
-                raise
-            self.let_go = True
+        """Write a value."""
+        self._written[key] = None
+        self._store.set(self._full_key(key), value)
+
+    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+        """Write ``desired_value`` if the key holds ``expected_value``, and return what it holds then."""
+        self._written[key] = None
+        return bytes(self._store.compare_set(self._full_key(key), expected_value, desired_value))
 
     def get(self, key: str) -> bytes:
-        """The value of the key, waiting for it if need be."""
-        try:
-            self.wait([key])
-            value: bytes = self._store.get(self._name(key))
-        except DistError:
-            if not key.startswith(EXCHANGED):
-                raise
-            self.let_go = True
-            return self._instead(key)
-        return value
+        """Return the value of the key, and wait for it if necessary."""
+        self.wait([key])
+        return bytes(self._store.get(self._full_key(key)))
 
     def multi_get(self, keys: Iterable[str]) -> list[bytes]:
-        """The values of several keys, waiting for all of them."""
+        """Return the values of several keys, and wait for all of them."""
         return [self.get(key) for key in keys]
 
     def multi_set(self, keys: Iterable[str], values: Iterable[str | bytes]) -> None:
@@ -72,39 +54,39 @@ class RoundStore(PrefixStore):
         for key, value in zip(keys, values, strict=True):
             self.set(key, value)
 
+    def list_keys(self) -> list[str]:
+        """Return the names of this round's keys."""
+        prefix = self._full_key("")
+        return [key.removeprefix(prefix) for key in self._store.list_keys() if key.startswith(prefix)]
+
+    def clone(self) -> RoundStore:
+        """Return a store on the same keys that another thread can wait on."""
+        clone = RoundStore(self.prefix, self._store.clone())
+        clone.in_vain = self.in_vain
+        return clone
+
     def wait(self, keys: Iterable[str], timeout: timedelta | None = None) -> None:
         """Wait until all keys are there."""
-        names = [self._name(key) for key in keys]
-        end = time.monotonic() + (timeout or self._store.timeout).total_seconds()
-        while not self.let_go:
-            left = max(0.0, end - time.monotonic())
+        names = [self._full_key(key) for key in keys]
+        deadline = time.monotonic() + (timeout or self._store.timeout).total_seconds()
+        while True:
+            left = max(0.0, deadline - time.monotonic())
             try:
                 self._store.wait(names, timedelta(seconds=min(LOOK, left)))
                 return
-            except DistStoreError:
+            except DistError as error:
                 if left <= LOOK:
                     raise
+                if isinstance(error, DistNetworkError):
+                    rest(PAUSE, deadline)
             if self.in_vain() and not self._store.check(names):
-                break
-        raise DistStoreError(f"{', '.join(names[:3])}: awaited in vain, the round is over")
+                raise DistStoreError(f"the round ended while this node waited for {', '.join(names[:3])}")
 
-    def _name(self, key: str) -> str:
-        return f"{self._prefix}/{key}"
+    def delete_written_keys(self) -> None:
+        """Delete what this node has written, once a later round has started. Nothing depends on the success."""
+        with suppress(DistError):
+            while self._written:
+                self._store.delete_key(self._full_key(self._written.popitem()[0]))
 
-    def _instead(self, key: str) -> bytes:
-        if key.startswith(WORKERS):
-            return self._agreed(key)
-        nodes = [json.loads(self._agreed(f"{WORKERS}{rank}")) for rank in range(self._world)]
-        counts = [node.get("local_world_size", 1) for node in nodes]
-        role = nodes[self._rank].get("role")
-        alike = [count * (node.get("role") == role) for count, node in zip(counts, nodes, strict=True)]
-        return json.dumps([sum(counts[: self._rank]), sum(counts), sum(alike[: self._rank]), sum(alike)]).encode()
-
-    def _agreed(self, key: str) -> bytes:
-        """The workers of a node; if nobody has named them yet, as many as here."""
-        if self._answers:
-            try:
-                return bytes(self._store.compare_set(self._name(key), b"", self._workers))
-            except DistError:
-                self._answers = False
-        return self._workers
+    def _full_key(self, key: str) -> str:
+        return f"{self.prefix}/{key}"

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import math
 import os
+import secrets
 import socket
 import time
 import weakref
@@ -16,7 +16,7 @@ from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import PAUSE
-from rallypoint.impl.dynamic.client import LONGEST, StateClient, StoreLocation, round_key
+from rallypoint.impl.dynamic.client import LONGEST, StateClient, StoreLocation, job_key, round_key
 from rallypoint.impl.dynamic.kv import RoundStore
 from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
 from rallypoint.impl.dynamic.wire import OURS, name_of, node_of
@@ -24,7 +24,8 @@ from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
-from rallypoint.model.job import SUCCEEDED, Standing
+from rallypoint.model.job import MembershipStatus
+from torch.distributed.distributed_c10d import PrefixStore, Store
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
     RendezvousError,
@@ -39,8 +40,6 @@ SPARE = (
     "If it belongs to another job, give that an --rdzv-id of its own"
 )
 LINGER = 5 * LONGEST  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
-
-_numbers = itertools.count(OURS)
 
 
 class Driver(ProtocolDriver[Rules, Worker]):
@@ -113,16 +112,15 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self.where, self._endpoint = place.name, place.endpoint
         self._place = place
         self._register = register
-        self._address = local_addr or socket.getfqdn()
+        self._address = local_addr or socket.gethostname()
         self._answer = close_timeout
-        self._is_spare = False
-        self._round_store: RoundStore | None = None
+        self._round_stores: list[RoundStore] = []
         self._start()
 
     def _start(self) -> None:
-        """As a node of its own."""
+        """Create a new identity and its drivers. A restarted container has the same host name and process id."""
         self._pid = os.getpid()
-        self.node = name_of(_NodeDesc(self._address, self._pid, next(_numbers)))
+        self.node = name_of(_NodeDesc(self._address, self._pid, OURS + secrets.randbits(48)))
         register = self._register(self.node)
         self._driver = Driver(register, self.rules)
         self._asking = Driver(register, self.rules)
@@ -137,20 +135,19 @@ class DynamicRendezvous(Rendezvous[Worker]):
             store = self._driver.agent_store
             self._start()
             self._driver.agent_store = store
-        self._round_store = None
-        while (ended := self._enter(self.node)).pc == "timed_out" and self._is_spare:
+        while (ended := self._enter(self.node)).pc == "timed_out" and self._is_spare and not self._has_own_timeout:
             self._deadline = self._driver.client.looked + self._timeout
             if time.monotonic() >= self._deadline:
                 break
         return ended
 
     def _note(self, worker: Worker) -> None:
+        if not self._is_spare and self._is_standby(worker):
+            logger.warning(SPARE, self._run_id)
         super()._note(worker)
-        if worker.pc not in machine.ENDED and not worker.then:
-            spare = worker.seen is not None and self.node in worker.seen.document.spares
-            if spare and not self._is_spare:
-                logger.warning(SPARE, self._run_id)
-            self._is_spare = spare
+
+    def _is_standby(self, worker: Worker) -> bool:
+        return worker.pc == "wait" and worker.seen is not None and self.node in worker.seen.document.spares
 
     def _timed_out(self, message: str) -> RendezvousError:
         if away := self._driver.cut_off:
@@ -162,18 +159,41 @@ class DynamicRendezvous(Rendezvous[Worker]):
             todo += f". This node keeps {self.where} itself: on all nodes, that name must lead to this machine"
         return RendezvousTimeoutError(f"{message}, last seen {self._waited_for}: {todo}")
 
-    def setup_kv_store(self, rdzv_version: str | int) -> RoundStore:
-        rank, world = self._driver.worker.rank or 0, self._driver.worker.world or 1
-        self._round_store = RoundStore(round_key(self._run_id, int(rdzv_version)), self._place.agents, rank, world)
-        return self._round_store
+    @property
+    def hosts_store(self) -> bool:
+        return self._place.is_kept_here()
 
-    def standing(self) -> Standing:
+    def setup_kv_store(self, rdzv_version: str | int) -> RoundStore:
+        store = RoundStore(round_key(self._run_id, int(rdzv_version)), self._place.agents)
+        self._round_stores = [*self._round_stores[-1:], store]
+        return store
+
+    def forget_earlier_rounds(self) -> None:
+        *earlier, current = self._round_stores
+        self._round_stores = [current]
+        for store in earlier:
+            if store.prefix != current.prefix:  # A store that was lost counts its rounds anew.
+                store.delete_written_keys()
+        self._driver.client.delete_keys_before(self.round_number)
+
+    def job_store(self) -> Store:
+        return PrefixStore(job_key(self._run_id), self._place.rounds)
+
+    def living_nodes(self) -> frozenset[str]:
+        with self._errors():
+            document, lost = self._driver.client.look()
+        return frozenset(document.beating) - set(lost)
+
+    def expire(self, node_id: str) -> None:
+        with self._errors():
+            self._driver.client.expire(node_id)
+            self._driver.tended()
+
+    def standing(self) -> MembershipStatus:
         driver = self._driver
         with self._errors():
             view = driver.tended()
             driver.worker = machine.notice(self.rules, driver.worker, view)
-            if self._round_store is not None and self._round_store.let_go:
-                driver.worker = self.rules.let_go(driver.worker)
             standing = machine.standing(self.rules, driver.worker, view)
             if self.trace is not None:
                 told = Told(standing.waiting, view)
@@ -191,19 +211,19 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def _closer(self, outcome: str) -> Worker:
         return machine.start_closing(self._worker, outcome)
 
-    def set_closed(self, outcome: str = "") -> None:
-        """If the job goes on without a host whose own work is done, that keeps the store while others are alive."""
-        super().set_closed(outcome)
-        if outcome == SUCCEEDED and self._asking.worker.pc == "overruled" and self._place.is_kept_here():
-            logger.warning("run %r: this node keeps the store until the others have ended", self._run_id)
-            self._driver.resign()
-            self._keep_store(closed=False, seconds=math.inf)
+    def host_until_unused(self) -> None:
+        self.leave()
+        self._keep_store(closed=False, seconds=math.inf)
 
     def leave(self) -> None:
-        if self._pid != os.getpid() or not self._ending.alive:
-            return
-        self._ending()
-        self._keep_store(closed=True, seconds=LINGER)
+        if self._pid == os.getpid():
+            self._ending()
+
+    def close(self) -> None:
+        if self._pid == os.getpid():
+            self.leave()
+            self._keep_store(closed=True, seconds=LINGER)
+            self._place.stop_hosting()
 
     def _keep_store(self, *, closed: bool, seconds: float) -> None:
         """While the run is closed, or open, and has living nodes."""

@@ -14,8 +14,12 @@ import re
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
+from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+
+MAX_STATE_BYTES = 2 << 20  # enough for more than 10,000 nodes
+MAX_STATE_DEPTH = 2
 
 _PLAIN = {("datetime", kind.__name__): kind for kind in (datetime, timedelta, timezone)}
 
@@ -54,16 +58,18 @@ class _Reader(pickle.Unpickler):
             raise pickle.UnpicklingError(f"it asks for {module}.{name}, which no rendezvous state holds")
         return known
 
-    def real(self, value: Any) -> Any:
+    def real(self, value: Any, depth: int = 0) -> Any:
         """The value with PyTorch's classes in the place of the stand-ins."""
         if type(value) is self.node:
             if value not in self._nodes:
                 self._nodes[value] = _node(vars(value))
             return self._nodes[value]
+        if type(value) in (dict, set) and depth >= MAX_STATE_DEPTH:
+            raise ValueError(f"it is nested more than {MAX_STATE_DEPTH} levels deep")
         if type(value) is dict:
-            return {self.real(key): self.real(item) for key, item in value.items()}
+            return {self.real(key, depth + 1): self.real(item, depth + 1) for key, item in value.items()}
         if type(value) is set:
-            return {self.real(item) for item in value}
+            return {self.real(item, depth + 1) for item in value}
         if value is None or type(value) in (bool, int, str, datetime):
             return value
         raise ValueError(f"it holds a {type(value).__name__}")
@@ -79,6 +85,8 @@ def _node(fields: dict[str, Any]) -> _NodeDesc:
 def checked_state(state: bytes) -> _RendezvousState:
     """The state in this pickle. Raises RendezvousStateError for anything else."""
     try:
+        if len(state) > MAX_STATE_BYTES:
+            raise ValueError(f"it has {len(state)} bytes, and the limit is {MAX_STATE_BYTES}")
         steps = () if _SHORT_STEPS.fullmatch(state) else pickletools.genops(state)  # refuses lengths beyond the end
         for step, _, _ in steps:
             if "PUT" in step.name:
@@ -87,13 +95,14 @@ def checked_state(state: bytes) -> _RendezvousState:
         found = reader.load()
         if type(found) is not reader.state:
             raise ValueError("it is no rendezvous state")
-        fields, fresh = reader.real(vars(found)), _RendezvousState()
+        fresh = _RendezvousState()
+        if unknown := vars(found).keys() - vars(fresh).keys():
+            raise ValueError(f"it has the unknown field {min(unknown)!r}; give all nodes the same torch and rallypoint")
+        fields = reader.real(vars(found))
         for name, default in vars(fresh).items():
             kinds = (type(None), datetime) if default is None else (type(default),)
             if type(fields.get(name)) not in kinds:
                 raise ValueError(f"its {name} is missing or of the wrong kind")
-        if unknown := fields.keys() - vars(fresh).keys():
-            raise ValueError(f"it has the unknown field {min(unknown)!r}; give all nodes the same torch and rallypoint")
         for name in ("participants", "wait_list", "redundancy_list", "last_heartbeats"):
             if not all(type(node) is _NodeDesc for node in fields[name]):
                 raise ValueError(f"its {name} has something else than nodes")
@@ -101,6 +110,8 @@ def checked_state(state: bytes) -> _RendezvousState:
             raise ValueError("a participant's rank is no number")
         if not all(type(beat) is datetime and beat.tzinfo for beat in fields["last_heartbeats"].values()):
             raise ValueError("its last_heartbeats are no times with a time zone")
+    except SignalException:
+        raise
     except Exception as error:  # unpickling fails in as many ways as there are damaged pickles
         raise RendezvousStateError(f"The shared state of the rendezvous is not one: {error}") from error
     vars(fresh).update(fields)

@@ -11,8 +11,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, persist, rest
+from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, rest
 from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, EtcdUnavailable, Refusal
+from rallypoint.impl.transport.etcd_keyspace import persist
 from rallypoint.model.etcd.store import NOT_FOUND
 
 QUIET = 0.5  # seconds without an event after which an absent key is taken to have no further history

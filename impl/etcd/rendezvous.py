@@ -18,13 +18,14 @@ from rallypoint.impl.core import errors, trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
 from rallypoint.impl.core.errors import SupersededError
 from rallypoint.impl.core.identity import members_record, new_identity
+from rallypoint.impl.core.options import time_to_live
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezvous_errors
 from rallypoint.impl.core.retry import rest
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
-from rallypoint.impl.etcd_options import directory_of, time_to_live
+from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
@@ -32,7 +33,7 @@ from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as requests
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.worker import Rules, Worker
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
     RendezvousStateError,
@@ -66,6 +67,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
             with contextlib.suppress(EtcdUnavailable, UnusableError):
                 self.client.perform(requests.Delete(key), time.monotonic() + WITHDRAWAL_GRACE_S)
         self.client.http.close()
+
+    def _count_joined(self, worker: Worker) -> int:
+        return 0 if worker.seen is None else docs.size(docs.parse(worker.seen))
 
     def _interrupted(self, worker: Worker) -> Worker | None:
         if self.agent_store is not None and machine.lacks_address(worker):
@@ -141,13 +145,33 @@ class EtcdRendezvous(Rendezvous[Worker]):
         self._seen = worker.seen or self._seen
         super()._note(worker)
 
-    def standing(self) -> Standing:
+    def _is_standby(self, worker: Worker) -> bool:
+        is_queued = worker.lease == machine.waiter_key(self.rules, worker)
+        return is_queued and isinstance(machine.want(self.rules, worker), requests.Await)
+
+    def job_store(self) -> EtcdStore:
+        return EtcdStore(self._http, f"{self._directory}/job", timedelta(seconds=POLL_TIMEOUT_S))
+
+    def living_nodes(self) -> frozenset[str]:
+        deadline = time.monotonic() + POLL_TIMEOUT_S
+        with self._errors():
+            own = self._asking.once(requests.List(machine.directory(self.rules, self.round_number)), deadline)
+        keys = (*(own.keys if isinstance(own, requests.Listing) else ()), *self._look(deadline)[2])
+        names = (key.rpartition("/")[2].partition("_") for key in keys)
+        return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
+
+    def expire(self, node_id: str) -> None:
+        key = machine.keep_alive(self.rules, replace(self._worker, id=node_id))
+        with self._errors():  # In a trace this is an expiry, not a request of this node.
+            self._http.call("DELETE", key, {}, time.monotonic() + POLL_TIMEOUT_S)
+
+    def standing(self) -> MembershipStatus:
         text, document, keys = self._look(time.monotonic() + POLL_TIMEOUT_S)
         self._driver.worker = machine.notice(self.rules, self._worker, text)
         if self._worker.pc in (machine.MEMBER, "closed"):
             return machine.standing(self.rules, self._worker, text, keys)
         final = document is not None and document.status == docs.FINAL
-        return Standing(machine.waiting(self.rules, document, keys) if document and final else 0, False, "")
+        return MembershipStatus(machine.waiting(self.rules, document, keys) if document and final else 0, False, "")
 
     def _look(self, deadline: float) -> tuple[str | None, docs.Document | None, tuple[str, ...]]:
         """The document's text, the document, and what is in the directory of its version."""

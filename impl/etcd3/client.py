@@ -165,6 +165,10 @@ class EtcdV3:
         finally:
             self._lock.release()
 
+    def list_keys(self, prefix: str, deadline: float) -> list[str]:
+        """Read the names of the keys below the prefix, without a watch. Raises as ``perform``."""
+        return [node_of(found).key for found in self._read(prefix, deadline, keys_only=True).found]
+
     def distrust(self) -> None:
         """The connection was lost for a while, and nobody knows what the watch has missed: begin a new one."""
         with self._lock:

@@ -17,11 +17,11 @@ import time
 from base64 import b64encode
 from typing import Protocol
 
-from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, persist, rest
+from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, rest
 from rallypoint.impl.etcd3.client import below
 from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refused
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
-from rallypoint.impl.transport.etcd_keyspace import Slot, Space
+from rallypoint.impl.transport.etcd_keyspace import Slot, Space, persist
 
 
 class Lifetime(Protocol):

@@ -6,19 +6,21 @@ import contextlib
 import time
 import weakref
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any
 
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
 from rallypoint.impl.core.identity import members_record, new_identity
 from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.options import time_to_live
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import answered
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
-from rallypoint.impl.etcd_options import directory_of, time_to_live
+from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
@@ -27,7 +29,7 @@ from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as requests
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.worker import Rules, Worker
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
 from torch.distributed.elastic.rendezvous import RendezvousStoreInfo
 
 STORE_TTL = 600.0  # seconds that a store outlives the last of its writers
@@ -68,6 +70,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _longest_lease(self) -> float:
         return max(super()._longest_lease(), self.client.granted)
 
+    def _count_joined(self, worker: Worker) -> int:
+        return len(machine.candidates(self.rules, worker.seen or (), worker.id))
+
     def _interrupted(self, worker: Worker) -> Worker | None:
         if self.lease_lost() and (after := machine.lease_lost(self.rules, worker)) != worker:
             return after
@@ -83,16 +88,20 @@ class StoreLease:
     Nothing stays for ever, and who comes late to the last barrier still finds it.
     """
 
-    def __init__(self, client: EtcdV3, name: str) -> None:
+    def __init__(self, client: EtcdV3, name: str, ttl: float = STORE_TTL) -> None:
         self._client = client
         self.name = name
-        self._lease = machine.Lease(name, STORE_TTL)
+        self._lease = machine.Lease(name, ttl)
         self._ticket: int | None = None
         self.number = lease_id(name)
 
     def ensure(self, deadline: float) -> None:
         """Make the lease, if need be again. Raises EtcdUnavailable."""
         self._client.perform(requests.Grant(*self._lease), deadline)
+        self.hold()
+
+    def hold(self) -> None:
+        """Keep the lease alive, whoever makes it."""
         if self._ticket is None or KEEPER.lost(self._ticket):
             self.release()
             self._ticket = KEEPER.hold(self._client, self._lease)
@@ -134,6 +143,9 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             self.trace.records(self._driver, self._asking)
         self._endpoint = http.access.endpoints[0]
         self._store_lease: StoreLease | None = None
+        # It is renewed every third of its TTL, so the job's keys outlast the mark of the closed run.
+        self._job_lease = StoreLease(EtcdV3(http), f"{self._directory}/job3", max(STORE_TTL, 2 * self.rules.closed_ttl))
+        weakref.finalize(self, self._job_lease.release)
         weakref.finalize(self, self._driver.abandon)
         with self._errors():
             deadline = time.monotonic() + self._answer
@@ -143,6 +155,8 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         if self._driver.agent_store is None:
             self.publish_by(None)
         ended = self._enter(new_identity())
+        if self.policy is not None and ended.pc == machine.MEMBER:
+            self._job_lease.hold()
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
         if ended.pc != machine.MEMBER:
             self._client.close()
@@ -161,7 +175,27 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             self._record_members()
         return super().bootstrap(version, rank, store)
 
-    def standing(self) -> Standing:
+    def _is_standby(self, worker: Worker) -> bool:
+        found = machine.document(self.rules, worker.seen or ())
+        return worker.pc == "wait" and found is not None and found[1].status == docs.FINAL
+
+    def job_store(self) -> EtcdStore:
+        name = self._job_lease.name
+        with contextlib.suppress(EtcdUnavailable, UnusableError):  # An earlier job may have left it about to expire.
+            EtcdV3(self._http).renew(machine.Lease(name, 0), time.monotonic() + POLL_TIMEOUT_S)
+        return EtcdStore(KeyValue3(self._http, name, self._job_lease), name, timedelta(seconds=POLL_TIMEOUT_S))
+
+    def living_nodes(self) -> frozenset[str]:
+        prefix = machine.worker_key(self.rules, "")
+        with self._errors():
+            keys = self._client.list_keys(prefix, time.monotonic() + POLL_TIMEOUT_S)
+        return frozenset(key.removeprefix(prefix) for key in keys)
+
+    def expire(self, node_id: str) -> None:
+        with self._errors():  # In a trace this is an expiry, not a request of this node.
+            EtcdV3(self._http).perform(requests.Revoke(node_id), time.monotonic() + POLL_TIMEOUT_S)
+
+    def standing(self) -> MembershipStatus:
         deadline = time.monotonic() + POLL_TIMEOUT_S
         with self._errors():
             if self._driver.lease_lost():
@@ -174,7 +208,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             if self._worker.pc in (machine.MEMBER, "closed"):
                 return machine.standing(self.rules, self._worker, below)
             found = machine.document(self.rules, below)
-            return Standing(found[1].waiting if found else 0, False, "")
+            return MembershipStatus(found[1].waiting if found else 0, False, "")
 
     def _record_members(self) -> None:
         """Leave word of who met: ``rallypoint status`` finds the missing by it. It lasts as long as the store.
@@ -206,14 +240,15 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     def _closer(self, outcome: str) -> Worker:
         return machine.start_closing(Worker(new_identity(), version=self._worker.version), outcome)
 
-    def set_closed(self, outcome: str = "") -> None:
+    def close_run(self, outcome: str) -> bool:
         try:
-            super().set_closed(outcome)
+            return super().close_run(outcome)
         finally:
             self._asking.client.distrust()  # one look needs no watch
 
     def leave(self) -> None:
         lease = self._driver.resign().lease
+        self._job_lease.release()
         if self._store_lease is not None:
             self._store_lease.release()
         if lease is not None:

@@ -19,14 +19,13 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
+from rallypoint.impl.core.addresses import connect
 
 IDLE = 4  # connections that are kept for the next requests
 PIECE = 1 << 16  # bytes
 SETTINGS = b"\x04" + bytes(5)  # what HTTP/2 begins with, after the frame's length: its type, flags and stream
 OK = 200
-# Seconds until a silent connection is asked for a sign of life, and between two such questions, of which there are 3.
-ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
-
+MAX_REPLY_BYTES = 256 << 20
 
 Headers: TypeAlias = Mapping[str, str]
 
@@ -127,15 +126,10 @@ class Connections:
 
     def _connect(self, deadline: float) -> socket.socket:
         try:
-            line = socket.create_connection(self._address, _left(deadline))
-        except (OSError, UnicodeError) as error:  # the latter: no name of a host
+            line = connect(*self._address, _left(deadline))
+        except OSError as error:
             raise NotConnectedError(str(error)) from error
         try:
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in ALIVE.items():
-                if hasattr(socket, name):
-                    line.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
             if self._tls is None:
                 return line
             line.settimeout(_left(deadline))
@@ -159,6 +153,8 @@ class Stream:
             *whole, self._rest = self._rest.split(b"\n")
             if whole:
                 return whole
+            if len(self._rest) > MAX_REPLY_BYTES:
+                raise ConnectionError(f"a line is longer than the limit of {MAX_REPLY_BYTES} bytes")
             if self._ended:
                 raise ConnectionError("the server has ended the stream")
             wait = deadline - time.monotonic()
@@ -192,6 +188,7 @@ class _Incoming:
         self._deadline = deadline
         self._parser = HttpResponseParser(self)
         self._content = bytearray()
+        self._received = 0
         self._has_head = self._is_whole = False
         while not self._has_head:
             self._receive()
@@ -227,6 +224,9 @@ class _Incoming:
     def _receive(self) -> None:
         self._line.settimeout(_left(self._deadline))
         if piece := self._line.recv(PIECE):
+            self._received += len(piece)
+            if self._received > MAX_REPLY_BYTES:
+                raise ConnectionError(f"the reply is longer than the limit of {MAX_REPLY_BYTES} bytes")
             try:
                 self._parser.feed_data(piece)
             except (HttpParserError, HttpParserUpgrade) as error:

@@ -124,16 +124,17 @@ class Etcd3Http(Endpoints):
         Where users are changed all the time, a token can be too old as soon as it is there.
         """
         if self.access.username and not self._token:
-            self._log_in(deadline)
+            self.log_in(deadline)
         answer = self._exchange(path, fields, deadline, goes_on=goes_on)
         if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
-            self._log_in(deadline)
+            self.log_in(deadline)
             answer = self._exchange(path, fields, deadline, goes_on=goes_on)
         if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
             raise EtcdUnavailable(f"etcd at {self.endpoint} says: {answer.reason}", maybe_applied=False)
         return answer
 
-    def _log_in(self, deadline: float) -> None:
+    def log_in(self, deadline: float) -> None:
+        """Get a token for the user. Raises UnusableError if etcd refuses the password."""
         self._token = ""
         user = {"name": self.access.username, "password": self.access.password}
         answer = self._exchange("/auth/authenticate", user, deadline, goes_on=False)

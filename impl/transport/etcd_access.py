@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import re
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -62,6 +63,14 @@ def is_open(http: EtcdHttp, key: str, deadline: float) -> bool:
                 http2.check(key, deadline)
                 return True
     return False
+
+
+def check_password(http: EtcdHttp, key: str) -> None:
+    """Have the v3 API check the user's password where the v2 API checks none. Raises UnusableError if it is wrong."""
+    deadline = time.monotonic() + 2 * http.attempt_timeout
+    if http.access.username is not None and is_open(http, key, deadline):
+        with contextlib.closing(Etcd3Http(http.access)) as http3, contextlib.suppress(EtcdUnavailable):
+            http3.log_in(deadline)
 
 
 def _password(config: Mapping[str, Any]) -> str | None:

@@ -345,6 +345,7 @@ def tls_of(access: Access) -> ssl.SSLContext | None:
     check_files(access)
     try:
         tls = ssl.create_default_context(cafile=access.ca_cert)
+        tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # As in etcdctl, an intermediate certificate is enough.
         if access.cert:
             tls.load_cert_chain(access.cert, access.key, partial(_refuse_locked, access.key or access.cert))
     except (OSError, ValueError) as error:

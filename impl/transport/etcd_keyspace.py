@@ -3,15 +3,30 @@
 from __future__ import annotations
 
 import random
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from rallypoint.impl.core.retry import rest
-from rallypoint.impl.transport.etcd_http import checked_key, joined_key
+from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, rest
+from rallypoint.impl.transport.etcd_http import EtcdUnavailable, checked_key, joined_key
 
+_T = TypeVar("_T")
 _Http = TypeVar("_Http")
+
+
+def persist(attempt: Callable[[bool], _T], deadline: float, *, writes: bool) -> _T:
+    """As ``answered``; each attempt is told whether an earlier one may have been carried out. Raises OutOfTimeError."""
+    unsure, pauses = False, iter(PAUSES)
+    while True:
+        try:
+            return attempt(unsure)
+        except EtcdUnavailable as error:
+            unsure, pause = unsure or error.maybe_applied, next(pauses, PAUSES[-1])
+            if time.monotonic() + pause >= deadline:
+                raise OutOfTimeError(error.reason + "; it may have taken effect" * (unsure and writes)) from error
+            time.sleep(pause)
 
 
 @dataclass(frozen=True, slots=True)

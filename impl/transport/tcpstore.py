@@ -9,9 +9,8 @@ May live here: bytes and connections. Must not live here: what the keys mean.
 
 from __future__ import annotations
 
-import contextlib
-import ipaddress
 import os
+import select
 import socket
 import struct
 import threading
@@ -20,8 +19,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
+from rallypoint.impl.core.addresses import connect
 from rallypoint.model.errors import UnusableError
 from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import Store
@@ -30,7 +30,9 @@ Text: TypeAlias = str | bytes
 
 HELLO = 0x3C85F7CE
 ANSWER = 5.0  # seconds for one answer, but for a key that is awaited
-LONGEST = 1 << 30  # bytes of a value
+LONGEST = 64 << 20  # A value can outgrow MAX_VALUE_BYTES by ``append``.
+MAX_VALUE_BYTES = 8 << 20  # The server drops the connection for a longer value or key.
+MAX_KEY_BYTES = 8 << 10
 ABSENT = b"\x00absent"  # stands for "no such key"; nobody stores it
 
 
@@ -56,16 +58,18 @@ PING = struct.pack("=BI", Query.PING, ECHO)  # follows the requests that have no
 
 
 class NotAStoreError(DistNetworkError):
-    """Something answers at the endpoint, or keeps silent, that is no TCPStore."""
+    """Something answers at the endpoint that is not a TCPStore."""
 
 
-def _text(value: Text) -> bytes:
+def _text(value: Text, limit: int = MAX_VALUE_BYTES) -> bytes:
     raw = value.encode() if isinstance(value, str) else bytes(value)
+    if len(raw) > limit:
+        raise DistStoreError(f"a key or value of {len(raw)} bytes is too long: TCPStore takes {limit} at most")
     return struct.pack("=Q", len(raw)) + raw
 
 
 def _key(key: Text) -> bytes:
-    return _text(b"/" + (key.encode() if isinstance(key, str) else bytes(key)))
+    return _text(b"/" + (key.encode() if isinstance(key, str) else bytes(key)), MAX_KEY_BYTES)
 
 
 def _keys(keys: Iterable[Text]) -> bytes:
@@ -76,25 +80,46 @@ def _keys(keys: Iterable[Text]) -> bytes:
 class _Line:
     """One connection. ``deadline``, in monotonic seconds, ends whatever it does. Raises OSError, NotAStoreError."""
 
-    def __init__(self, host: str, port: int, deadline: float) -> None:
-        self.deadline = deadline
+    def __init__(self, host: str, port: int, timeout: float) -> None:
         self._name = f"{host}:{port}"
-        self._socket = socket.create_connection((host, port), self._left())
+        self._socket = connect(host, port, timeout)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):  # A busy server's kernel still acknowledges. A lost one does not.
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(2000 * ANSWER))
         self.close = self._socket.close
-        try:
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self.send(Query.VALIDATE, struct.pack("=I", HELLO) + PING)
-            self.pong()
-        except (TimeoutError, ConnectionError) as error:
-            self.close()
-            raise self._foreign() from error
-        except BaseException:
-            self.close()
-            raise
+        self.deadline = time.monotonic() + timeout
+        self.late_since: float | None = None
+        self._greeted = False
+        self.send(Query.VALIDATE, struct.pack("=I", HELLO) + PING)
+
+    def is_usable(self, patience: float) -> bool:
+        """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds."""
+        if self.late_since is not None:
+            return time.monotonic() - self.late_since < patience
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        return not poller.poll(0)
+
+    def catch_up(self) -> None:
+        """Read the replies that are still owed, so that the next one belongs to the next request."""
+        if not self._greeted:
+            try:
+                self.pong()
+            except ConnectionError as error:
+                raise self._foreign() from error
+            self._greeted = True
+        elif self.late_since is not None:
+            marker, tail = os.urandom(4), b""
+            self.send(Query.PING, marker)
+            while tail != marker:
+                tail = (tail + self._receive_some(1 << 16))[-len(marker) :]
+        self.late_since = None
 
     def send(self, query: Query, body: bytes) -> None:
         self._socket.settimeout(self._left())
-        self._socket.sendall(struct.pack("=B", query) + body)
+        try:
+            self._socket.sendall(struct.pack("=B", query) + body)
+        except TimeoutError as error:  # Unlike after a late reply, the connection cannot be used again.
+            raise ConnectionError("timed out while sending") from error
 
     def receive(self, form: str) -> int:
         """A number of this format of ``struct``."""
@@ -114,13 +139,15 @@ class _Line:
     def _receive(self, length: int) -> bytes:
         parts = []
         while length:
-            self._socket.settimeout(self._left())
-            part = self._socket.recv(min(length, 1 << 20))
-            if not part:
-                raise ConnectionError("the connection was closed")
-            parts.append(part)
-            length -= len(part)
+            parts.append(self._receive_some(min(length, 1 << 20)))
+            length -= len(parts[-1])
         return b"".join(parts)
+
+    def _receive_some(self, limit: int) -> bytes:
+        self._socket.settimeout(self._left())
+        if not (part := self._socket.recv(limit)):
+            raise ConnectionError("the connection was closed")
+        return part
 
     def _left(self) -> float:
         return max(0.001, self.deadline - time.monotonic())
@@ -163,7 +190,8 @@ class TcpStore(Store):
 
     def read(self, key: Text) -> bytes | None:
         """The value of the key; None: there is none now."""
-        found = self.compare_set(key, ABSENT, ABSENT)
+        # A comparison wakes those who wait for the key, even if it is absent.
+        found = self.compare_set(key, ABSENT, ABSENT) if self.check([key]) else ABSENT
         return None if found == ABSENT else found
 
     def compare_set(self, key: Text, expected_value: Text, desired_value: Text) -> bytes:
@@ -227,6 +255,10 @@ class TcpStore(Store):
         for key, value in zip(keys, values, strict=True):
             self.set(key, value)
 
+    def clone(self) -> TcpStore:
+        """Return a store on the same keys, with its own connection."""
+        return TcpStore(self.host, self.port, self.timeout)
+
     def has_extended_api(self) -> bool:
         return True
 
@@ -242,44 +274,34 @@ class TcpStore(Store):
 
     @contextmanager
     def _asking(self, query: Query, body: bytes) -> Iterator[_Line]:
-        """The answer is to be read inside. A failure ends the connection: late answers would be taken for others."""
+        """Send a request, whose reply is to be read inside the block.
+
+        A late reply does not end the connection: the server looks up the name of every new client and serves nobody
+        meanwhile, so with a slow name server, connecting again would make all replies late for ever.
+        """
         if self._pid != os.getpid():  # a fork would read its parent's answers
             self._pid, self._lock = os.getpid(), threading.Lock()
             self.close()
         with self._lock:
-            deadline = time.monotonic() + min(ANSWER, self.timeout.total_seconds())
+            timeout = min(ANSWER, self.timeout.total_seconds())
             try:
-                if self._line is None:
-                    self._line = _Line(self.host, self.port, deadline)
-                self._line.deadline = deadline
+                if self._line is None or not self._line.is_usable(self.timeout.total_seconds()):
+                    self.close()
+                    self._line = _Line(self.host, self.port, timeout)
+                self._line.deadline = time.monotonic() + timeout
+                self._line.catch_up()
                 self._line.send(query, body)
                 yield self._line
             except OSError as error:
+                if self._line is not None and isinstance(error, TimeoutError) and error.errno is None:
+                    self._line.late_since = self._line.late_since or time.monotonic() - timeout
+                    silence = f"has not answered for {time.monotonic() - self._line.late_since:.0f} s"
+                    raise DistNetworkError(f"the store at {self.host}:{self.port} {silence}") from error
                 self.close()
                 raise DistNetworkError(f"the store at {self.host}:{self.port} cannot be reached: {error}") from error
             except BaseException:  # Ctrl-C, too
                 self.close()
                 raise
-
-
-def is_here(host: str) -> bool:
-    """Is that one of this machine's own names or addresses?"""
-    if host in (socket.gethostname(), socket.getfqdn()):
-        return True
-    with contextlib.suppress(OSError):
-        return any(
-            _is_own(family, place) for family, _, _, _, place in socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)
-        )
-    return False
-
-
-def _is_own(family: int, place: Any) -> bool:
-    if ipaddress.ip_address(place[0]).is_loopback:
-        return True
-    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect(place)  # sends nothing
-        return bool(probe.getsockname()[0] == place[0])
-    return False
 
 
 def serve(port: int) -> TCPStore | None:

@@ -17,7 +17,7 @@ from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Found, Publish, Reply, Request, Swap, View
 from rallypoint.model.dynamic.worker import MEMBER, TABLE, Worker, crash
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
 
 __all__ = ["crash"]
 
@@ -200,9 +200,9 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 # --- members ------------------------------------------------------------------------------------------------------
 
 
-def standing(rules: Rules, worker: Worker, view: View) -> Standing:
+def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """Only who waits calls a member back to meet again, room or not."""
-    return Standing(len(_sanitized(rules, view).waiting), False, "")
+    return MembershipStatus(len(_sanitized(rules, view).waiting), False, "")
 
 
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:

@@ -36,7 +36,7 @@ from rallypoint.model.dynamic.store import (
     Swap,
     View,
 )
-from rallypoint.model.job import FAILED, NODE_FAILED, Standing, check_bounds
+from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus, check_bounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,22 +408,22 @@ def _may_finish(worker: Worker, now: Document) -> bool:
     return now.closed and now.outcome != FAILED and mine
 
 
-def standing(rules: Rules, worker: Worker, view: View) -> Standing:
+def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """What a member learns from the shared state: ``waiting`` > 0 tells its agent to meet again.
 
     Nobody is lost before it is written there (``upkeep``): a node that was only paused must learn it, too.
     """
     now = view.document
     if now.closed and now.outcome == FAILED:
-        return Standing(1, True, NODE_FAILED)
+        return MembershipStatus(1, True, NODE_FAILED)
     if worker.then == "wait":
-        return Standing(1, True, f"the exchange of ranks in round {worker.version} was broken off")
+        return MembershipStatus(1, True, f"the exchange of ranks in round {worker.version} was broken off")
     if worker.pc == "closed" or _may_finish(worker, now):
-        return Standing(0, False, "")
+        return MembershipStatus(0, False, "")
     if now.closed or rules.tell_loss(worker, now):
-        return Standing(1, True, _loss(worker, now))
+        return MembershipStatus(1, True, _loss(worker, now))
     waiting = rules.spares(now)
-    return Standing(waiting, False, f"{waiting} nodes wait to be let in" if waiting else "")
+    return MembershipStatus(waiting, False, f"{waiting} nodes wait to be let in" if waiting else "")
 
 
 def _loss(worker: Worker, now: Document) -> str:

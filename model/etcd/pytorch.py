@@ -42,7 +42,7 @@ from rallypoint.model.etcd.store import (
     Snapshot,
 )
 from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
 
 
 def _start_over(worker: Worker) -> Worker:
@@ -387,13 +387,13 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     return (*own, Lease(active(rules), rules.joinable_ttl, worker.seen)) if owns_last_call(rules, worker) else own
 
 
-def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> Standing:
+def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
     """It counts who waits behind whatever version is current, room or not, and is told nothing else (L-W, R63)."""
     document = read(text)
     if worker.pc == "closed" or document is None or document.status != FINAL:
-        return Standing(0, False, "")
+        return MembershipStatus(0, False, "")
     count = waiting(rules, document, keys)
-    return Standing(count, False, f"{count} workers wait to be let in" if count else "")
+    return MembershipStatus(count, False, f"{count} workers wait to be let in" if count else "")
 
 
 def waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:

@@ -11,7 +11,7 @@ from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, Document
 from rallypoint.model.etcd.participant import Worker, document_ttl, is_mixed, leads, owns_last_call, setup_text
 from rallypoint.model.etcd.rules import Rules, active, directory
-from rallypoint.model.job import FAILED, NODE_FAILED, Standing
+from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 
 
 class Lease(NamedTuple):
@@ -48,7 +48,7 @@ def held(rules: Rules, worker: Worker) -> str | None:
     return worker.lease
 
 
-def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> Standing:
+def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
     """A member's view of its version, from the document and the keys of its version's directory.
 
     ``waiting`` > 0 tells the agent to call next_rendezvous again. A member whose version is gone or superseded, or has
@@ -58,13 +58,13 @@ def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ..
     """
     document = None if text is None else docs.parse(text)
     if worker.pc == "closed":
-        return Standing(0, False, "")
+        return MembershipStatus(0, False, "")
     if reason := _stale(worker, document, keys):
-        return Standing(1, True, reason)
+        return MembershipStatus(1, True, reason)
     if document is None or document.status != FINAL or not has_room(rules, document):
-        return Standing(0, False, "")
+        return MembershipStatus(0, False, "")
     count = waiting(rules, document, keys)
-    return Standing(count, False, f"{count} workers wait to be let in" if count else "")
+    return MembershipStatus(count, False, f"{count} workers wait to be let in" if count else "")
 
 
 def _stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:

@@ -55,13 +55,13 @@ from rallypoint.model.etcd.store import (
     Snapshot,
 )
 from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
-from rallypoint.model.job import FAILED, SUCCEEDED, Standing
+from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 
 # What the drivers call, and the names of the files beside this one that they need.
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
 __all__ += ["ENDED", "HARDENING", "MEMBER", "Lease", "Rules", "Worker", "active", "counter", "directory", "upstream"]
 __all__ += ["address", "bounds", "introduce", "keep_alive", "owns_last_call", "waiter_key"]
-__all__ += ["Standing", "has_room", "held", "leases", "standing", "waiting"]
+__all__ += ["MembershipStatus", "has_room", "held", "leases", "standing", "waiting"]
 
 
 # --- level-triggered: what to do about a document, whatever led here -------------------------------------------

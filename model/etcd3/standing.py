@@ -33,7 +33,7 @@ from rallypoint.model.etcd3.wants import (
     rewrite,
     unchanged,
 )
-from rallypoint.model.job import FAILED, NODE_FAILED, Standing
+from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 
 
 def may_finish(worker: Worker, closed: Mark | None) -> bool:
@@ -49,24 +49,24 @@ def waits_in_vain(rules: Rules, worker: Worker, view: View) -> bool:
     return found is not None and found[1].status == FINAL and number(rules, found[0]) != worker.version
 
 
-def standing(rules: Rules, worker: Worker, view: View) -> Standing:
+def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """What a member learns from what is below ``run/``: ``waiting`` > 0 tells its agent to meet again."""
     closed = mark(rules, view)
     if closed is not None and closed.outcome == FAILED:
-        return Standing(1, True, NODE_FAILED)
+        return MembershipStatus(1, True, NODE_FAILED)
     if worker.pc == "closed" or may_finish(worker, closed):
-        return Standing(0, False, "")
+        return MembershipStatus(0, False, "")
     found = document(rules, view)
     if found is None or number(rules, found[0]) != worker.version:
         return _over(worker)
     now = found[1]
     if worker.id not in now.members[worker.rank : (worker.rank or 0) + 1]:
-        return Standing(1, True, f"version {worker.version} is another one of this number: etcd was set back")
-    return Standing(now.waiting, False, f"{now.waiting} workers wait to be let in" if now.waiting else "")
+        return MembershipStatus(1, True, f"version {worker.version} is another one of this number: etcd was set back")
+    return MembershipStatus(now.waiting, False, f"{now.waiting} workers wait to be let in" if now.waiting else "")
 
 
-def _over(worker: Worker) -> Standing:
-    return Standing(1, True, f"version {worker.version} is over: it has lost a member")
+def _over(worker: Worker) -> MembershipStatus:
+    return MembershipStatus(1, True, f"version {worker.version} is over: it has lost a member")
 
 
 def horizon(rules: Rules, worker: Worker) -> str:

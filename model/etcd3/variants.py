@@ -13,7 +13,7 @@ from rallypoint.model.etcd3 import worker as ours
 from rallypoint.model.etcd3.participant import Worker
 from rallypoint.model.etcd3.rules import Rules, version_key
 from rallypoint.model.etcd3.store import Put
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
 from rallypoint.model.variant import Instead, by_rules, varied
 
 __all__ = ["VARIANTS", "machine"]
@@ -25,7 +25,7 @@ VARIANTS: dict[str, Instead] = {
     "all_confirm": {participant.unconfirmed: lambda *_: ()},
     "revision_numbers": {participant.number: lambda rules, node: 1},
     "bounds_agreed": {participant._agreeing: lambda rules, nodes: nodes, participant.is_foreign: lambda *_: False},
-    "told_when_stale": {standing._over: lambda worker: Standing(0, False, "")},
+    "told_when_stale": {standing._over: lambda worker: MembershipStatus(0, False, "")},
     "leased_document": {wants._put: lambda rules, worker, text: Put(version_key(rules), text, None)},
     "tended": {standing.upkeep: lambda *_: None},
     "lease_watched": {ours.lease_lost: lambda rules, worker: worker},

@@ -19,7 +19,7 @@ def check_bounds(low: int, high: int) -> None:
         raise ValueError(f"min_workers={low}, max_workers={high}: must be 1 <= min <= max")
 
 
-class Standing(NamedTuple):
+class MembershipStatus(NamedTuple):
     """What a member learns when it asks: how many workers wait (1 at least if it is stale), and why.
 
     ``stale``: the member's version is no longer what the run believes in, or has lost a member.

@@ -85,6 +85,8 @@ class Action(NamedTuple):
 def decide(rules: Rules, node: Node, seen: Observation) -> Action:
     """Return the next action of a member."""
     action = _decide(rules, node, seen)
+    if action.record.phase == INTERRUPTED and seen.call is not None:
+        return Action(WRITE, rules.reserve_places(action.record, seen.call))
     is_needed = node.serves and node.report == FINISHED
     if node.leaving and (action.kind in (REGROUP, RESTART, STAND_DOWN) or (action.kind == WAIT and not is_needed)):
         return Action(DEPART)
@@ -109,8 +111,8 @@ def _decide(rules: Rules, node: Node, seen: Observation) -> Action:
         return Action(WRITE, record._replace(phase=FINISHING))
     if not node.report and (report := _due_report(node, record)):
         return Action(REPORT, report=report)
-    if not node.report and not seen.broken:
-        return Action(WRITE, interrupted(record)) if seen.newcomers and record.phase == RUNNING else Action(WAIT)
+    if not (node.report or seen.broken or (seen.newcomers and record.phase == RUNNING)):
+        return Action(WAIT)
     if seen.call is None:
         return Action(CALL_ROLL)
     if record.phase == SUSPECTED:
@@ -148,10 +150,10 @@ def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) ->
     record = seen.record
     if rules.has_succeeded(call):
         return Action(WRITE, record._replace(phase=SUCCEEDED))
-    if call.withdrawn:
+    if call.withdrawn or (seen.newcomers and record.phase == RUNNING):
         return Action(WRITE, interrupted(record))
     if record.phase == RUNNING and not node.leaving and (node.rank in call.missing or not call.missing):
-        return Action(WRITE, record._replace(phase=REGROUPING))
+        return Action(WRITE, record._replace(phase=REGROUPING, expected=len(call.members), admitted=()))
     if rules.is_disturbed(call):
         return Action(WRITE, interrupted(record)) if rules.can_form_round(call) or seen.grace_over else Action(WAIT)
     return Action(DEPART if node.report == FINISHED and seen.barrier_over and not node.serves else WAIT)

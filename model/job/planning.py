@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
-from rallypoint.model.job.record import ACTIVE, ENDED, REGROUPING, RUNNING, Record, RollCall, interrupted
+from rallypoint.model.job.record import ACTIVE, ENDED, INTERRUPTED, REGROUPING, RUNNING, Record, RollCall, interrupted
 from rallypoint.model.job.rules import Rules
 
 START = "start"  # Start new workers.
@@ -42,7 +42,9 @@ def plan_round(rules: Rules, record: Record, call: RollCall | None, offers: Sequ
         return Plan(EXIT, record._replace(phase=SUCCEEDED))
     if record.phase == REGROUPING and call is not None and _are_all_back(record, call, offers):
         ordered = tuple(sorted(offers, key=lambda offer: offer.last_rank or 0))
-        return Plan(RESUME, record._replace(phase=RUNNING), ordered, rules.assign_ranks(ordered))
+        return Plan(
+            RESUME, record._replace(phase=RUNNING, expected=0, admitted=None), ordered, rules.assign_ranks(ordered)
+        )
     if record.phase == REGROUPING:
         return Plan(RETRY, interrupted(record))
     if any(offer.workers_running for offer in offers) or is_attended(record, call):
@@ -65,6 +67,22 @@ def is_attended(record: Record, call: RollCall | None) -> bool:
     if record.phase not in ACTIVE or call is None:
         return False
     return len(call.finished) + len(call.withdrawn) + len(call.missing) < len(call.members)
+
+
+def is_everyone_here(record: Record, joined: int, living: int) -> bool:
+    """Can the last call be cut short, because all nodes that are expected or known to live have joined?"""
+    return record.phase in (INTERRUPTED, REGROUPING) and joined >= max(record.expected, living)
+
+
+def is_place_reserved(record: Record, rendezvous_id: str) -> bool:
+    """Must a node that is no member let the next round form without it?"""
+    is_full = record.phase in (INTERRUPTED, REGROUPING) and record.admitted is not None
+    return is_full and rendezvous_id not in (record.admitted or ())
+
+
+def is_undecided(record: Record) -> bool:
+    """Have the members yet to say which standbys they need?"""
+    return record.phase in ACTIVE
 
 
 def _are_all_back(record: Record, call: RollCall, offers: Sequence[Offer]) -> bool:

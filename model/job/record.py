@@ -28,6 +28,7 @@ ENDED = (SUCCEEDED, FAILED)
 WORKER_FAILURE = "worker failure"
 MEMBERSHIP_CHANGE = "membership change"
 STORE_HOST_LEFT = "store host left"
+ADDRESS_UNREACHABLE = "address unreachable"
 
 # What is reported about a member. The first report of a round stays.
 PRESENT = "present"  # It has answered a roll call.
@@ -43,6 +44,9 @@ class Record(NamedTuple):
     job's first round. ``suspect`` is the node whose workers failed first, and ``streak`` in how many rounds in a row
     that was a worker failure. ``replace_suspect`` asks it to give its place to a standby. ``missing`` holds the ranks
     whose loss failed the job. ``probed`` is the rank of a node that is asked for a sign of life.
+
+    Between rounds, ``expected`` nodes are on their way. If they are too many, the members keep their places, and only
+    the standbys with the ``admitted`` rendezvous ids take the rest.
     """
 
     job_id: str = ""
@@ -56,6 +60,8 @@ class Record(NamedTuple):
     replace_suspect: bool = False
     missing: tuple[int, ...] = ()
     probed: int | None = None
+    expected: int = 0
+    admitted: tuple[str, ...] | None = None
 
 
 class Member(NamedTuple):
@@ -73,7 +79,10 @@ class Member(NamedTuple):
 
 
 class RollCall(NamedTuple):
-    """Where the members of a round are, as ranks. ``available`` counts the nodes that could form the next round."""
+    """Where the members of a round are, as ranks.
+
+    ``available`` counts the nodes that could form the next round. ``waiting`` names those of them that are no members.
+    """
 
     members: tuple[Member, ...]
     finished: tuple[int, ...]
@@ -81,6 +90,7 @@ class RollCall(NamedTuple):
     missing: tuple[int, ...]
     silent: tuple[int, ...]
     available: int
+    waiting: tuple[str, ...] = ()
 
 
 def roll_call(members: Sequence[Member], living: Collection[str], reports: Mapping[str, str]) -> RollCall:
@@ -101,7 +111,9 @@ def roll_call(members: Sequence[Member], living: Collection[str], reports: Mappi
             available.discard(member.rendezvous_id)
         elif report != PRESENT:
             silent.append(rank)
-    return RollCall(tuple(members), tuple(finished), tuple(withdrawn), tuple(missing), tuple(silent), len(available))
+    waiting = tuple(sorted(available - {member.rendezvous_id for member in members}))
+    ranks = tuple(finished), tuple(withdrawn), tuple(missing), tuple(silent)
+    return RollCall(tuple(members), *ranks, len(available), waiting)
 
 
 def interrupted(record: Record) -> Record:

@@ -10,7 +10,15 @@ from dataclasses import dataclass
 
 from rallypoint.model.job import FAILED, check_bounds
 from rallypoint.model.job.ranks import Offer, Ranks, assign_ranks, order_nodes
-from rallypoint.model.job.record import ENDED, NOT_STARTED, STORE_HOST_LEFT, Record, RollCall
+from rallypoint.model.job.record import (
+    ACTIVE,
+    ADDRESS_UNREACHABLE,
+    ENDED,
+    NOT_STARTED,
+    STORE_HOST_LEFT,
+    Record,
+    RollCall,
+)
 
 FAILURES_BEFORE_REPLACEMENT = 2
 
@@ -56,6 +64,23 @@ class Rules:
     def has_succeeded(self, call: RollCall) -> bool:
         """A job has succeeded when every node of one round has finished."""
         return len(call.finished) == len(call.members)
+
+    def reserve_places(self, record: Record, call: RollCall) -> Record:
+        """A standby never takes the place of a member that is still there."""
+        expected = call.available - record.replace_suspect
+        vacant = self.max_nodes - (expected - len(call.waiting))
+        is_full = expected >= self.max_nodes
+        return record._replace(expected=expected, admitted=call.waiting[:vacant] if is_full else None)
+
+    def address_unreachable(self, record: Record, others: int) -> Record:
+        """A node that cannot reach rank 0 leaves. If the job cannot even start without it, the job fails at once."""
+        if record.phase in ACTIVE and record.round_id == record.job_id and others < self.min_nodes:
+            return record._replace(phase=FAILED, cause=ADDRESS_UNREACHABLE)
+        return record
+
+    def store_host_stays(self, others: int, *, is_early: bool) -> bool:
+        """A host that has left the job keeps the store while the others can run it, or may still come to run it."""
+        return others >= self.min_nodes or (is_early and self.min_nodes < self.max_nodes)
 
     def store_host_leaves(self, record: Record) -> Record:
         """The node that hosts the store ends the job for all before it takes the store away."""

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl.etcd_options import NO_ID, OPTIONS, TTLS, options_table, own_run_id, settings_of
+from rallypoint.impl.core.options import NO_ID, own_run_id
+from rallypoint.impl.etcd_options import OPTIONS, TTLS, options_table, settings_of
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, create_rdzv_handler, rendezvous_parameters
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.torchrun import with_own_id

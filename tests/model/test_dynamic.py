@@ -97,7 +97,7 @@ def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pyt
         "TypeOK": (docs, "asked", lambda document, node: document._replace(waiting=(node,))),
         "RankUnique": (docs, "completed", all_first),
         "ClosedIsFinal": (machine, "_tidied", lambda *arguments: tidied(*arguments)._replace(closed=False)),
-        "FailureIsTold": (machine, "standing", lambda *_: machine.Standing(0, False, "")),
+        "FailureIsTold": (machine, "standing", lambda *_: machine.MembershipStatus(0, False, "")),
     }.items():
         with monkeypatch.context() as patch:
             patch.setattr(*planted)

@@ -326,7 +326,7 @@ def test_who_waits_for_an_address_is_told_that_the_run_is_closed() -> None:
 
 def test_a_member_of_the_closed_run_is_told_nothing_more() -> None:
     over = Worker("0.0", "closed", version=1)
-    assert machine.standing(BOTH, over, None, ()) == machine.Standing(0, False, "")
+    assert machine.standing(BOTH, over, None, ()) == machine.MembershipStatus(0, False, "")
     assert machine.standing(BOTH, replace(over, pc="member"), None, ()).stale
 
 

@@ -335,10 +335,10 @@ TLA_MUTANTS = (
         '"member" /\\ IsDone(x)',
         '"member" /\\ IsDone([x EXCEPT !.version = store.doc.version])',
     ),
-    TlaMutant("Standing: spares disturb", " /\\ HasRoom(x) THEN", " THEN"),
+    TlaMutant("MembershipStatus: spares disturb", " /\\ HasRoom(x) THEN", " THEN"),
     TlaMutant("CutOff: goes on", "TheirCutOff(x) == IF x.pc \\in Ended", "TheirCutOff(x) == IF TRUE"),
     TlaMutant("Reenter: leaves a mixed version at once", "IF x.mixed \\/ x.lease", "IF x.lease"),
     TlaMutant("RunOut: at any moment", "RunOut == Quiet /\\ ", "RunOut == "),
     TlaMutant("LastCallEnds: at any moment", "LastCallEnds(i) == Quiet /\\ ", "LastCallEnds(i) == "),
-    TlaMutant("MeetAgain: untold", "Standing(w[i]) > 0 /\\ MeetsAgain(i)", "MeetsAgain(i)"),
+    TlaMutant("MeetAgain: untold", "MembershipStatus(w[i]) > 0 /\\ MeetsAgain(i)", "MeetsAgain(i)"),
 )

@@ -22,7 +22,7 @@ from rallypoint.tla.tools.twin import numbered
 from side_by_side import apart, job
 
 LARGEST = 500  # states
-STANDING = r"{<<i, S!Standing(w[i])>> : i \in S!Members}"
+STANDING = r"{<<i, S!MembershipStatus(w[i])>> : i \in S!Members}"
 """What each member is told: num_nodes_waiting."""
 ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
 """No state of a small space breaks these: test_bites has some made by hand."""

@@ -12,8 +12,8 @@ import torch.distributed.run  # noqa: F401  (once, for all forks)
 from dynamic_stage import BACKENDS, STEADY, die, meet, stage
 from rallypoint.impl.core.retry import answered
 from rallypoint.impl.dynamic import client as dynamic_client
+from rallypoint.impl.dynamic.host import Host
 from rallypoint.impl.dynamic.wire import document_of, read
-from rallypoint.impl.dynamic_rendezvous import Host
 from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, Agents, becomes

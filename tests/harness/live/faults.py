@@ -24,7 +24,7 @@ from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3.store import Created
-from rallypoint.model.job import Standing
+from rallypoint.model.job import MembershipStatus
 
 Fault: TypeAlias = list[tuple[Any, str, Callable[..., Any]]]
 """Classes or modules, each with the name of one of its functions, and what stands in for that."""
@@ -99,7 +99,7 @@ FAULTS: dict[str, Fault] = {
         (etcd3_client, "_compare", lambda _: _ALWAYS),
         *_around(StateClient, "_write", lambda write, *asked: write(*asked) or write(*asked)),
     ],
-    "never_told": _answering("standing", Standing(0, False, "")),
+    "never_told": _answering("standing", MembershipStatus(0, False, "")),
     "never_left": _answering("leave", None),
     "always_closed": _answering("is_closed", True),
     "never_closed": _answering("is_closed", False),

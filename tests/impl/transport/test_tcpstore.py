@@ -14,8 +14,9 @@ from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
+from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
-from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, is_here, serve
+from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT
 
@@ -138,9 +139,9 @@ def test_a_host_that_hangs_dies_or_comes_back() -> None:
 
 @isolated(60)
 def test_the_first_on_its_machine_serves() -> None:
-    assert is_here("localhost")
-    assert is_here(socket.gethostname())
-    assert not is_here("192.0.2.1")  # an address that no machine has
+    assert is_this_host("localhost")
+    assert is_this_host(socket.gethostname())
+    assert not is_this_host("192.0.2.1")  # an address that no machine has
     first = serve(PORT)
     assert first is not None
     script = f"from rallypoint.impl.transport.tcpstore import serve; print(serve({PORT}))"

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from unittest import mock
 
 from rallypoint.impl.dynamic import wire
-from rallypoint.impl.dynamic_rendezvous import Host
+from rallypoint.impl.dynamic.host import Host
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.live.machine.backend import Backend
 from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, Sight

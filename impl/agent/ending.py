@@ -1,0 +1,108 @@
+"""The end of a job as one node sees it: closing the run, judging a run that is closed, and giving up the store."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+
+from rallypoint.impl.agent import story
+from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.core.errors import JobSucceededError
+from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.identity import Launch, why_another_job
+from rallypoint.model.job.record import ENDED, Record
+from rallypoint.model.job.rules import Rules
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousError
+
+POLL_INTERVAL_S = 0.5
+
+_runs_of_this_process: set[str] = set()
+
+
+class JobEnding:
+    """Create it when the node starts. ``predecessor`` is the id of a job that had ended or died out by then."""
+
+    def __init__(self, handler: AnyHandler, job: JobStore, rules: Rules, launch: Launch) -> None:
+        self._handler = handler
+        self._rendezvous = handler.rendezvous
+        self._job = job
+        self._rules = rules
+        self._launch = launch
+        self._started = time.monotonic()
+        self._ran_before = handler.run_id in _runs_of_this_process
+        _runs_of_this_process.add(handler.run_id)
+        self._came_late = False
+        self.predecessor = ""
+        with suppress(RendezvousConnectionError):  # The store's host may start later.
+            record = job.read_record()
+            self._came_late = self._rendezvous.is_closed()
+            if record.job_id and (record.phase in ENDED or not self._rendezvous.living_nodes()):
+                self.predecessor = record.job_id
+
+    def conclude(self, record: Record) -> str:
+        """Close the run of a job that has ended, and log and return the summary."""
+        summary = f"the job has {record.phase}"
+        with suppress(RendezvousConnectionError):
+            summary = story.describe_end(self._job, record, self._job.read_roster(record.round_id))
+        story.tell(summary, logging.INFO if record.phase == SUCCEEDED else logging.ERROR)
+        self.close_run(record.phase)
+        return summary
+
+    def conclude_mixed_round(self, outcome: str) -> None:
+        """End the job under PyTorch's rules, unless it goes on without this node."""
+        with suppress(RendezvousConnectionError):
+            self._handler.end_job(outcome)
+
+    def close_run(self, outcome: str) -> None:
+        """Close the run, so that waiting nodes learn of the end. The record has the last word, not the rendezvous."""
+        with suppress(RendezvousConnectionError):
+            if not self._rendezvous.is_closed() and not self._handler.end_job(outcome):
+                self._handler.set_closed()
+
+    def accept_closed_run(self, error: RendezvousClosedError, *, workers_failed: bool) -> None:
+        """Return if this node's own job has succeeded without it. Otherwise raise RendezvousClosedError."""
+        record, closed = self._job.read_record(), f"run {self._handler.run_id!r} is closed"
+        roster = self._job.read_roster(record.round_id)
+        is_stale = record.job_id == self.predecessor and not self._came_late
+        outcome = record.phase if record.phase in ENDED and not is_stale else ""
+        if outcome == FAILED:
+            advice = ". A new job needs its own --rdzv-id" * self._came_late
+            raise RendezvousClosedError(f"{closed}: {story.describe_end(self._job, record, roster)}{advice}") from None
+        if not outcome and not isinstance(error, JobSucceededError):
+            raise error
+        if not outcome and workers_failed:
+            raise RendezvousClosedError(f"{closed}, and the workers of this node have failed") from None
+        launches = roster.launches if outcome else ()
+        if why := why_another_job(self._launch, launches, came_late=self._came_late, ran_before=self._ran_before):
+            advice = "Give this job its own --rdzv-id (run_id in a LaunchConfig)"
+            raise RendezvousClosedError(f"{closed}: a job has succeeded under this id, but {why}. {advice}") from None
+        story.tell("the job has succeeded; this node is not needed. A new job needs its own --rdzv-id", logging.WARNING)
+
+    def leave(self, *, at_once: bool) -> None:
+        """Leave the run. The store's host stays while the job can go on without it, and otherwise ends the job."""
+        try:
+            if self._rendezvous.hosts_store and not at_once:
+                self._rendezvous.leave()
+                with suppress(RendezvousError):
+                    self._host_for_others()
+        finally:
+            with suppress(RendezvousError):
+                if self._rendezvous.hosts_store and not self._rendezvous.is_closed():
+                    record = self._job.update_record(self._rules.store_host_leaves)
+                    if record.phase in ENDED or self._handler.has_joined:
+                        self.close_run(SUCCEEDED if record.phase == SUCCEEDED else FAILED)
+            self._rendezvous.close()
+
+    def _host_for_others(self) -> None:
+        told = False
+        while not self._rendezvous.is_closed() and self._job.read_record().phase not in ENDED:
+            others_may_come = time.monotonic() - self._started < self._handler.options.last_call_timeout
+            is_early = others_may_come and self._handler.has_joined is None
+            if not self._rules.store_host_stays(len(self._rendezvous.living_nodes()), is_early=is_early):
+                return
+            if not told:
+                story.tell("this node has left the job, but keeps hosting its store for the others", logging.WARNING)
+            told = True
+            time.sleep(POLL_INTERVAL_S)

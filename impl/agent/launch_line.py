@@ -1,0 +1,51 @@
+"""Recovers ``--master-addr``, ``--master-port`` and ``--node-rank``, which torchrun passes only to ``static``.
+
+torchrun has no other way to hand them over, so they are read from the argument of the running call of its ``run``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import traceback
+from typing import NamedTuple
+
+DEFAULT_MASTER = ("127.0.0.1", 29500)
+
+
+class LaunchLine(NamedTuple):
+    """The options that the user has given. ``master`` is "HOST:PORT" if either of the two was given."""
+
+    master: str = ""
+    master_port: int | None = None
+    node_rank: int | None = None
+
+
+def read_launch_line() -> LaunchLine:
+    """Return the options of the torchrun that calls this. They are all unset under any other launcher."""
+    args = _torchrun_arguments()
+    if args is None:
+        return LaunchLine()
+    host, port = args.master_addr, int(args.master_port)
+    has_port = port != DEFAULT_MASTER[1] or _is_given("master-port", args)
+    has_master = host != DEFAULT_MASTER[0] or has_port
+    has_rank = args.node_rank != 0 or _is_given("node-rank", args)
+    if ":" in host and not host.startswith("["):
+        host = f"[{host}]"
+    return LaunchLine(f"{host}:{port}" * has_master, port if has_port else None, args.node_rank if has_rank else None)
+
+
+def _torchrun_arguments() -> argparse.Namespace | None:
+    for frame, _ in traceback.walk_stack(None):
+        module = getattr(frame.f_globals.get("__spec__"), "name", "")
+        if module == "torch.distributed.run" and isinstance(args := frame.f_locals.get("args"), argparse.Namespace):
+            return args
+    return None
+
+
+def _is_given(option: str, args: argparse.Namespace) -> bool:
+    """Tell an option that was given with its default value from one that was left out."""
+    words = sys.argv[1 : len(sys.argv) - len(args.training_script_args)]
+    on_line = any(word.partition("=")[0].replace("_", "-") == f"--{option}" for word in words)
+    return on_line or f"PET_{option.upper().replace('-', '_')}" in os.environ

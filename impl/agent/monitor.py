@@ -1,0 +1,164 @@
+"""Drives ``model/job/node.py`` for one member in one round: observes, performs the decided action, and keeps time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from rallypoint.impl.agent.exchange import Assignment
+from rallypoint.impl.agent.liveness import LivenessWatcher
+from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.agent.story import list_nodes, tell
+from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.outage import OutageTolerance
+from rallypoint.model.job import SUCCEEDED, MembershipStatus
+from rallypoint.model.job import node as model
+from rallypoint.model.job.record import ACTIVE, PRESENT, SUSPECTED, Member, Record, RollCall
+from rallypoint.model.job.rules import Rules
+
+GRACE_S = 60.0  # Healthy workers keep running for this long without a node that nobody could replace.
+STORE_GRACE_S = 10.0  # A node that is ready to exit waits this long for an unreachable store.
+PROBE_TIMEOUT_S = 0.2  # Beyond one poll, a node whose socket is gone has this long to show that it lives.
+SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its agent, which then must not have answered.
+MIN_POLL_INTERVAL_S = 0.1
+MAX_POLL_INTERVAL_S = 1.0
+POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the bounds above.
+
+
+class RoundMonitor:
+    """Follows one round. ``record`` is the job record as it was last seen in this round."""
+
+    def __init__(
+        self,
+        handler: AnyHandler,
+        job: JobStore,
+        rules: Rules,
+        member: Member,
+        assignment: Assignment,
+        barrier_timeout: float,
+        was_worker_killed: Callable[[], bool],
+    ) -> None:
+        assert assignment.ranks is not None
+        assert assignment.neighbour is not None
+        rank, size = assignment.ranks.group_rank, assignment.ranks.group_world_size
+        self._handler = handler
+        self._rendezvous = handler.rendezvous
+        self._job = job
+        self._rules = rules
+        self._member = member
+        self._barrier_timeout = barrier_timeout
+        self._was_worker_killed = was_worker_killed
+        self.record = assignment.record
+        serves = self._rendezvous.hosts_store or (rank == 0 and handler.use_agent_store)
+        self.node = model.Node(member.node, self.record.round_id, rank, serves)
+        self.poll_interval = min(MAX_POLL_INTERVAL_S, max(MIN_POLL_INTERVAL_S, size / POLLS_PER_SECOND))
+        # A roll call reads a key of every node. Low ranks take it first, so that the others seldom have to.
+        self._roll_call_delay = self.poll_interval * min(rank**2, 2 + size / 20)
+        self._outage = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where)
+        self._neighbour = assignment.neighbour
+        self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port)
+        self._has_evicted = False
+        self._since: dict[str, float] = {}
+
+    def step(self, workers: str, *, leaving: bool = False) -> str:
+        """Act until the node has to wait or its round is over, and return the kind of that action.
+
+        Raises RendezvousConnectionError if the store stays unreachable.
+        """
+        self.node = self.node._replace(workers=workers, leaving=leaving)
+        barrier_over = self._duration("barrier", workers == SUCCEEDED) > self._barrier_timeout
+        restarts_left = self._member.max_restarts - self.record.restarts
+        limit = None
+        if model.gives_up_without_store(self.node, restarts_left, barrier_over):
+            limit = 0.0 if leaving else STORE_GRACE_S
+        return self._outage.ask(lambda: self._act(barrier_over), model.WAIT, limit)
+
+    def close(self) -> None:
+        self._watcher.close()
+
+    def _act(self, barrier_over: bool) -> str:
+        if self._watcher.refused.is_set():
+            self._evict_neighbour()
+        while True:
+            seen = self._observe(barrier_over)
+            action = model.decide(self._rules, self.node, seen)
+            if action.kind == model.CALL_ROLL:
+                if not self._is_roll_call_due() or (call := self._call_roll()) is None:
+                    return model.DEPART if self.node.leaving else model.WAIT
+                action = self._decide_by(seen, call)
+            if action.kind == model.WRITE:
+                self._job.replace_record(action.record)
+            elif action.kind == model.REPORT:
+                self._report(action.report)
+            else:
+                return action.kind
+
+    def _observe(self, barrier_over: bool) -> model.Observation:
+        record, status = self._job.read_record(), MembershipStatus(0, False, "")
+        if record.round_id == self.node.round_id:
+            self.record = record
+            if record.phase in ACTIVE:
+                status = self._handler.membership_status()
+        broken = status.stale or self._has_evicted
+        return model.Observation(record, broken, bool(status.waiting) and not broken, barrier_over=barrier_over)
+
+    def _report(self, report: str) -> None:
+        if report == PRESENT and self._was_worker_killed():
+            time.sleep(SIGNAL_SETTLE_S)
+        self._job.write_report(self._member.ticket, report)
+        self.node = self.node._replace(report=report)
+
+    def _is_roll_call_due(self) -> bool:
+        is_suspect = self.record.phase == SUSPECTED and self.record.suspect == self.node.name
+        is_urgent = is_suspect or self._has_evicted or self.node.leaving
+        return is_urgent or self._duration("roll call", True) >= self._roll_call_delay
+
+    def _call_roll(self) -> RollCall | None:
+        self._duration("roll call", False)
+        roster = self._job.read_roster(self.node.round_id)
+        if self._rendezvous.is_member:
+            return self._job.call_roll(roster, self._rendezvous.living_nodes())
+        # The run was closed from outside. Its members may finish, but send no more heartbeats.
+        return self._job.call_roll(roster, {member.rendezvous_id for member in roster.members})
+
+    def _decide_by(self, seen: model.Observation, call: RollCall) -> model.Action:
+        is_suspected, is_news = seen.record.phase == SUSPECTED, "missing" not in self._since
+        suspected_for = self._duration("suspected", is_suspected)
+        missing_for = self._duration("missing", bool(call.missing))
+        grace_over = (suspected_for if is_suspected else missing_for) > GRACE_S
+        action = model.decide(self._rules, self.node, seen._replace(call=call, grace_over=grace_over))
+        if action.kind == model.WAIT and call.missing and is_news and not is_suspected:
+            missing = list_nodes([call.members[rank] for rank in call.missing])
+            tell(f"lost {missing}, and too few nodes remain for a new round; the workers go on for {GRACE_S:g} s")
+        return action
+
+    def _evict_neighbour(self) -> None:
+        """Let the neighbour's heartbeat expire now, unless it answers through the store."""
+        if self.probe(self._neighbour.rank, self.poll_interval + PROBE_TIMEOUT_S) is False:
+            self._job.mark_dead(self._neighbour.member.ticket)
+            self._rendezvous.expire(self._neighbour.member.rendezvous_id)
+            self._has_evicted = True
+        self._watcher.refused.clear()
+
+    def probe(self, rank: int, timeout: float) -> bool | None:
+        """Ask a member for a sign of life. Return whether it answers in time, or None if that cannot be told."""
+
+        def is_current(record: Record) -> bool:
+            return record.round_id == self.node.round_id and record.phase in ACTIVE
+
+        record = self._job.update_record(lambda now: now._replace(probed=rank) if is_current(now) else now)
+        deadline = time.monotonic() + timeout
+        while is_current(record) and record.probed == rank:
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(MIN_POLL_INTERVAL_S / 2)
+            record = self._job.read_record()
+        return True if is_current(record) and record.probed is None else None
+
+    def _duration(self, condition: str, holds: bool) -> float:
+        """Return for how many seconds a condition has held, by the calls of this method."""
+        if not holds:
+            self._since.pop(condition, None)
+            return 0.0
+        now = time.monotonic()
+        return now - self._since.setdefault(condition, now)

@@ -1,0 +1,133 @@
+"""The keys of a job that outlive its rounds. This module reads and writes them, and decides nothing.
+
+record              the job record (``model/job/record.py``); small, because every member polls it
+roster/ROUND_ID     the members of that round and the job's history; written before the record names the round
+report/TICKET       what one member has reported in its round
+dead/TICKET         another node has seen that member's process end; this only explains the loss in the log
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from rallypoint.impl.agent.codec import decode, encode
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.record import Member, Record, RollCall, roll_call
+from torch.distributed import DistError
+from torch.distributed.distributed_c10d import Store
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+
+MAX_HISTORY_ROUNDS = 20
+_NEVER_STORED = b"?"
+
+
+class RoundSummary(NamedTuple):
+    """How one round came about. ``started`` is Unix time, and ``down_s`` how long no workers ran before it."""
+
+    round: int = 0
+    started: float = 0.0
+    nodes: int = 0
+    previous_nodes: int = 0
+    restarts: int = 0
+    changes: tuple[str, ...] = ()
+    down_s: float = 0.0
+
+    def __str__(self) -> str:
+        size = f"{self.nodes} node{'s' * (self.nodes != 1)}"
+        if self.previous_nodes not in (0, self.nodes):
+            size += f" (was {self.previous_nodes})"
+        down = [f"down {self.down_s:.1f} s"] if self.down_s else []
+        return "; ".join([f"round {self.round}: {size}", *self.changes, *down])
+
+
+class Roster(NamedTuple):
+    """The members of a round by rank, how they were launched, and the job's latest rounds up to this one."""
+
+    members: tuple[Member, ...] = ()
+    launches: tuple[Launch, ...] = ()
+    history: tuple[RoundSummary, ...] = ()
+    largest_size: int = 0
+    total_down_s: float = 0.0
+
+
+class JobStore:
+    """Access to the keys of one job. All methods raise RendezvousConnectionError and RendezvousStateError."""
+
+    def __init__(self, store: Store) -> None:
+        self._store: Any = store  # PyTorch's stubs do not admit bytes as values.
+        self._record_text = b""
+        self._reports: dict[str, str] = {}
+
+    def read_record(self) -> Record:
+        """Return the record as it is now."""
+        self._record_text = self._read("record")
+        return decode(Record, self._record_text) if self._record_text else Record()
+
+    def replace_record(self, record: Record) -> bool:
+        """Write the record, unless it has changed since the last ``read_record``."""
+        text = encode(record)
+        with _connection_errors():
+            return bool(self._store.compare_set("record", self._record_text, text) == text)
+
+    def update_record(self, change: Callable[[Record], Record]) -> Record:
+        """Apply ``change`` atomically and return the result."""
+        while True:
+            record = self.read_record()
+            if (changed := change(record)) == record or self.replace_record(changed):
+                return changed
+
+    def read_roster(self, round_id: str) -> Roster:
+        """Return the roster of this round. It is empty once a later round has started."""
+        text = self._read(f"roster/{round_id}")
+        return decode(Roster, text) if text else Roster()
+
+    def write_roster(self, round_id: str, roster: Roster) -> None:
+        with _connection_errors():
+            self._store.set(f"roster/{round_id}", encode(roster))
+
+    def delete_roster(self, round_id: str) -> None:
+        with _connection_errors():
+            self._store.delete_key(f"roster/{round_id}")
+
+    def read_report(self, ticket: str) -> str:
+        """Return what this member has reported, or "" if nothing."""
+        return self._reports.get(ticket) or self._read(f"report/{ticket}").decode(errors="replace")
+
+    def write_report(self, ticket: str, report: str) -> None:
+        """Report, unless there is a report already."""
+        with _connection_errors():
+            self._store.compare_set(f"report/{ticket}", b"", report.encode())
+
+    def mark_dead(self, ticket: str) -> None:
+        with _connection_errors():
+            self._store.set(f"dead/{ticket}", b"1")
+
+    def is_marked_dead(self, ticket: str) -> bool:
+        return bool(self._read(f"dead/{ticket}"))
+
+    def delete_reports(self, ticket: str) -> None:
+        """Delete what is stored about a member of an earlier round."""
+        with _connection_errors():
+            self._store.delete_key(f"report/{ticket}")
+            self._store.delete_key(f"dead/{ticket}")
+
+    def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:
+        """Read the reports of all members. Return None for an empty roster."""
+        self._reports = {member.ticket: self.read_report(member.ticket) for member in roster.members}
+        return roll_call(roster.members, living, self._reports) if roster.members else None
+
+    def _read(self, key: str) -> bytes:
+        """Return the value, or b"". A comparison that fails is the only way to read a Store without waiting."""
+        with _connection_errors():
+            value = bytes(self._store.compare_set(key, _NEVER_STORED, _NEVER_STORED))
+        return b"" if value == _NEVER_STORED else value
+
+
+@contextmanager
+def _connection_errors() -> Iterator[None]:
+    try:
+        yield
+    except DistError as error:
+        raise RendezvousConnectionError(str(error)) from error

@@ -1,0 +1,120 @@
+"""The lines that tell a user what happens to the job."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from rallypoint.impl.agent.record import JobStore, Roster
+from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.record import (
+    ADDRESS_UNREACHABLE,
+    FINISHED,
+    LEFT,
+    STORE_HOST_LEFT,
+    WORKER_FAILURE,
+    Member,
+    Record,
+)
+
+logger = logging.getLogger("rallypoint.job")
+
+MAX_NAMES = 5
+PROGRESS_INTERVAL_S = 2.0
+FIRST_REMINDER_S = 30.0
+
+
+def log_like_torchrun() -> None:
+    """Give our loggers torchrun's format and ``LOGLEVEL``, as far as the program has not configured them itself."""
+    package, level = logging.getLogger("rallypoint"), os.environ.get("LOGLEVEL")
+    if level and not package.level:
+        package.setLevel(level)
+    if not package.level and not logger.level:
+        logger.setLevel(logging.INFO)
+    if not package.hasHandlers():
+        handler = logging.StreamHandler()
+        handler.setFormatter(next((known.formatter for known in logging.getLogger("torch").handlers), None))
+        package.addHandler(handler)
+
+
+def tell(line: object, level: int = logging.INFO) -> None:
+    """Log one line of the job's story."""
+    logger.log(level, "rallypoint: %s", line, stacklevel=2)
+
+
+@contextmanager
+def progress_logged(describe_wait: Callable[[], str]) -> Iterator[None]:
+    """Log what the node waits for whenever that changes, and remind of it at growing intervals."""
+    done, started = threading.Event(), time.monotonic()
+
+    def report() -> None:
+        told, reminder = "", FIRST_REMINDER_S
+        while not done.wait(PROGRESS_INTERVAL_S):
+            line, waited = describe_wait(), time.monotonic() - started
+            if line != told or waited >= reminder:
+                tell(f"{line} ({waited:.0f} s)")
+                told, reminder = line, max(FIRST_REMINDER_S, 2 * waited)
+
+    thread = threading.Thread(target=report, name="rallypoint-progress", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join(PROGRESS_INTERVAL_S)
+
+
+def list_nodes(members: Sequence[Member]) -> str:
+    """Return the names of the first few nodes, and how many more there are."""
+    more = f" and {len(members) - MAX_NAMES} more" if len(members) > MAX_NAMES else ""
+    return ", ".join(member.label for member in members[:MAX_NAMES]) + more
+
+
+def describe_changes(job: JobStore, record: Record, roster: Roster, members: Sequence[Member]) -> tuple[str, ...]:
+    """Say why the round of ``record`` and ``roster`` is followed by one with these ``members``."""
+    before, now = {member.node for member in roster.members}, {member.node for member in members}
+    changes = [
+        f"a worker failed on {member.label} (restart {record.restarts} of {member.max_restarts})"
+        for member in roster.members
+        if record.cause == WORKER_FAILURE and member.node == record.suspect
+    ]
+    changes += _describe_absent(job, record, [member for member in roster.members if member.node not in now])
+    if joined := [member for member in members if member.node not in before]:
+        changes.append(f"{list_nodes(joined)} joined")
+    return tuple(changes)
+
+
+def describe_end(job: JobStore, record: Record, roster: Roster) -> str:
+    """Say how a job has ended, and what to do if it has failed."""
+    figures = f"in round {record.round} (restarts: {record.restarts}; down {roster.total_down_s:.1f} s in total)"
+    if record.phase == SUCCEEDED:
+        return f"the job has succeeded {figures}"
+    if record.cause == STORE_HOST_LEFT:
+        why = "the node that hosts the store has left. To survive that, use an etcd backend"
+    elif record.cause == ADDRESS_UNREACHABLE:
+        why = "a node cannot reach MASTER_ADDR. Set --local-addr on the node with rank 0, or --rdzv-conf=ports=..."
+    elif record.cause == WORKER_FAILURE:
+        suspects = [member for member in roster.members if member.node == record.suspect]
+        why = f"a worker failed on {list_nodes(suspects) or 'a node'}, and --max-restarts is exhausted"
+    else:
+        missing = [member for rank, member in enumerate(roster.members) if rank in record.missing]
+        advice = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
+        why = "; ".join([*_describe_absent(job, record, missing), advice])
+    return f"the job has failed {figures}: {why}"
+
+
+def _describe_absent(job: JobStore, record: Record, absent: Sequence[Member]) -> list[str]:
+    by_fate: dict[str, list[Member]] = {}
+    for member in absent:
+        if record.replace_suspect and member.node == record.suspect:
+            fate = "{} gave its place to a standby"
+        elif job.read_report(member.ticket) in (LEFT, FINISHED):
+            fate = "{} left"
+        else:
+            fate = "lost {} (connection reset)" if job.is_marked_dead(member.ticket) else "lost {} (no heartbeat)"
+        by_fate.setdefault(fate, []).append(member)
+    return [fate.format(list_nodes(members)) for fate, members in by_fate.items()]

@@ -1,0 +1,280 @@
+"""The options of ``--rdzv-conf``: one table for all backends, parsed once into an ``Options``.
+
+This module imports no torch, because ``rallypoint status`` reads options, too. Run it to print the table.
+"""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import re
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+logger = logging.getLogger(__name__)
+
+LONGEST = 10**9
+NO_ID = "none"  # torchrun's run id for a job that was given none
+ANY_PORT = (0,)
+
+BACKENDS = ("c10d", "etcd3", "etcd", "etcd-v2")
+_WITH_ETCD = ("etcd3", "etcd", "etcd-v2")
+_WITH_LEASES = ("etcd3", "etcd")
+_WITH_HEARTBEATS = ("c10d", "etcd-v2")
+
+
+@dataclass(frozen=True)
+class Options:
+    """The value of every option. ``OPTION_TABLE`` says what each one means."""
+
+    timeout: float = 600
+    last_call_timeout: float = 30
+    node_rank: int | None = None
+    ports: tuple[int, ...] = ANY_PORT
+    health_command: str | None = None
+    health_timeout: float = 60
+    is_host: bool | None = None
+    store_type: str = "tcp"
+    read_timeout: float = 60
+    close_timeout: float = 30
+    keep_alive_interval: float | None = None
+    keep_alive_max_attempt: float | None = None
+    protocol: str = "http"
+    cacert: str | None = None
+    cert: str | None = None
+    key: str | None = None
+    username: str | None = None
+    password: str | None = field(default=None, repr=False)
+    password_file: str | None = None
+    etcd_prefix: str = "/torchelastic/p2p"
+    keep_alive_ttl: int = 10
+    closed_ttl: int = 7200
+    setup_ttl: int = 5
+    joinable_ttl: int = 10
+    frozen_ttl: int = 10
+    ttl: int = 7200
+
+
+DEFAULTS = Options()
+
+
+class Option(NamedTuple):
+    """One option. ``read(name, value)`` returns its value or raises ValueError."""
+
+    read: Callable[[str, Any], Any]
+    default: object
+    unit: str
+    meaning: str
+    aliases: tuple[str, ...] = ()
+    backends: tuple[str, ...] = BACKENDS
+
+
+def redacted(value: object) -> str:
+    """For messages: a mistyped separator makes the password that comes next a part of this value."""
+    return re.sub("(?is)(password).+", r"\1...", str(value))[:40]
+
+
+def _number(name: str, value: Any) -> float:
+    try:
+        if isinstance(value, bool):
+            raise TypeError
+        number = float(value)
+    except OverflowError:
+        number = float("inf")
+    except (TypeError, ValueError):
+        raise ValueError(f"{name}={redacted(value)}: not a number of seconds") from None
+    return int(number) if number.is_integer() else number
+
+
+def duration(name: str, value: Any) -> float:
+    """Seconds above 0, at most ``LONGEST``; as a number or as text."""
+    seconds = _number(name, value)
+    if not 0 < seconds <= LONGEST:
+        raise ValueError(f"{name}={seconds}: times must be positive, and at most {LONGEST} s")
+    return seconds
+
+
+def duration_or_none(name: str, value: Any) -> float:
+    """Seconds from 0 on, at most ``LONGEST``."""
+    return 0 if _number(name, value) == 0 else duration(name, value)
+
+
+def time_to_live(name: str, value: Any) -> int:
+    """A TTL as etcd counts it."""
+    seconds = _number(name, value)
+    if not 1 <= seconds <= LONGEST or seconds != int(seconds):
+        raise ValueError(f"{name}={seconds}: etcd counts whole seconds, at least 1, and here at most {LONGEST}")
+    return int(seconds)
+
+
+def parse_text(name: str, value: Any) -> str:
+    if not isinstance(value, str) or not value.strip():
+        raise ValueError(f"{name}={value!r}: it must be a non-empty text")
+    return value
+
+
+def _secret(name: str, value: Any) -> str:
+    if not isinstance(value, str) or not value:
+        raise ValueError(f"{name}: it must be a non-empty text")
+    return value
+
+
+def _protocol(name: str, value: Any) -> str:
+    protocol = str(value).lower()
+    if protocol not in ("http", "https"):
+        raise ValueError(f"{name}={redacted(value)!r}: the etcd protocol must be http or https")
+    return protocol
+
+
+def _flag(name: str, value: object) -> bool:
+    text = str(value).lower()
+    if text not in ("1", "true", "t", "yes", "y", "0", "false", "f", "no", "n"):
+        raise ValueError(f"{name}={redacted(value)}: it must be true or false")
+    return text[0] in "1ty"
+
+
+def _rank(name: str, value: object) -> int:
+    if not re.fullmatch("[0-9]{1,9}", str(value)):
+        raise ValueError(f"{name}={redacted(value)}: it must be a whole number from 0 on")
+    return int(str(value))
+
+
+def _ports(name: str, value: object) -> tuple[int, ...]:
+    if isinstance(value, tuple) and value and all(type(port) is int and 0 <= port <= 65535 for port in value):
+        return value
+    found = re.fullmatch("([0-9]{1,5})(?:-([0-9]{1,5}))?", str(value))
+    if found is None or not 0 < (first := int(found[1])) <= (last := int(found[2] or found[1])) <= 65535:
+        raise ValueError(f"{name}={redacted(value)}: it must be a port, or a range such as 29500-29510")
+    return tuple(range(first, last + 1))
+
+
+def _rows(backends: tuple[str, ...], *rows: tuple[str, Callable[[str, Any], Any], str, str]) -> dict[str, Option]:
+    table = {}
+    for names, read, unit, meaning in rows:
+        name, *aliases = names.split()
+        table[name] = Option(read, getattr(DEFAULTS, name), unit, meaning, tuple(aliases), backends)
+    return table
+
+
+OPTION_TABLE = {
+    **_rows(
+        BACKENDS,
+        ("timeout join_timeout", duration, "s", "how long a node waits for a round or the store; torchrun sets 900"),
+        ("last_call_timeout", duration_or_none, "s", "how long to wait for more nodes once MIN have joined"),
+        ("node_rank rank", _rank, "number", "this node's `GROUP_RANK`; `--node-rank` sets it"),
+        ("ports", _ports, "PORT or FIRST-LAST", "where this node may listen, apart from the endpoint"),
+        ("health_command", parse_text, "shell command", "must exit with 0 before this node joins a round"),
+        ("health_timeout", duration, "s", "how long the health command may take"),
+    ),
+    **_rows(
+        ("c10d",),
+        ("is_host", _flag, "true, false", "whether this node hosts the store; detected if it is not given"),
+        ("store_type", parse_text, "tcp", "the kind of store; a file store is not supported"),
+    ),
+    **_rows(
+        _WITH_HEARTBEATS,
+        ("read_timeout", duration, "s", "how long an operation on the store may take"),
+        ("close_timeout", duration, "s", "how long closing the run may take"),
+        ("keep_alive_interval", duration, "s", "the time between two heartbeats; 3 if it is not given"),
+        ("keep_alive_max_attempt", duration, "number", "missed heartbeats until a node is lost; 3 if it is not given"),
+    ),
+    **_rows(
+        _WITH_ETCD,
+        ("protocol", _protocol, "http, https", "how to reach etcd"),
+        ("cacert ca_cert", parse_text, "file", "CA certificate to check the server with, instead of the system's"),
+        ("cert ssl_cert", parse_text, "file", "client certificate"),
+        ("key ssl_cert_key", parse_text, "file", "private key of the client certificate"),
+        ("username", parse_text, "text", "etcd user"),
+        ("password", _secret, "text", "the user's password; torchrun logs it, as it does all options"),
+        ("password_file", parse_text, "file", "the password, kept out of logs and command lines"),
+    ),
+    **_rows(
+        _WITH_LEASES,
+        ("etcd_prefix", parse_text, "etcd directory", "the folder of all runs; slashes at its ends do not matter"),
+        ("keep_alive_ttl", time_to_live, "s", "how long it takes to notice a silent node"),
+        ("closed_ttl", time_to_live, "s", "how long the id of a closed run cannot be reused"),
+        ("setup_ttl", time_to_live, "s", "how long a node may take to open a round (v2 API)"),
+        ("joinable_ttl", time_to_live, "s", "how long a last call outlives the node that leads it (v2 API)"),
+        ("frozen_ttl", time_to_live, "s", "how long the next confirmation may take (v2 API)"),
+    ),
+    **_rows(("etcd-v2",), ("ttl", time_to_live, "s", "how long the state is kept after its last write")),
+}
+UNUSED_OPTIONS = ("heartbeat", "heartbeat_timeout", "cas_backoff_max_seconds", "use_libuv")
+"""Options of PyTorch's backends that none of ours needs."""
+
+_NAMES = {name: own for own, option in OPTION_TABLE.items() for name in (own, *option.aliases)}
+
+
+def normalize_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options without quotes around the whole ``--rdzv-conf``, and with underscores in their names.
+
+    Such quotes reach torchrun when no shell is involved. Raises ValueError for an unknown option.
+    """
+    quote = next((name[0] for name in config if name.startswith(("'", '"'))), "")
+    last = next((name for name in reversed(list(config)) if quote and str(config[name]).endswith(quote)), None)
+    normal = {
+        name.removeprefix(quote).replace("-", "_"): value[:-1] if name == last else value
+        for name, value in config.items()
+    }
+    if unknown := sorted(normal.keys() - {*_NAMES, *UNUSED_OPTIONS}):
+        near = difflib.get_close_matches(unknown[0], _NAMES, n=1)
+        hint = f" (did you mean {near[0]}?)" if near else ""
+        known = ", ".join(_NAMES)
+        raise ValueError(f"unknown rendezvous option {', '.join(unknown)}{hint}; the known ones are {known}")
+    return {name: value for name, value in normal.items() if value is not None}
+
+
+def parse_options(config: Mapping[str, Any], backend: str) -> Options:
+    """Parse the options for one of ``BACKENDS``, and warn of those that have no effect there.
+
+    Raises ValueError for an option that is unknown, invalid, or given under two names with two values.
+    """
+    given = normalize_config(config)
+    if "join_timeout" in given:
+        given.pop("timeout", None)  # torchrun always adds this one.
+    values: dict[str, Any] = {}
+    for name, text in given.items():
+        own = _NAMES.get(name)
+        if own is None or backend not in OPTION_TABLE[own].backends:
+            logger.warning("the rendezvous option %s has no effect with this backend", name)
+        elif values.setdefault(own, value := OPTION_TABLE[own].read(name, text)) != value:
+            raise ValueError(f"{own} and {OPTION_TABLE[own].aliases[0]}: one option, and two values")
+    return Options(**values)
+
+
+def run_id_of(run_id: object) -> str:
+    """Raises ValueError for what cannot name a run."""
+    if not isinstance(run_id, str) or not run_id.strip():
+        raise ValueError(f"run_id is {run_id!r}: it must be a non-empty text that names the job")
+    return run_id
+
+
+def own_run_id(run_id: str, max_workers: int) -> str:
+    """The run id; for a job that was given none, one that no other job has (R05).
+
+    Raises ValueError if it has to be the same on several nodes, and for what cannot name a run.
+    """
+    if run_id_of(run_id) != NO_ID:
+        return run_id
+    if max_workers == 1:
+        return f"{NO_ID}-{uuid.uuid4().hex}"
+    raise ValueError(
+        f"run_id is {NO_ID!r}, which is what torchrun says for all jobs without an id: name the job (--rdzv-id)"
+    )
+
+
+def options_table() -> str:
+    """Return the table of options as Markdown."""
+    rows = ["| option | backends | unit | default | meaning |", "|---|---|---|---|---|"]
+    for own, option in OPTION_TABLE.items():
+        names = ", ".join(f"`{name}`" for name in (own, *option.aliases))
+        backends = "all" if option.backends == BACKENDS else ", ".join(option.backends)
+        default = "" if option.default in (None, ANY_PORT) else f"`{option.default}`"
+        rows.append(f"| {names} | {backends} | {option.unit} | {default} | {option.meaning} |")
+    return "\n".join(rows)
+
+
+if __name__ == "__main__":
+    print(options_table())

@@ -1,0 +1,83 @@
+"""The TCPStore of ``rallypoint-c10d``: which node hosts it, and where a run has its state there."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from base64 import b64decode, b64encode
+from datetime import timedelta
+
+from rallypoint.impl.core.addresses import is_this_host
+from rallypoint.impl.core.retry import PAUSE
+from rallypoint.impl.dynamic.wire import read
+from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
+from rallypoint.model.errors import Unavailable
+from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
+from torch.distributed.elastic.rendezvous import RendezvousStateError
+
+NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
+
+
+class Host:
+    """The state of a run in the TCPStore at an endpoint. With ``is_host`` this process serves it if nobody else does.
+
+    The state, and so the heartbeats, have a connection of their own: ``rounds`` is for who waits for keys.
+    """
+
+    def __init__(self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None) -> None:
+        self._is_host = is_host
+        self._key = f"torch.rendezvous.{run_id}"
+        self._server: TCPStore | None = None
+        self._state = TcpStore(host, port, timedelta(seconds=timeout))
+        self._serve()
+        self.rounds = TcpStore(host, self._state.port, timedelta(seconds=timeout))
+
+    def serves(self) -> bool:
+        return self._server is not None
+
+    def may_host(self) -> bool:
+        """Is this node the endpoint? That is asked anew each time, because a name may resolve only later."""
+        return is_this_host(self._state.host) if self._is_host is None else self._is_host
+
+    def close(self) -> None:
+        """Stop hosting the store for good, so that the next job of this process finds an empty one."""
+        self._is_host, self._server = False, None
+
+    def get_state(self) -> tuple[bytes, bytes] | None:
+        return self._swap(b"", NO_STATE)
+
+    def set_state(self, state: bytes, token: bytes | None) -> tuple[bytes, bytes, bool] | None:
+        found = self._swap(token or NO_STATE, b64encode(state))
+        return found and (*found, found[0] == state)
+
+    def _swap(self, expected: bytes, desired: bytes) -> tuple[bytes, bytes] | None:
+        try:
+            text = self._state.compare_set(self._key, expected, desired)
+            return None if text == NO_STATE else (b64decode(text), text)
+        except DistNetworkError:
+            self._serve()
+            raise
+        except ValueError as error:
+            raise RendezvousStateError(f"the key {self._key} holds no state: name another --rdzv-id") from error
+
+    def greet(self) -> None:
+        """If something listens there, it is a store. Raises Unavailable."""
+        try:
+            self._state.num_keys()
+            self.rounds.num_keys()
+        except NotAStoreError as error:
+            raise Unavailable(f"{error}; name a free port in --rdzv-endpoint") from error
+        except DistNetworkError:
+            pass  # the host may come later
+
+    def outwait(self, seconds: float) -> None:
+        """A job that has ended is the one before, whose host is about to end, too: give it the time."""
+        deadline = time.monotonic() + seconds
+        with contextlib.suppress(DistNetworkError):
+            while time.monotonic() < deadline and (found := self.get_state()) and read(found[0]).closed:
+                time.sleep(PAUSE)
+
+    def _serve(self) -> None:
+        if self._server is None and self.may_host() and (server := serve(self._state.port)) is not None:
+            self._server = server
+            self._state.port = server.port
