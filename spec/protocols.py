@@ -1,54 +1,161 @@
-"""The protocols. Adding one means adding a file or a folder of its name to each layer, and a line here.
+"""The list of protocols, and the interfaces of the parts that each one supplies.
 
-A part is imported when it is asked for: some need torch or hypothesis, which not everybody has.
+A part is a module, and mypy checks it against its interface. Parts are imported when they are first asked for. The
+interfaces of the live code, ``Machine`` and ``Client``, are in ``impl/core/driver.py``.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import typing
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from rallypoint.cli.protocols import ModelText
+    from rallypoint.cli.protocols import Protocol as RunText
+    from rallypoint.model.explorer import Check
+    from rallypoint.model.relation import Event, Move
+    from rallypoint.spec.liveness import Liveness
+    from rallypoint.tla.tools import manifest, values
+
+_Config = TypeVar("_Config")
+_State = TypeVar("_State")
+_Config_contra = TypeVar("_Config_contra", contravariant=True)
+_State_co = TypeVar("_State_co", covariant=True)
+_State_contra = TypeVar("_State_contra", contravariant=True)
+
+
+class System(typing.Protocol[_Config_contra, _State_co]):
+    """``model/NAME/system.py``: the transition relation, as ``model/relation.py`` describes it."""
+
+    def initial(self, config: _Config_contra, /) -> _State_co: ...
+    def moves(self, config: _Config_contra, store: Any, worker: Any, /) -> Iterable[Move]: ...
+    def leased(self, config: _Config_contra, worker: Any, /) -> tuple[str, ...]: ...
+    def environment(self, rules: Any, store: Any, held: frozenset[str], /) -> Iterable[Event]: ...
+    def remember(self, rules: Any, history: Any, before: Any, after: Any, /) -> object: ...
+
+
+class Properties(typing.Protocol):
+    """``spec/NAME.py``: what must hold, and in ``NEVER`` what must be violated."""
+
+    INVARIANTS: dict[str, Check]
+    NEVER: dict[str, Check]
+    LIVENESS: dict[str, Liveness]
+
+
+class Twin(typing.Protocol[_Config, _State_contra]):
+    """``tla/tools/twin_NAME.py``: translates between the model and the TLA+ module."""
+
+    def model_config(self, config: manifest.Config, /) -> _Config: ...
+    def tla_state(self, config: _Config, state: _State_contra, /) -> values.State: ...
+
+
+@dataclass(frozen=True)
+class Parts(Generic[_Config, _State]):
+    """The parts of one model. ``runs`` describes live runs, and is None for a model that is not a rendezvous."""
+
+    system: System[_Config, _State]
+    properties: Properties
+    twin: Twin[_Config, _State]
+    text: ModelText
+    runs: RunText | None
+
+
+def _load_etcd() -> Parts[Any, Any]:
+    from rallypoint.cli.protocols import etcd as text
+    from rallypoint.model.etcd import system
+    from rallypoint.spec import etcd
+    from rallypoint.tla.tools import twin_etcd
+
+    return Parts[system.Config, system.State](system, etcd, twin_etcd, text, text)
+
+
+def _load_etcd3() -> Parts[Any, Any]:
+    from rallypoint.cli.protocols import etcd3 as text
+    from rallypoint.model.etcd3 import system
+    from rallypoint.spec import etcd3
+    from rallypoint.tla.tools import twin_etcd3
+
+    return Parts[system.Config, system.State](system, etcd3, twin_etcd3, text, text)
+
+
+def _load_dynamic() -> Parts[Any, Any]:
+    from rallypoint.cli.protocols import dynamic as text
+    from rallypoint.model.dynamic import system
+    from rallypoint.spec import dynamic
+    from rallypoint.tla.tools import twin_dynamic
+
+    return Parts[system.Config, system.State](system, dynamic, twin_dynamic, text, text)
+
+
+def _load_register() -> Parts[Any, Any]:
+    from rallypoint.cli.protocols import register as text
+    from rallypoint.model.register import system
+    from rallypoint.spec import register
+    from rallypoint.tla.tools import twin_register
+
+    return Parts[system.Config, system.State](system, register, twin_register, text, None)
+
+
+def _load_job() -> Parts[Any, Any]:
+    from rallypoint.cli.protocols import job as text
+    from rallypoint.model.job import system
+    from rallypoint.spec import job
+    from rallypoint.tla.tools import twin_job
+
+    return Parts[system.Config, system.State](system, job, twin_job, text, None)
 
 
 @dataclass(frozen=True)
 class Protocol:
-    """``module``: in TLA+; the names of those that build on it begin with its own. ``title``: for people."""
+    """``module`` is its TLA+ module, whose name the modules that build on it begin with. ``title`` is for people."""
 
     name: str
     module: str
     title: str
+    load: Callable[[], Parts[Any, Any]] = field(default=_load_etcd, compare=False, repr=False)
 
-    def part(self, place: str) -> Any:
-        """The module at a place such as "model.{}.system"."""
+    @property
+    def properties(self) -> Properties:
+        return self.load().properties
+
+    @property
+    def twin(self) -> Twin[Any, Any]:
+        return self.load().twin
+
+    @property
+    def shown(self) -> ModelText:
+        """Describes the model's requests and states in words."""
+        return self.load().text
+
+    @property
+    def runs(self) -> RunText:
+        """Finds and describes live runs. Only the ``PROTOCOLS`` have them."""
+        runs = self.load().runs
+        assert runs is not None
+        return runs
+
+    def part(self, place: str) -> ModuleType:
+        """Import the module at a place such as "model.{}.system". This is for programs of earlier releases."""
         return import_module(f"rallypoint.{place.format(self.name)}")
-
-    @property
-    def properties(self) -> Any:
-        """``INVARIANTS``, ``LIVENESS``, and ``NEVER``: what must be violated."""
-        return self.part("spec.{}")
-
-    @property
-    def twin(self) -> Any:
-        """See ``tla/tools/twin.py``."""
-        return self.part("tla.tools.twin_{}")
-
-    @property
-    def shown(self) -> Any:
-        """Its requests and states in words, and its live runs from outside."""
-        return self.part("cli.protocols.{}")
 
 
 PROTOCOLS = (
-    Protocol("etcd", "Rendezvous", "etcd v2"),
-    Protocol("etcd3", "Rendezvous3", "etcd v3"),
-    Protocol("dynamic", "Dynamic", "dynamic rendezvous"),
+    Protocol("etcd", "Rendezvous", "etcd v2", _load_etcd),
+    Protocol("etcd3", "Rendezvous3", "etcd v3", _load_etcd3),
+    Protocol("dynamic", "Dynamic", "dynamic rendezvous", _load_dynamic),
 )
-REGISTER = Protocol("register", "Register", "register")
-"""What the dynamic rendezvous keeps its state in on etcd. It is modelled and searched as they are, but nobody meets."""
-MODELLED = (*PROTOCOLS, REGISTER)
+REGISTER = Protocol("register", "Register", "register", _load_register)
+"""The compare-and-set register in which the dynamic protocol keeps its state on etcd."""
+JOB = Protocol("job", "Job", "job", _load_job)
+"""The job that runs above any of the protocols."""
+MODELLED = (*PROTOCOLS, REGISTER, JOB)
 
 
 def of_module(module: str) -> Protocol:
-    """What a module of TLA+ is about; the first protocol, if its name does not tell."""
+    """Return what a TLA+ module is about, or the first protocol if its name does not tell."""
     fitting = (protocol for protocol in MODELLED if module.startswith(protocol.module))
     return max(fitting, key=lambda protocol: len(protocol.module), default=PROTOCOLS[0])

@@ -24,10 +24,12 @@ from rallypoint.cli.review import Reviewed, Space, review
 from rallypoint.cli.shared.facts import facts, impersonal
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.live.recorded import RecordedRun
+from rallypoint.model.dynamic import worker as dynamic_worker
 from rallypoint.model.etcd import system
+from rallypoint.model.etcd import worker as etcd_worker
 from rallypoint.model.etcd.document import TRANSITIONS
+from rallypoint.model.etcd3 import worker as etcd3_worker
 from rallypoint.spec.clauses import ROOT, Place, load_clauses
-from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sequence import STYLE, Event, figure
 from rallypoint.spec.statechart import statechart
 from rallypoint.tla import SPEC_DIR
@@ -123,7 +125,7 @@ def anchor(*names: str) -> str:
 def _actions(seen: Seen) -> Iterator[tuple[str, str, int, int, int, int]]:
     """Each action, what it is for, the width of its bar; in how many transitions of the model it was taken, in how
     many spaces, and how often live."""
-    tables = [*(protocol.part("model.{}.worker").TABLE for protocol in reversed(PROTOCOLS)), system.LINES]
+    tables: list[Mapping[str, Any]] = [dynamic_worker.TABLE, etcd3_worker.TABLE, etcd_worker.TABLE, system.LINES]
     known = {row.action: row.about for table in tables for row in table.values()}
     taken = sum((Counter(found.actions) for found in seen.spaces), Counter[str]())
     live: Counter[str] = Counter()

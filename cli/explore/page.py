@@ -90,7 +90,7 @@ class Walker(Model):
             "workers": [self._worker(worker) for worker in state.workers],
             "steps": [self._step(state, name, step) for name, step in self._steps(state).items()],
             "document": self.protocol.shown.state_text(self.space.rules, state),
-            "keys": self.protocol.shown.keys(state),
+            "keys": self.protocol.runs.keys(state),
             "invariants": self._judged(run),
             "drawing": figure("The path so far", self.events(run)) if run else "",
         }

@@ -10,13 +10,13 @@ from rallypoint.cli.shared.runs import Runs
 from rallypoint.impl.transport.etcd_http import Access
 
 
-class Protocol(typing.Protocol):
-    """What each of the modules has."""
+class ModelText(typing.Protocol):
+    """Describes the steps and states of a model in words."""
 
-    def request_text(self, request: Any) -> str:
+    def request_text(self, request: Any, /) -> str:
         """A request of the model in words; "" for None, an event."""
 
-    def reply_text(self, reply: Any) -> str:
+    def reply_text(self, reply: Any, /) -> str:
         """A reply in words; "" for None."""
 
     def state_text(self, rules: Any, state: Any) -> str:
@@ -24,6 +24,10 @@ class Protocol(typing.Protocol):
 
     def is_theirs(self, config: Any, slot: int) -> bool:
         """Whether this worker of a configuration of the model is PyTorch's."""
+
+
+class Protocol(ModelText, typing.Protocol):
+    """What the module of a rendezvous protocol has beyond that."""
 
     def keys(self, state: Any) -> list[tuple[str, str, bool]]:
         """The keys of a state: name, value in short, and whether it may expire."""

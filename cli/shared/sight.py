@@ -42,7 +42,7 @@ class Sight:
         try:
             settings = settings_of({"etcd_prefix": prefix, **options})
             self.access = access_to(endpoint, settings["protocol"], settings)
-            self._all: list[Runs] = [one for it in PROTOCOLS for one in it.shown.live(self.access, settings)]
+            self._all: list[Runs] = [one for it in PROTOCOLS for one in it.runs.live(self.access, settings)]
         except ValueError as error:
             raise UnusableError("unusable options", str(error), "see --help") from error
         self._all.sort(key=lambda one: one.SERVER.port != self.access.endpoints[0][1])

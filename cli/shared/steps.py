@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rallypoint.cli.protocols import Protocol, etcd
+from rallypoint.cli.protocols import ModelText, etcd
 from rallypoint.cli.shared.console import table
 from rich.table import Table
 
@@ -15,7 +15,7 @@ def run_table(title: str, rows: Sequence[Mapping[str, Any]]) -> Table:
     return table(title, list(rows[0]) if rows else [], (list(row.values()) for row in rows), lines=True)
 
 
-def run_rows(rules: Any, run: Sequence[Any], protocol: Protocol = etcd) -> list[dict[str, Any]]:
+def run_rows(rules: Any, run: Sequence[Any], protocol: ModelText = etcd) -> list[dict[str, Any]]:
     """One row per step. A lost reply is marked: the worker will repeat its request, whether or not it arrived."""
     who, nobody, after = getattr(protocol, "HEADINGS", ("worker", "clock", "document after it"))
     rows = []

@@ -11,7 +11,7 @@ from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.identity import Launch, why_another_job
+from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import ENDED, Record
 from rallypoint.model.job.rules import Rules
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousError
@@ -75,7 +75,10 @@ class JobEnding:
         if not outcome and workers_failed:
             raise RendezvousClosedError(f"{closed}, and the workers of this node have failed") from None
         launches = roster.launches if outcome else ()
-        if why := why_another_job(self._launch, launches, came_late=self._came_late, ran_before=self._ran_before):
+        why = self._rules.why_another_job(
+            self._launch, launches, came_late=self._came_late, ran_before=self._ran_before
+        )
+        if why:
             advice = "Give this job its own --rdzv-id (run_id in a LaunchConfig)"
             raise RendezvousClosedError(f"{closed}: a job has succeeded under this id, but {why}. {advice}") from None
         story.tell("the job has succeeded; this node is not needed. A new job needs its own --rdzv-id", logging.WARNING)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from rallypoint.model.job import FAILED, check_bounds
+from rallypoint.model.job.identity import Launch, why_another_job
 from rallypoint.model.job.ranks import Offer, Ranks, assign_ranks, order_nodes
 from rallypoint.model.job.record import (
     ACTIVE,
@@ -71,6 +72,10 @@ class Rules:
         vacant = self.max_nodes - (expected - len(call.waiting))
         is_full = expected >= self.max_nodes
         return record._replace(expected=expected, admitted=call.waiting[:vacant] if is_full else None)
+
+    def why_another_job(self, mine: Launch, launches: Sequence[Launch], *, came_late: bool, ran_before: bool) -> str:
+        """A node exits with 0 without work only if the job that has succeeded is its own."""
+        return why_another_job(mine, launches, came_late=came_late, ran_before=ran_before)
 
     def address_unreachable(self, record: Record, others: int) -> Record:
         """A node that cannot reach rank 0 leaves. If the job cannot even start without it, the job fails at once."""

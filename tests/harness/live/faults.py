@@ -39,7 +39,7 @@ def _around(kind: type, name: str, wrong: Callable[..., Any]) -> Fault:
 
 def _returning(change: Callable[[str, int, int], tuple[str, int, int]]) -> Fault:
     """Whoever meets is told something else, in every protocol."""
-    return [part for kind in RUNS for part in _around(kind, "_meet", lambda meet: change(*meet()))]
+    return [part for kind in RUNS for part in _around(kind, "join_by_deadline", lambda meet: change(*meet()))]
 
 
 def _answering(method: str, answer: object) -> Fault:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from rallypoint.live import protocol_dynamic, protocol_etcd, protocol_etcd3
 from rallypoint.live.protocol import Protocol
 from rallypoint.spec import protocols
 
-PROTOCOLS: dict[Protocol, protocols.Protocol] = {it.part("live.protocol_{}").PROTOCOL: it for it in protocols.PROTOCOLS}
+_LIVE: tuple[Protocol, ...] = (protocol_etcd.PROTOCOL, protocol_etcd3.PROTOCOL, protocol_dynamic.PROTOCOL)
+PROTOCOLS = dict(zip(_LIVE, protocols.PROTOCOLS, strict=True))
 """Each with its line in that list, which leads to its other parts."""
 _BY_RULES = {protocol.rules: protocol for protocol in PROTOCOLS}
 

@@ -70,7 +70,7 @@ class RecordedRun(NamedTuple):
             taken = sum(it.startswith(f"{lane.split()[-1]}.") for it in short.values())
             short |= {name: f"{lane.split()[-1]}.{number}" for number, name in enumerate(ids, taken)}
         names = re.compile("|".join(map(re.escape, sorted(short, key=len, reverse=True))))
-        texts = self.protocol.shown.recorded(self.rules, order.trace.items)
+        texts = self.protocol.runs.recorded(self.rules, order.trace.items)
         for item, (number, source), three in zip(order.trace.items, order.sources, texts, strict=True):
             request, reply, document = (names.sub(lambda found: short[found[0]], text) for text in three)
             action = getattr(self.histories[number][source], "action", "") or (WORDS | QUIET).get(item.kind, "Tend")

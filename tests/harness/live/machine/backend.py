@@ -18,7 +18,6 @@ from rallypoint.live.machine.seat import Door, Seat, Wrote
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import History
 from rallypoint.live.trace_file import Source
-from rallypoint.spec.protocols import PROTOCOLS
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 
@@ -100,4 +99,6 @@ class Backend(ABC):
 
 def backends() -> dict[str, type[Backend]]:
     """All, by their names in torchrun."""
-    return {one.name: one for protocol in PROTOCOLS for one in protocol.part("live.machine.{}").BACKENDS}
+    from rallypoint.live.machine import dynamic, etcd, etcd3
+
+    return {backend.name: backend for backend in (*etcd.BACKENDS, *etcd3.BACKENDS, *dynamic.BACKENDS)}

@@ -1,0 +1,26 @@
+"""The job's model in words. Its steps are decisions, so they have no requests or replies."""
+
+from __future__ import annotations
+
+from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.system import Config, State
+
+HEADINGS = ("node", "rendezvous", "record after it")
+
+
+def request_text(request: None) -> str:
+    return ""
+
+
+def reply_text(reply: None) -> str:
+    return ""
+
+
+def is_theirs(config: Config, slot: int) -> bool:
+    return False
+
+
+def state_text(rules: Rules, state: State) -> str:
+    record, reports = state.store.record, dict(state.store.reports)
+    members = ", ".join(f"{member.node} {reports.get(member.node, '')}".strip() for member in state.store.members)
+    return f"round {record.round} {record.phase} [{members}], restarts {record.restarts}"

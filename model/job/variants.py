@@ -1,0 +1,33 @@
+"""Each rule of the job replaced alone, mostly by what PyTorch's agent does, to show which property needs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from rallypoint.model.job.ranks import Offer, Ranks, order_nodes
+from rallypoint.model.job.rules import Rules
+
+
+def _assume_equal_nodes(rules: Rules, ordered: Sequence[Offer]) -> tuple[Ranks, ...]:
+    size = len(ordered)
+    return tuple(Ranks(rank, size, *(rank * it.workers, size * it.workers) * 2) for rank, it in enumerate(ordered))
+
+
+VARIANTS: dict[str, Callable[..., object]] = {
+    "assign_ranks": _assume_equal_nodes,
+    "order_nodes": lambda rules, offers, last_round_id: order_nodes(offers, "no round"),
+    "is_worker_failure": lambda *_: True,
+    "has_restart_left": lambda *_: True,
+    "can_form_round": lambda *_: True,
+    "should_replace": lambda *_: False,
+    "reserve_places": lambda rules, record, call: record._replace(expected=call.available),
+    "is_disturbed": lambda rules, call: call.available < len(call.members),
+    "has_succeeded": lambda rules, call: bool(call.finished),
+    "store_host_leaves": lambda rules, record: record,
+    "why_another_job": lambda *_, **__: "",
+}
+
+
+def without(*names: str) -> type[Rules]:
+    """Return the rules with these methods replaced."""
+    return type("Rules", (Rules,), {name: VARIANTS[name] for name in names}) if names else Rules

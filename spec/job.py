@@ -1,0 +1,153 @@
+"""What must hold of a whole job, under the names that ``tla/Job.tla`` uses. Each docstring is the statement."""
+
+from __future__ import annotations
+
+from itertools import combinations
+
+from rallypoint.model.explorer import Check
+from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.planning import RESUME
+from rallypoint.model.job.record import ENDED, INTERRUPTED, WITHDRAWN, WORKER_FAILURE
+from rallypoint.model.job.system import ALIVE, Config, State, Worker, role_of, worker_count
+from rallypoint.spec.liveness import Liveness
+
+
+def _members(state: State) -> list[str]:
+    return [member.node for member in state.store.members]
+
+
+def _peers(state: State) -> list[tuple[Worker, Worker]]:
+    return [(a, b) for a, b in combinations(state.workers, 2) if a.given.round == b.given.round > 0]
+
+
+def _is_calm(config: Config, state: State) -> bool:
+    return all(getattr(state.left, it) == getattr(config.budget, it) for it in ("crashes", "expiries", "signals"))
+
+
+def _ranks(node: Worker, first: int) -> set[int]:
+    return set(range(first, first + worker_count(node.id)))
+
+
+def worker_ranks_unique(config: Config, state: State) -> bool:
+    """No two workers of a round have the same RANK, and no two of one role the same ROLE_RANK."""
+    return not any(
+        _ranks(a, a.given.ranks.first_rank) & _ranks(b, b.given.ranks.first_rank)
+        or (
+            role_of(a.id) == role_of(b.id)
+            and _ranks(a, a.given.ranks.first_role_rank) & _ranks(b, b.given.ranks.first_role_rank)
+        )
+        for a, b in _peers(state)
+    )
+
+
+def worker_ranks_dense(config: Config, state: State) -> bool:
+    """WORLD_SIZE is the number of the round's workers, and every RANK is below it."""
+    total = sum(map(worker_count, _members(state)))
+    return all(
+        node.given.ranks.world_size == total and _ranks(node, node.given.ranks.first_rank) <= set(range(total))
+        for node in state.workers
+        if node.given.round == state.store.record.round > 0
+    )
+
+
+def round_agrees(config: Config, state: State) -> bool:
+    """The workers of a round have one world size, one address and one restart count."""
+    return all(
+        len({(it.given.ranks.world_size, it.given.master, it.given.restarts) for it in pair}) == 1
+        for pair in _peers(state)
+    )
+
+
+def only_failures_cost(config: Config, state: State) -> bool:
+    """A node that joins, leaves or is lost costs no restart, and a worker failure costs one at most."""
+    record = state.store.record
+    fatal = record.phase == FAILED and record.cause == WORKER_FAILURE
+    return record.restarts + fatal <= config.budget.failures - state.left.failures
+
+
+def restarts_bounded(config: Config, state: State) -> bool:
+    """The job restarts at most --max-restarts times, and without faults every worker failure is counted."""
+    record, failures = state.store.record, config.budget.failures - state.left.failures
+    is_counted = _is_calm(config, state) and config.rules.min_nodes == config.rules.max_nodes
+    is_counted &= record.phase == INTERRUPTED and state.left.timeouts == config.budget.timeouts
+    return record.restarts <= config.max_restarts and (not is_counted or record.restarts == failures)
+
+
+def no_hopeless_restart(config: Config, state: State) -> bool:
+    """With fewer than MIN nodes left, healthy workers go on, and failed workers without a restart fail the job."""
+    record = state.store.record
+    if record.phase != INTERRUPTED or record.expected >= config.rules.min_nodes or record.cause == WORKER_FAILURE:
+        return True
+    has_withdrawn = WITHDRAWN in dict(state.store.reports).values()
+    may_wait = state.store.collapsed and record.restarts < config.max_restarts
+    return has_withdrawn or may_wait or state.left.timeouts < config.budget.timeouts
+
+
+def ranks_stable(config: Config, state: State) -> bool:
+    """Nodes keep their order from round to round, and their ranks unless the job shrinks."""
+    moves = sorted((old, _members(state).index(name)) for name, old in state.history.ranks)
+    has_shrunk = len(state.store.members) < len(state.history.members)
+    return moves == sorted(moves, key=lambda move: move[1]) and (has_shrunk or all(old == new for old, new in moves))
+
+
+def members_keep_places(config: Config, state: State) -> bool:
+    """When a job of fixed size restarts, a standby displaces no member but one that keeps failing."""
+    before = state.history.record
+    staying = {member.node for member in state.history.members} - {before.suspect * before.replace_suspect}
+    is_due = _is_calm(config, state) and config.rules.min_nodes == config.rules.max_nodes
+    return not is_due or state.left.timeouts < config.budget.timeouts or staying <= set(_members(state))
+
+
+def failing_node_yields(config: Config, state: State) -> bool:
+    """A node whose workers fail first in two rounds in a row gives its place to a waiting standby."""
+    before = state.history.record
+    had_standby = before.expected + before.replace_suspect > config.rules.max_nodes
+    return not (_is_calm(config, state) and before.streak >= 2 and had_standby and before.suspect in _members(state))
+
+
+def finished_may_leave(config: Config, state: State) -> bool:
+    """In a job of fixed size without faults, a finished node that exits interrupts nobody."""
+    is_due = _is_calm(config, state) and config.rules.min_nodes == config.rules.max_nodes
+    is_due &= state.left.failures == config.budget.failures
+    return not is_due or state.store.record.phase not in (INTERRUPTED, FAILED)
+
+
+def host_stays_or_ends(config: Config, state: State) -> bool:
+    """The node that hosts the store exits only when the job has ended for all."""
+    return state.store.record.phase in ENDED or all(state.workers[slot].pc in ALIVE for slot in config.host)
+
+
+def success_is_complete(config: Config, state: State) -> bool:
+    """A job is recorded as succeeded only if the workers of every node of one round have succeeded."""
+    record, nodes = state.store.record, [state.workers[int(name)] for name in _members(state)]
+    return record.phase != SUCCEEDED or all((it.workers, it.given.round) == (SUCCEEDED, record.round) for it in nodes)
+
+
+def idle_exit_is_earned(config: Config, state: State) -> bool:
+    """A node exits with 0 without work only if a job with its own command has succeeded."""
+    ran = {int(name) in config.others for name in _members(state) if state.store.record.phase == SUCCEEDED}
+    return all((int(node.id) in config.others) in ran for node in state.workers if node.pc == "not needed")
+
+
+INVARIANTS: dict[str, Check] = {
+    "WorkerRanksUnique": worker_ranks_unique,
+    "WorkerRanksDense": worker_ranks_dense,
+    "RoundAgrees": round_agrees,
+    "OnlyFailuresCost": only_failures_cost,
+    "RestartsBounded": restarts_bounded,
+    "NoHopelessRestart": no_hopeless_restart,
+    "RanksStable": ranks_stable,
+    "MembersKeepPlaces": members_keep_places,
+    "FailingNodeYields": failing_node_yields,
+    "FinishedMayLeave": finished_may_leave,
+    "HostStaysOrEnds": host_stays_or_ends,
+    "SuccessIsComplete": success_is_complete,
+    "IdleExitIsEarned": idle_exit_is_earned,
+}
+
+NEVER: dict[str, Check] = {
+    "NeverResumes": lambda config, state: all(mail.action != RESUME for _, mail in state.store.mail),
+    "NeverRecovers": lambda config, state: not (state.store.record.phase == SUCCEEDED and state.history.members),
+}
+
+LIVENESS: dict[str, Liveness] = {}

@@ -1,0 +1,45 @@
+"""The job: TLA+ and the model have the same labelled graph, and give the same verdicts."""
+
+from dataclasses import replace
+
+import pytest
+from rallypoint.cli.shared import spaces
+from rallypoint.model.job.variants import VARIANTS
+from rallypoint.spec.job import INVARIANTS
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.graph import compare
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.tlc import state_graphs
+
+CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if config.time != "long"]
+
+
+@pytest.fixture(scope="module")
+def runs():
+    return [(CONFIGS[index], result, graph) for index, result, graph in state_graphs([it.job() for it in CONFIGS], 1)]
+
+
+def test_every_property_and_every_rule_has_a_violating_variant():
+    assert {config.expected.property for config in CONFIGS if config.without} == set(INVARIANTS)
+    assert {rule for config in CONFIGS for rule in config.without} == set(VARIANTS)
+
+
+@pytest.mark.ci
+def test_tlc_gives_the_verdicts_of_the_manifest(runs):
+    assert {config.name: config.surprises(result) for config, result, _ in runs} == {it.name: [] for it in CONFIGS}
+
+
+@pytest.mark.ci
+def test_both_sides_have_the_same_graph(runs):
+    actions = set()
+    for config, _, graph in runs:
+        if config.expected.verdict == "holds":
+            assert not compare(graph, spaces.graph(config)), config.name
+            actions |= {action for _, action, _ in graph.edges}
+    assert len(actions) == 17
+
+
+@pytest.mark.ci
+def test_a_planted_difference_is_found(runs):
+    config, _, graph = next(run for run in runs if run[0].name == "job-too-few")
+    assert compare(graph, spaces.graph(replace(config, without=("can_form_round",))))
