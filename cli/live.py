@@ -17,6 +17,7 @@ from rallypoint.cli.shared.options import file_option
 from rallypoint.live import kills, network, walks
 from rallypoint.live.coverage import Coverage
 from rallypoint.live.faults import FAULTS
+from rallypoint.live.jobs import search
 from rallypoint.live.machine import find
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import Jobs
@@ -52,6 +53,12 @@ ALONE = "PyTorch's workers in the place of ours: their defects must show"
 PARTS: Mapping[str, Part] = {
     "ours": _drawn(EVERY_FAULT, OWN, Jobs()),
     **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, Jobs(name)) for name in list(backends())[1:]},
+    "jobs": Part(
+        "whole torchrun jobs on all backends, with faults at every step of the agent",
+        {"ci": 12, "nightly": 300, "deep": 2000},
+        lambda examples, seed, _, tell: search.play_profile(examples, seed, tell),
+        listens=True,
+    ),
     "mixed": _drawn(MIXED, OWN, Jobs(kinds=KINDS)),
     "mixed-dynamic": _drawn(MIXED, SMALLER, Jobs("rallypoint-c10d", KINDS)),
     "cluster": _drawn("on an etcd of three members, whose leader is killed", SMALLER, Jobs(members=3)),
@@ -74,8 +81,8 @@ PARTS: Mapping[str, Part] = {
 def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | None) -> int:
     """Play jobs on a real etcd or TCPStore, with real processes and real faults, and judge them.
 
-    A PART is ours, etcd3, c10d, etcd-v2, mixed, mixed-dynamic, cluster, upstream, upstream-dynamic, walks or mutants;
-    default: those of the profile. Each tells what it did, and fails if that was too little.
+    A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, upstream, upstream-dynamic, walks or
+    mutants. The default is all parts of the profile. Each reports what it did, and fails if that was too little.
     Exit code 0: all hold, 1: one does not. docs/live.md says what to do then.
     """
     started = time.monotonic()

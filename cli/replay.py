@@ -11,6 +11,9 @@ import click
 from rallypoint.cli.shared.options import FILE, json_option, write_json
 from rallypoint.live import paths, walks
 from rallypoint.live.faults import FAULTS
+from rallypoint.live.jobs.player import Setting
+from rallypoint.live.jobs.schedule import Schedule, load_schedule
+from rallypoint.live.jobs.search import replay_job
 from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.run import replay_script
@@ -41,12 +44,21 @@ def command(file: Path, json_file: Path | None) -> int:
     Exit code 0: it holds, 1: it is violated, 2: FILE is not a schedule, or cannot be played here.
     """
     written, schedule = read(file)
-    size, result = _job(schedule) if isinstance(schedule, Script) else _walk(schedule)
+    if isinstance(schedule, Schedule):
+        size, result = _whole_job(schedule)
+    else:
+        size, result = _job(schedule) if isinstance(schedule, Script) else _walk(schedule)
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
     if result["failure"] is not None:
         click.echo(printable(result["failure"], "\n"))
     write_json(json_file, {"schedule": written, **result})
     return int(result["verdict"] != HOLDS)
+
+
+def _whole_job(schedule: Schedule) -> tuple[str, dict[str, Any]]:
+    result = replay_job(schedule, Setting())
+    found = {"verdict": result.verdict, "failure": result.failure or None, "seconds": result.seconds}
+    return result.size, {**found, "counts": dict(result.counts)}
 
 
 def _job(script: Script) -> tuple[str, dict[str, Any]]:
@@ -70,7 +82,7 @@ def _walk(walk: Walk | Chosen) -> tuple[str, dict[str, Any]]:
     return f"{result.walks} walks, {result.steps} steps", {"schedule": asdict(walk), **found}
 
 
-def read(file: Path) -> tuple[Any, Script | Walk | Chosen]:
+def read(file: Path) -> tuple[Any, Schedule | Script | Walk | Chosen]:
     """The JSON in a file, and the schedule that it is. Raises UnusableError for anything else."""
     todo = "name a file with one line of JSON, as a failed live run prints it"
     try:
@@ -83,9 +95,11 @@ def read(file: Path) -> tuple[Any, Script | Walk | Chosen]:
         raise UnusableError("cannot read the schedule", f"{file}: {error}", todo) from error
 
 
-def _loads(text: str) -> Script | Walk | Chosen:
+def _loads(text: str) -> Schedule | Script | Walk | Chosen:
     """Raises ValueError for anything else."""
     data = json.loads(text)
+    if isinstance(data, dict) and data.keys() == {"job"}:
+        return load_schedule(text)
     if isinstance(data, dict) and "steps" not in data and data.keys() & {"path", "walk"}:
         return paths.loads(text) if "path" in data else walks.loads(text)
     script = scripts.loads(text)

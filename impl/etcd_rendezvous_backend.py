@@ -3,7 +3,7 @@
 On the wire as upstream: ``PREFIX/RUN-ID`` holds the base64 of the state, with a TTL; the token is its modifiedIndex.
 Must not live here: what the state means. (Upstream's state is a pickle, and upstream's handler loads whatever it finds:
 who can write this key runs code in every agent, defect D-L. Give the key to nobody else: etcd users, a network of its
-own. Agents of ``--rdzv-backend=rallypoint-etcd-v2`` load only what ``dynamic_state.py`` has checked.)
+own. Agents of ``--rdzv-backend=rallypoint-etcd-v2`` load only what ``dynamic/safe_pickle.py`` has checked.)
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
             raise ValueError("The run id must be a non-empty string.")
         self._http = client if isinstance(client, EtcdHttp) else EtcdHttp.of_client(client)
         self._timeout = self._http.read_timeout
-        self.key = checked_key(joined_key(key_prefix or "", key_segment(run_id)))
+        self._key = checked_key(joined_key(key_prefix or "", key_segment(run_id)))
         self._ttl = ttl if ttl and ttl > 0 else self._DEFAULT_TTL
         self.before_creation: Callable[[int, float], None] | None = None
 
@@ -85,6 +85,10 @@ class EtcdRendezvousBackend(RendezvousBackend):
     def name(self) -> str:
         """ "etcd-v2"."""
         return "etcd-v2"
+
+    def check_access(self) -> None:
+        """Raises EtcdUnavailable or UnusableError unless etcd lets this client read the state."""
+        self._http.check(self._key, self._deadline())
 
     def limit_timeout(self, seconds: float) -> None:
         """Let no later call take longer than this."""
@@ -112,7 +116,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
     def _vacancy(self, deadline: float) -> tuple[int, int] | None:
         """The absence of a state, as ``write_once`` takes it; None: there is one."""
-        before = insist(self._http, "GET", self.key, {}, deadline).reply
+        before = insist(self._http, "GET", self._key, {}, deadline).reply
         if not is_absent(before):
             return None
         if self.before_creation is not None:
@@ -121,19 +125,19 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
     def _write(self, state: bytes, was: tuple[int, int], deadline: float) -> Answer | Refusal:
         params = {"value": _encoded(state), "ttl": str(self._ttl)}
-        reply = write_once(self._http, self.key, params, was, deadline)
+        reply = write_once(self._http, self._key, params, was, deadline)
         if isinstance(reply, Refusal) and reply.code == TOO_LARGE:
             raise RendezvousStateError(f"The state of {len(state)} bytes is too large for etcd (10 MB as base64).")
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
-            raise RendezvousStateError(f"etcd refuses the key {self.key}: {reply.cause}")
+            raise RendezvousStateError(f"etcd refuses the key {self._key}: {reply.cause}")
         return reply
 
     def _read(self, deadline: float) -> Current | None:
-        reply = insist(self._http, "GET", self.key, {}, deadline).reply
+        reply = insist(self._http, "GET", self._key, {}, deadline).reply
         if is_absent(reply):
             return None
         if isinstance(reply, Refusal) or reply.node.value is None:
-            raise RendezvousStateError(f"The key {self.key} cannot hold a state: a directory is in its place.")
+            raise RendezvousStateError(f"The key {self._key} cannot hold a state: a directory is in its place.")
         return _decoded(reply.node.value), reply.node.modified
 
     def _deadline(self) -> float:
@@ -167,7 +171,7 @@ def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend,
     backend.before_creation = _sweeper(KeyValue(http, STORE_PREFIX), params.run_id)
     with _rendezvous_errors():
         try:
-            http.check(backend.key, time.monotonic() + http.read_timeout)
+            backend.check_access()
         except EtcdUnavailable as error:  # in upstream's words
             message = "The connection to etcd has failed. See inner exception for details."
             raise RendezvousConnectionError(message) from error

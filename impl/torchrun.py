@@ -30,7 +30,7 @@ def rallypoint() -> Creator:
     def create(params: RendezvousParameters) -> RendezvousHandler:
         from rallypoint.impl.etcd_rendezvous import create_handler
 
-        return _create(create_handler, with_own_id(params))
+        return _create(create_handler, _for_etcd(params))
 
     return create
 
@@ -41,7 +41,7 @@ def rallypoint_etcd() -> Creator:
     def create(params: RendezvousParameters) -> RendezvousHandler:
         from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 
-        return _create(create_rdzv_handler, with_own_id(params))
+        return _create(create_rdzv_handler, _for_etcd(params))
 
     return create
 
@@ -52,7 +52,7 @@ def rallypoint_etcd3() -> Creator:
     def create(params: RendezvousParameters) -> RendezvousHandler:
         from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 
-        return _create(create_etcd3_handler, with_own_id(params))
+        return _create(create_etcd3_handler, _for_etcd(params))
 
     return create
 
@@ -74,7 +74,7 @@ def rallypoint_etcd_v2() -> Creator:
     def create(params: RendezvousParameters) -> RendezvousHandler:
         from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 
-        return _create(create_etcd_v2_handler, with_own_id(params))
+        return _create(create_etcd_v2_handler, _for_etcd(params))
 
     return create
 
@@ -99,6 +99,18 @@ def _create(factory: HandlerFactory, params: RendezvousParameters) -> Rendezvous
         handler.run_id = params.run_id
     install_agent()
     return handler
+
+
+def _for_etcd(params: RendezvousParameters) -> RendezvousParameters:
+    """Require an id, and give etcd's name the time of a rendezvous to appear."""
+    from rallypoint.impl.core.addresses import wait_for_names
+    from rallypoint.impl.core.options import normalize_config, parse_options
+    from rallypoint.impl.transport.etcd_access import access_to
+
+    params, config = with_own_id(params), normalize_config(params.config)
+    timeout = parse_options({name: config.get(name) for name in ("timeout", "join_timeout")}, "etcd").timeout
+    wait_for_names([host for host, _ in access_to(params.endpoint, "http", {}).endpoints], timeout)
+    return params
 
 
 def _with_endpoint(params: RendezvousParameters) -> RendezvousParameters:

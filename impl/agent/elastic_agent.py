@@ -69,6 +69,7 @@ class RallypointAgent(LocalElasticAgent):
         if not isinstance(spec.rdzv_handler, Handler):
             raise TypeError("RallypointAgent needs the handler of a rallypoint backend")
         self._handler: AnyHandler = spec.rdzv_handler
+        story.log_like_torchrun()
         low, high = self._handler.rendezvous.bounds
         backend, run_id = self._handler.get_backend(), self._handler.run_id
         story.tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
@@ -249,7 +250,6 @@ def install_agent() -> None:
 
     With an unknown version of PyTorch, or another agent class in the launcher, the handler works alone.
     """
-    story.log_like_torchrun()
     current = vars(launcher).get("LocalElasticAgent")
     kind = current.func if isinstance(current, partial) else current
     alone = "%s, so a lost node may cost a restart or fail the job"

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import fcntl
 import ipaddress
+import logging
 import os
 import socket
 import struct
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
+from rallypoint.impl.core.retry import rest
+
+logger = logging.getLogger(__name__)
+
+LOOKUP_PAUSE_S = 0.5
 LOOKUP_TIMEOUT_S = 30.0
 LOOKUP_LIFETIME_S = 30.0
 KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
@@ -63,6 +70,26 @@ def resolve(host: str, timeout: float = LOOKUP_TIMEOUT_S) -> list[str]:
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
     return _lookup_of(host).wait(timeout)
+
+
+def wait_for_names(hosts: Sequence[str], timeout: float) -> None:
+    """Wait until one of these names resolves, because a service may get its name after its clients have started."""
+    deadline, warned = time.monotonic() + timeout, False
+    while (left := deadline - time.monotonic()) > 0:
+        problems = []
+        for host in hosts:
+            try:
+                host.encode("idna")
+                resolve(host, min(left, LOOKUP_TIMEOUT_S))
+                return
+            except UnicodeError:  # It never will, and the attempt to connect says why.
+                return
+            except OSError as error:
+                problems.append(str(error))
+        if not warned:
+            logger.warning("%s; trying again for %g s", "; ".join(problems), timeout)
+        warned = True
+        rest(LOOKUP_PAUSE_S, deadline)
 
 
 def connect(host: str, port: int, timeout: float) -> socket.socket:

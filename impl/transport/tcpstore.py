@@ -91,13 +91,16 @@ class _Line:
         self._greeted = False
         self.send(Query.VALIDATE, struct.pack("=I", HELLO) + PING)
 
-    def is_usable(self, patience: float) -> bool:
-        """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds."""
+    def is_usable(self, query: Query, patience: float) -> bool:
+        """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds.
+
+        A SET must fail on a closed connection instead: its caller may not want it in a store that has come back empty.
+        """
         if self.late_since is not None:
             return time.monotonic() - self.late_since < patience
         poller = select.poll()
         poller.register(self._socket, select.POLLIN)
-        return not poller.poll(0)
+        return query == Query.SET or not poller.poll(0)
 
     def catch_up(self) -> None:
         """Read the replies that are still owed, so that the next one belongs to the next request."""
@@ -285,7 +288,7 @@ class TcpStore(Store):
         with self._lock:
             timeout = min(ANSWER, self.timeout.total_seconds())
             try:
-                if self._line is None or not self._line.is_usable(self.timeout.total_seconds()):
+                if self._line is None or not self._line.is_usable(query, self.timeout.total_seconds()):
                     self.close()
                     self._line = _Line(self.host, self.port, timeout)
                 self._line.deadline = time.monotonic() + timeout

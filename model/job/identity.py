@@ -37,7 +37,7 @@ def why_another_job(mine: Launch, launches: Iterable[Launch], *, came_late: bool
         return "this process has run it before"
     if not known:
         return "it left no record of its command" if came_late else ""
-    alike = [launch for launch in known if launch.role == mine.role and _matches(launch.command, mine.command)]
+    alike = [launch for launch in known if _matches(launch.command, mine.command)]
     if not alike:
         return "it ran another command"
     if came_late and not any(_matches(launch.slurm, mine.slurm) for launch in alike):

@@ -5,6 +5,7 @@ Where PyTorch's class of today still fails in a short run there is a row of ``ra
 
 from __future__ import annotations
 
+import ipaddress
 import logging
 import re
 import socket
@@ -147,14 +148,12 @@ def test_R53_R54_R55_the_local_address_is_published_as_it_was_given(
 def test_R11_R53_a_name_that_leads_nowhere_is_not_published(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a local address it is the host's name, and without a name the address by which it reaches etcd."""
-    monkeypatch.setattr(socket, "getfqdn", lambda *name: "no-such-host.invalid")
+    """Without a local address it is an IP address of this host, whatever the host's name resolves to."""
+    monkeypatch.setattr(socket, "gethostname", lambda: "no..such..host")
     config: dict[str, Any] = {"etcd_prefix": prefix, "last_call_timeout": 0}
     endpoint = f"127.0.0.1:{etcd_server.get_port()}"
     handler = create_rdzv_handler(RendezvousParameters("etcd", endpoint, "job", 1, 1, **config))
-    assert published(handler) == "127.0.0.1"
-    monkeypatch.setattr(socket, "getfqdn", lambda *name: "localhost")
-    assert published(handler) == "localhost"
+    socket.create_server((str(ipaddress.ip_address(published(handler))), 0)).close()
     handler.shutdown()
 
 

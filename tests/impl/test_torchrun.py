@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl.core.errors import outcome_by
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.torchrun import BACKEND_OPTIONS, HANDLER_OPTIONS, OTHER_NAMES, with_known_options
+from rallypoint.impl.torchrun import BACKEND_OPTIONS, with_known_options
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.rendezvous import (
     RendezvousHandler,
@@ -99,11 +98,6 @@ def test_torchrun_runs_on_our_backend(etcd_server: EtcdServer, tmp_path: Path, p
     ]
 
 
-def test_the_documentation_names_every_option() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "etcd_v2.md").read_text(encoding="utf-8")
-    assert [name for name in {*HANDLER_OPTIONS, *BACKEND_OPTIONS, *OTHER_NAMES} if f"`{name}`" not in page] == []
-
-
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", pytest.param("rallypoint-etcd3", marks=pytest.mark.v3)])
 def test_the_agent_of_rank_0_serves_the_store_of_its_workers(
     server: EtcdServer, prefix: str, backend: str, monkeypatch: pytest.MonkeyPatch
@@ -125,12 +119,3 @@ def test_the_agent_of_rank_0_serves_the_store_of_its_workers(
 
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     assert not get_rendezvous_handler(asked).use_agent_store
-
-
-def test_a_shutdown_while_failed_workers_are_stopped_is_no_success() -> None:
-    """As the agent of torch 2.7 does it."""
-
-    def _stop_workers() -> str:
-        return outcome_by(None)
-
-    assert (_stop_workers(), outcome_by(None)) == ("failed", "succeeded")

@@ -232,9 +232,10 @@ def test_an_etcd_that_is_open_over_v2_only_is_told(
         meets("rallypoint", server.get_endpoint(), "job")
         assert "asks for a user" not in caplog.text
         guard_v3(server)
-        meets("rallypoint", server.get_endpoint(), "job2", username="worker", password=WRONG)
+        meets("rallypoint", server.get_endpoint(), "job2", username="root", password=PASSWORD)
         assert caplog.text.count("asks for a user in its v3 API only") == 1
-        refusal("rallypoint-etcd3", server.get_endpoint(), "job3", username="worker", password=WRONG)
+        for backend in ("rallypoint", "rallypoint-etcd", "rallypoint-etcd-v2", "rallypoint-etcd3"):
+            refusal(backend, server.get_endpoint(), "job3", username="worker", password=WRONG)
 
 
 @pytest.mark.v3

@@ -134,7 +134,7 @@ def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytes
         address = WorkerStore.address
 
         def lost(store: WorkerStore) -> str:
-            if store._host == "127.0.0.2":
+            if store.host() == "127.0.0.2":
                 return address(store)
             wait_for_another(1, second)
             monkeypatch.setattr(first._rdzv_impl, "leave", lambda: None)  # killed
@@ -276,13 +276,13 @@ def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
             time.sleep(6)  # a spare waits without a limit
             assert not spare.done()
             assert members[1].num_nodes_waiting() == 0
-            end(members[0])
+            assert members[0].end_job("succeeded")
             assert isinstance(spare.exception(5), JobSucceededError)
         assert becomes(members[1].is_closed, 3)
         assert members[1].num_nodes_waiting() == 0
         with pytest.raises(JobSucceededError, match="the job has succeeded"):
             run.make().next_rendezvous()
-        with pytest.raises(RendezvousClosedError, match="the workers of this node have failed") as failed:
+        with pytest.raises(JobSucceededError) as failed:
             members[1].next_rendezvous()
         assert not isinstance(failed.value, SystemExit)
 

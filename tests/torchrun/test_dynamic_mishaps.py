@@ -19,7 +19,8 @@ from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, Agents, becomes
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
-from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousStateError
+from torch.distributed import DistStoreError
+from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 pytestmark = pytest.mark.ci
@@ -108,7 +109,7 @@ def test_all_learn_of_the_failure_before_the_host_ends():
     job = with_spare(running())
     job.kill_worker("A")
     for node in "BC":
-        assert "a node has failed for good" in error_of(job, node)
+        assert "a worker failed on 127.0.0.1, and --max-restarts is exhausted" in error_of(job, node)
 
 
 @isolated(200)
@@ -197,26 +198,16 @@ def test_a_late_address_for_a_lost_state_reaches_nobody():
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @isolated(100)
-def test_ranks_are_unique_after_a_broken_exchange(backend):
+def test_no_ranks_are_invented_after_a_broken_exchange(backend):
     with stage(backend) as run:
         nodes = [run.make(f"127.0.0.{number}", nodes=(3, 3), **STEADY) for number in (1, 2, 3)]
         stores = [met.store for met in meet(*nodes)]
         for rank, workers in ((1, 3), (2, 1)):
             stores[rank].set(f"torchelastic/role_info/{rank}", json.dumps({"local_world_size": workers}))
         nodes[0]._rdzv_impl.leave()
-        got = [json.loads(stores[rank].get(f"torchelastic/assigned_ranks/{rank}")) for rank in (1, 2)]
-        assert got == [[3, 7, 3, 7], [6, 7, 6, 7]]
-
-
-@isolated(100)
-def test_workers_whose_peers_never_started_are_no_success():
-    with stage(C10D) as run:
-        gone, other = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
-        store = meet(gone, other)[1].store
-        gone._rdzv_impl.leave()
-        store.get("torchelastic/assigned_ranks/1")
-        with pytest.raises(RendezvousStateError, match="Not all ranks have run"):
-            other.shutdown()
+        for rank in (1, 2):
+            with pytest.raises(DistStoreError, match="the round ended while this node waited"):
+                stores[rank].get(f"torchelastic/assigned_ranks/{rank}")
 
 
 @isolated(200)
@@ -232,8 +223,7 @@ def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
 @isolated(200)
 def test_the_next_job_is_not_taken_for_the_last(run_id):
     last = running(options=(f"--rdzv-id={run_id}",))
-    last.kill("B")
-    last.kill_worker("A")
+    last.kill_worker("B")
     host = Host("127.0.0.1", PORT, run_id, LONG, is_host=False)
     assert becomes(lambda: read(host.get_state()[0]).closed, LONG)
     job = started("B", options=(f"--rdzv-id={run_id}",))

@@ -42,7 +42,7 @@ def test_all_end_when_one_node_has_failed_for_good(backend: str, etcd_server: Et
         crew.kill_worker("A")
         assert crew.agents["A"].wait(30) == 1
         assert crew.agents["B"].wait(30) == 1, "B keeps its device"
-        assert "a node has failed for good" in (crew.path / "B.log").read_text()
+        assert "--max-restarts is exhausted" in (crew.path / "B.log").read_text()
 
 
 @pytest.mark.slow
@@ -57,7 +57,7 @@ def test_who_has_finished_does_not_wait_for_a_node_that_has_failed(backend: str,
         assert becomes(lambda: not Path(f"/proc/{(crew.path / 'A.pid').read_text()}").exists(), 10)
         crew.kill_worker("B")
         assert crew.agents["B"].wait(30) == 1
-        assert crew.agents["A"].wait(30) == 0, crew.log()
+        assert crew.agents["A"].wait(30) == 1, crew.log()
 
 
 @pytest.mark.slow

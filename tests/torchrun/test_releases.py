@@ -1,7 +1,6 @@
 """An agent of release fe4b8a2 and one of today in one job, with gloo groups. The release comes from git."""
 
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,17 +12,9 @@ ROOT = Path(__file__).parents[2]
 RELEASE = "fe4b8a2"
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    """For PYTHONPATH."""
-    packed = subprocess.run(["git", "archive", RELEASE, "impl", "model"], cwd=ROOT, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"not checked: this clone does not have {RELEASE}")
-    package = tmp_path_factory.mktemp("release") / "rallypoint"
-    package.mkdir()
-    subprocess.run(["tar", "-x"], cwd=package, input=packed.stdout, check=True)
-    (package / "__init__.py").write_text(f"print('release {RELEASE}', flush=True)\n")
-    return str(package.parent)
+@pytest.fixture
+def release(unpack_release):
+    return unpack_release(RELEASE)
 
 
 @pytest.mark.parametrize(

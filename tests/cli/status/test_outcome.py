@@ -27,9 +27,9 @@ def test_how_a_job_has_ended(
         except ChildFailedError:
             handler.shutdown()
     elif outcome == "succeeded":
-        handler.shutdown()
+        handler.end_job(outcome)
     else:
-        handler.set_closed()
+        handler.shutdown()
     code, told, printed = status()
     assert (code, told["status"], told["outcome"]) == (0, "closed", outcome)
     ended = f"; its job has {outcome}" if outcome else ""

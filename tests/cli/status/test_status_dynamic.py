@@ -165,7 +165,7 @@ def test_no_store_is_one_line():
     assert (code, "the store ends with it" in printed) == (2, True)
     with socket.create_server(("127.0.0.1", PORT)):
         code, _, printed = said("status", ENDPOINT)
-    assert (code, "does not answer as c10d's TCPStore does" in printed) == (2, True)
+    assert (code, "has not answered for" in printed) == (2, True)
 
 
 @pytest.mark.ci

@@ -235,7 +235,8 @@ def clocks_apart(stage: Stage) -> Observation:
     make = partial(_handler, stage.side)
     first = stage.participant(make)
     for name, module in list(sys.modules.items()):
-        ticks = name.startswith(PACKAGES[stage.side.name]) and not name.endswith("dynamic_state")  # which checks types
+        checks_types = getattr(module, "__name__", "").endswith("safe_pickle")
+        ticks = name.startswith(PACKAGES[stage.side.name]) and not checks_types
         if ticks and vars(module).get("datetime") is datetime:
             vars(module)["datetime"] = _Ahead
     second = stage.participant(make)

@@ -106,10 +106,10 @@ def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None
                 answer(server.accept()[0])
 
         threading.Thread(target=listen, daemon=True).start()
-        with pytest.raises(
-            NotAStoreError, match=f"what listens at 127.0.0.1:{PORT} does not answer as c10d's TCPStore"
-        ):
+        said = "has not answered for" if answer is keep_silent else "does not answer as c10d's TCPStore"
+        with pytest.raises(dist.DistNetworkError, match=said) as caught:
             TcpStore("127.0.0.1", PORT).get("k")
+        assert isinstance(caught.value, NotAStoreError) == (answer is not keep_silent)
 
 
 @pytest.mark.ci
@@ -119,6 +119,7 @@ def test_a_host_that_hangs_dies_or_comes_back() -> None:
     first = host()
     store = TcpStore("127.0.0.1", PORT)
     store.set("k", "v")
+    connection = store._line
     os.kill(first.pid, signal.SIGSTOP)
     time.sleep(0.2)
     for _ in range(2):
@@ -127,7 +128,7 @@ def test_a_host_that_hangs_dies_or_comes_back() -> None:
             store.get("k")
         assert time.monotonic() - began < 3
     os.kill(first.pid, signal.SIGCONT)
-    assert store.get("k") == b"v"
+    assert (store.get("k"), store._line) == (b"v", connection)
     first.kill()
     first.wait()
     with pytest.raises(dist.DistNetworkError, match="cannot be reached"):
@@ -146,3 +147,27 @@ def test_the_first_on_its_machine_serves() -> None:
     assert first is not None
     script = f"from rallypoint.impl.transport.tcpstore import serve; print(serve({PORT}))"
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "None\n"
+
+
+@isolated(60)
+def test_an_idle_connection_that_was_cut_loses_no_add():
+    server, store = serve(PORT), TcpStore("127.0.0.1", PORT)
+    store.add("n", 1)
+    store._line._socket.shutdown(socket.SHUT_RDWR)
+    assert (store.add("n", 1), server.add("n", 0)) == (2, 2)
+
+
+@isolated(60)
+def test_reading_an_absent_key_wakes_no_waiter():
+    server, store = serve(PORT), TcpStore("127.0.0.1", PORT)
+    threading.Timer(0.2, store.clone().read, ["absent"]).start()
+    with pytest.raises(dist.DistStoreError, match="not there"):
+        store.wait(["absent"], timedelta(seconds=0.6))
+    assert server is not None
+
+
+@pytest.mark.parametrize(("key", "value"), [(9000, 1), (1, 9 << 20)])
+@isolated(60)
+def test_what_the_server_would_drop_is_refused(key, value):
+    with pytest.raises(dist.DistStoreError, match="too long"):
+        TcpStore("127.0.0.1", PORT).set("k" * key, "v" * value)

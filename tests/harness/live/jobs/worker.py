@@ -26,9 +26,11 @@ def record(event: str) -> None:
 
 def socket_group(rank: int, world: int) -> Callable[[bool], bool]:
     """Connect all ranks to rank 0, and return a collective that gives everyone the flag of rank 0."""
-    address = f"group-{os.environ['MASTER_PORT']}-{os.environ.get('RALLYPOINT_ROUND')}"
+    address = f"group-{os.environ['MASTER_PORT']}"
     own = socket.socket(socket.AF_UNIX)
     if rank == 0:
+        with suppress(FileNotFoundError):
+            os.remove(address)
         own.bind(address)
         own.listen(world)
     while rank and own.connect_ex(address):

@@ -1,0 +1,81 @@
+"""A DDP training that survives changes of its nodes. Start it with torchrun, and copy what you need.
+
+Whenever a node joins or is lost, torchrun restarts all workers. So the script resumes from a checkpoint, and splits the
+same global batch among however many workers there are.
+"""
+
+import argparse
+import os
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+GLOBAL_BATCH = 240
+CHECKPOINT_STEPS = 50
+
+
+def save_checkpoint(folder: Path, state: dict) -> None:
+    """Write atomically, and under this round's number, so that a worker of an earlier round overwrites nothing."""
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / f"step-{state['step']:09d}-round-{os.environ.get('RALLYPOINT_ROUND', 0)}.pt"
+    with path.with_suffix(".tmp").open("wb") as file:
+        torch.save(state, file)
+        file.flush()
+        os.fsync(file.fileno())
+    path.with_suffix(".tmp").replace(path)
+    for old in sorted(folder.glob("step-*.pt"))[:-2]:
+        old.unlink(missing_ok=True)
+
+
+def load_checkpoint(folder: Path) -> dict | None:
+    """Let rank 0 choose the latest checkpoint, so that all workers resume from the same one."""
+    state = [None]
+    if dist.get_rank() == 0 and (latest := max(folder.glob("step-*.pt"), default=None)):
+        state = [torch.load(latest, map_location="cpu")]
+    dist.broadcast_object_list(state)
+    return state[0]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--checkpoints", type=Path, default="checkpoints", help="a folder that all nodes share")
+    parser.add_argument("--device", choices=["cpu", "cuda", "npu"], default="cpu")
+    parser.add_argument("--steps", type=int, default=2000)
+    args = parser.parse_args()
+
+    if args.device != "cpu":
+        torch.get_device_module(args.device).set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group({"cpu": "gloo", "cuda": "nccl", "npu": "hccl"}[args.device])
+    rank, world_size = dist.get_rank(), dist.get_world_size()
+
+    torch.manual_seed(0)
+    truth = torch.randn(16, 1)
+    model = nn.Linear(16, 1).to(args.device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0.5)
+    done = 0
+    if state := load_checkpoint(args.checkpoints):
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
+        done = state["step"]
+    parallel = nn.parallel.DistributedDataParallel(model)
+
+    for step in range(done + 1, args.steps + 1):
+        inputs = torch.randn(GLOBAL_BATCH, 16, generator=torch.Generator().manual_seed(step))[rank::world_size]
+        time.sleep(0.02)  # This stands for the work of a real model.
+        loss = nn.functional.mse_loss(parallel(inputs.to(args.device)), (inputs @ truth).to(args.device))
+        optimizer.zero_grad()
+        (loss * (len(inputs) * world_size / GLOBAL_BATCH)).backward()  # DDP averages, and the shares may be unequal.
+        optimizer.step()
+        if rank == 0 and (step % CHECKPOINT_STEPS == 0 or step == args.steps):
+            state = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            save_checkpoint(args.checkpoints, state)
+            print(f"step {step}: loss {loss.item():.3f} on {world_size} workers", flush=True)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

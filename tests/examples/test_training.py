@@ -1,0 +1,108 @@
+"""The example training: through the demo's faults, and on a real Slurm."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import torch
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.network import isolated
+from rallypoint.live.torchrun_agents import becomes
+from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
+
+pytestmark = pytest.mark.ci
+EXAMPLES = Path(__file__).parents[2] / "examples"
+BIN = Path(sys.executable).parent
+
+
+def last_weights(folder):
+    return torch.load(max(folder.glob("step-000001000-*.pt")))["model"]
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("undisturbed")
+    train = [EXAMPLES / "train.py", "--steps=1000", f"--checkpoints={folder}"]
+    isolated(400)(subprocess.check_output)([BIN / "torchrun", "--rdzv-backend=rallypoint-c10d", *train])
+    return folder
+
+
+@pytest.mark.parametrize("on_etcd", [False, pytest.param(True, marks=pytest.mark.slow)])
+@isolated(800)
+def test_the_demo_ends_with_the_weights_of_an_undisturbed_run(on_etcd, undisturbed, tmp_path):
+    with EtcdServer() as server:
+        options = [f"--checkpoints={tmp_path}", *[f"--etcd={server.get_endpoint()}"] * on_etcd]
+        printed = subprocess.check_output([sys.executable, EXAMPLES / "demo.py", *options], text=True)
+    for line in ("lost 127.0.0.3", "127.0.0.4 joined", "127.0.0.2 left", "(restarts: 0;"):
+        assert line in printed
+    torch.testing.assert_close(last_weights(tmp_path), last_weights(undisturbed), rtol=0, atol=1e-5)
+
+
+def start_slurm(folder):
+    """Start a controller on the bridge and a daemon on each of three hosts. All their files are in ``folder``."""
+    hosts = create_hosts("n1", "n2", "n3")
+    settings = f"""
+        ClusterName=test SlurmctldHost={socket.gethostname().partition(".")[0]}({BRIDGE}) SlurmUser=root
+        AuthInfo=socket={folder}/munge,cred_expire=10 StateSaveLocation={folder} SlurmdSpoolDir={folder}/%n
+        SlurmctldPidFile={folder}/controller.pid SlurmdPidFile={folder}/%n.pid MailProg=/bin/true MessageTimeout=30
+        ProctrackType=proctrack/linuxproc SelectType=select/linear SchedulerParameters=sched_interval=1
+    """.split()
+    settings += [f"NodeName={host.name} NodeAddr={host.address}" for host in hosts]
+    Path("slurm.conf").write_text("\n".join([*settings, "PartitionName=all Nodes=ALL Default=YES\n"]))
+    os.environ.update(SLURM_CONF=f"{folder}/slurm.conf", PATH=f"{BIN}:{os.environ['PATH']}", OMP_NUM_THREADS="1")
+    files = " ".join(f"--{kind}-file={folder}/munge.{kind}" for kind in ("key", "log", "seed", "pid"))
+    shell(f"mungekey --create --keyfile={folder}/munge.key; munged --force --socket={folder}/munge {files}")
+    shell("slurmctld -D >controller.log 2>&1 &")
+    for host in hosts:
+        host.knows(*(f"{other.address} {other.name}" for other in hosts))
+        host.shell(f"mkdir {host.name}; slurmd -D -N {host.name} >{host.name}.log 2>&1 &")
+    assert becomes(lambda: subprocess.getoutput("sinfo -h -o '%D %t'") == "3 idle", 90), shell("tail *.log")
+    return hosts
+
+
+def power_off(host):
+    network = os.readlink(f"/proc/{host.keeper.pid}/ns/net")
+    shell(f"ip link set {host.link} nomaster")
+    for process in Path("/proc").glob("[0-9]*"):  # In this namespace, all processes are this test's own.
+        with suppress(OSError):
+            if os.readlink(process / "ns/net") == network:
+                os.kill(int(process.name), signal.SIGKILL)
+
+
+@isolated(850)
+def run_on_slurm():
+    os.chdir(os.environ["TMPDIR"])
+    hosts, output = start_slurm(Path.cwd()), Path("output")
+    Path("examples").symlink_to(EXAMPLES)
+    output.touch()
+
+    def printed_after(text, marker="", times=0):
+        def there():
+            parts = output.read_text().split(marker, times) if marker else [output.read_text()]
+            return len(parts) > times and text in parts[-1]
+
+        assert becomes(there, 240), output.read_text()
+
+    start_etcd()
+    step = f"srun torchrun --nnodes=1 --rdzv-backend=rallypoint --rdzv-endpoint={ETCD} --rdzv-id=$SLURM_JOB_ID"
+    shell(f"sbatch --output=output --wrap '{step} --no-python echo trained; {step} --no-python echo evaluated'")
+    printed_after("evaluated", "trained", 1)
+
+    job = shell("sbatch --parsable --output=output examples/train.sbatch --steps=100000").strip()
+    printed_after("on 3 workers")
+    shell(f"scontrol requeue {job}")
+    printed_after("on 3 workers", f"joining run '{job}'", 6)
+    power_off(hosts[2])
+    shell("scontrol update nodename=n3 state=down reason=test")
+    printed_after("on 2 workers", "2 nodes (was 3); lost n3", 1)
+    assert output.read_text().count("step 50:") == 1
+
+
+def test_two_steps_a_requeue_and_a_node_failure_on_slurm():
+    require("ip", "unshare", "slurmctld", "slurmd", "munged")
+    run_on_slurm()

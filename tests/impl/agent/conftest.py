@@ -1,0 +1,9 @@
+"""Fixtures of the tests with whole jobs."""
+
+import pytest
+from rallypoint.live.jobs.cluster import BACKENDS
+
+
+@pytest.fixture(params=BACKENDS)
+def backend(request):
+    return request.param

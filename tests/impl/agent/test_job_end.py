@@ -1,0 +1,167 @@
+"""How a job ends, who may exit with 0, and the seam to PyTorch's launcher."""
+
+import inspect
+import os
+import re
+import signal
+from functools import partial
+from pathlib import Path
+
+import pytest
+from rallypoint.impl.agent import elastic_agent
+from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
+from rallypoint.live.jobs.cluster import BACKENDS, C10D
+from rallypoint.live.network import isolated
+from rallypoint.live.torchrun_agents import becomes
+from torch.distributed.elastic.agent.server import api
+from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+from torch.distributed.elastic.rendezvous import RendezvousClosedError
+from torch.distributed.launcher import api as launcher
+from whole_jobs import Job
+
+pytestmark = pytest.mark.ci
+
+
+def saving(job, node):
+    """All other nodes finish, while this one saves the model."""
+    job.touch(f"saving-{node}")
+    job.touch("finish")
+    job.until(lambda: job.events("finished"))
+    return job
+
+
+def short_barrier():
+    launcher.LocalElasticAgent = partial(LocalElasticAgent, exit_barrier_timeout=1)
+
+
+@isolated(300)
+def test_a_finished_node_leaves_without_disturbing_the_one_that_saves(backend):
+    job = Job(backend, "3").started("ABC", prepare=short_barrier)
+    job.add_standby("D")
+    saving(job, "B").ends(C=0)
+    job.send_signal("A", signal.SIGTERM)
+    job.says("A", "the other nodes still need this node's store")
+    assert not becomes(lambda: not job.running_workers("B"), 3)
+    (job.path / "saving-B").unlink()
+    job.finishes("BD")
+    assert job.rounds() == 1
+
+
+@isolated(300)
+def test_a_finished_node_does_not_hide_a_later_failure(backend):
+    job = saving(Job(backend, "2").started("AB"), "B")
+    os.kill(job.running_workers("B")[0], signal.SIGKILL)
+    job.ends(A=1, B=1)
+
+
+@isolated(300)
+def test_the_host_of_the_store_ends_the_job_for_all_when_it_is_terminated():
+    job = Job(C10D, "1:2").started("AB")
+    job.add_standby("C")
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(A=1, B=1, C=1)
+    for node in "BC":
+        job.says(node, "the node that hosts the store has left")
+
+
+@isolated(300)
+def test_a_node_that_is_terminated_before_its_first_workers_is_not_waited_for(backend):
+    job = Job(backend, "3", conf="keep_alive_ttl=600,keep_alive_interval=200")
+    for node in "AD":
+        job.start(node)
+    job.says("D", "rallypoint: waiting")
+    job.send_signal("D", signal.SIGTERM)
+    job.ends(D=1)
+    for node in "BC":
+        job.start(node)
+    job.trains("ABC")
+
+
+@pytest.mark.parametrize("backend", BACKENDS[1:])
+@isolated(300)
+def test_only_a_late_node_of_the_same_job_exits_with_0_without_work(backend):
+    os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
+    job = Job(backend, "1").started("A")
+    job.finishes("A")
+    job.start("B")
+    job.start("C", prepare=lambda: os.environ.update(SLURM_STEP_ID="1"))
+    job.start("D", prepare=lambda: os.environ.update(SLURM_RESTART_COUNT="1"))
+    job.start("E", prepare=lambda: os.environ.update(SLURM_JOB_ID="8"))
+    job.command.append("--evaluate")
+    job.start("F")
+    job.ends(B=0, C=0, D=0, E=1, F=1)
+    assert {event.node for event in job.events("finished")} == set("ACD")
+    job.says("E", "it ran in another Slurm job")
+    job.says("F", "it ran another command. Give this job its own --rdzv-id")
+
+
+@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3"])
+@isolated(300)
+def test_an_id_that_is_free_again_runs_a_new_job(backend):
+    job = Job(backend, "1", conf="closed_ttl=2").started("A")
+    job.finishes("A")
+    for node in "BCDEFGHIJK":
+        job.start(node)
+        job.ends(**{node: 0})
+        if becomes(lambda: len(job.events("finished")) == 2, 1):
+            return
+    pytest.fail(job.logs())
+
+
+def own_rank():
+    return int(os.environ["RANK"])
+
+
+@isolated(300)
+def test_a_second_launch_in_one_process_runs_or_raises(backend):
+    endpoint = Job(backend, "1").endpoint
+    config = launcher.LaunchConfig(1, 1, 2, rdzv_backend=backend, rdzv_endpoint=endpoint, start_method="fork")
+    launch = launcher.elastic_launch(config, own_rank)
+    assert launch() == {0: 0, 1: 1}
+    if backend == C10D:
+        assert launch() == {0: 0, 1: 1}
+    else:
+        with pytest.raises(RendezvousClosedError, match=r"this process has run it before\. Give this job its own"):
+            launch()
+
+
+def own_agent():
+    launcher.LocalElasticAgent = type("OwnAgent", (LocalElasticAgent,), {})
+
+
+def unknown_torch():
+    PRIVATE_METHODS["_renamed_method"] = 0
+
+
+@pytest.mark.parametrize("prepare", [own_agent, unknown_torch])
+@isolated(300)
+def test_without_our_agent_the_job_runs_and_no_success_is_guessed(prepare):
+    launcher.LocalElasticAgent = LocalElasticAgent
+    job = Job("rallypoint-etcd3", "1").started("A", prepare=prepare)
+    job.add_standby("B")
+    job.finishes("A")
+    job.says("A", "so a lost node may cost a restart")
+    job.ends(B=1)
+
+
+@isolated(60)
+def test_other_backends_keep_pytorchs_agent():
+    install_agent()
+    spec = api.WorkerSpec("default", 1, rdzv_handler=object(), entrypoint="true")
+    assert type(launcher.LocalElasticAgent(spec=spec, logs_specs=DefaultLogsSpecs())) is LocalElasticAgent
+
+
+@pytest.mark.parametrize("name", [name for name in PRIVATE_NAMES if name != "_in_exit_barrier"])  # It is only written.
+def test_pytorchs_agent_uses_the_private_name(name):
+    assert f"self.{name}" in inspect.getsource(api.SimpleElasticAgent) + inspect.getsource(LocalElasticAgent)
+    assert name not in PRIVATE_METHODS or elastic_agent._has_method(name, PRIVATE_METHODS[name])
+
+
+def test_the_list_of_private_names_is_complete():
+    theirs = inspect.getsource(api.SimpleElasticAgent) + inspect.getsource(LocalElasticAgent)
+    ours = set(re.findall(r"(?:self\.|def )(_[a-z]\w+)", inspect.getsource(RallypointAgent)))
+    assert ours & set(re.findall(r"self\.(_\w+)", theirs)) <= set(PRIVATE_NAMES)
+    assert elastic_agent.EXIT_BARRIER_KEY == api._TERMINAL_STATE_SYNC_ID
+    sources = Path(elastic_agent.__file__).parents[1].rglob("*.py")
+    assert [file.name for file in sources if "elastic.agent" in file.read_text()] == ["elastic_agent.py"]

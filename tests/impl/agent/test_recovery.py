@@ -1,0 +1,173 @@
+"""What a failure, a lost node or a newcomer costs, with real agents and workers that communicate."""
+
+import signal
+import socket
+
+import pytest
+from rallypoint.impl.agent import monitor
+from rallypoint.impl.agent.liveness import LivenessSocket
+from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.live.jobs.cluster import C10D, use_release
+from rallypoint.live.network import isolated
+from rallypoint.live.torchrun_agents import PORT, becomes
+from whole_jobs import Job
+
+pytestmark = pytest.mark.ci
+NO_TIMERS = "last_call_timeout=600,keep_alive_ttl=600,keep_alive_interval=200"
+SHORT_TTL = "keep_alive_ttl=3,keep_alive_interval=1"
+
+
+@isolated(300)
+def test_nodes_come_and_go_without_a_restart_and_without_waiting_for_a_timer(backend):
+    job = Job(backend, "1:3", conf=NO_TIMERS).started("ACD")
+    job.kill("C")
+    job.trains("AD").says("A", "round 2: 2 nodes (was 3); lost 127.0.0.3 (connection reset); down ")
+    job.start("B")
+    job.trains("ADB").says("D", "round 3: 3 nodes (was 2); 127.0.0.2 joined")
+    job.send_signal("D", signal.SIGTERM)
+    job.trains("AB").says("B", "round 4: 2 nodes (was 3); 127.0.0.4 left")
+    job.finishes("AB")
+    job.says("A", "the job has succeeded in round 4 (restarts: 0")
+
+
+@isolated(300)
+def test_a_restart_keeps_all_places_until_one_node_has_failed_twice(backend):
+    job = Job(backend, "3", "--max-restarts=2", conf=NO_TIMERS).started("ACD")
+    job.add_standby("B")
+    for restarts, nodes in enumerate(["ACD", "ABD"], 1):
+        job.touch("fail-C")
+        job.trains(nodes, restarts)
+    job.says("A", "a worker failed on 127.0.0.3 (restart 2 of 2); 127.0.0.3 gave its place to a standby")
+    job.says("C", "rallypoint: waiting")
+    job.kill("B")
+    job.trains("ACD", 2).finishes("ACD", failures=2)
+
+
+@isolated(300)
+def test_too_few_nodes_without_a_restart_fail_the_job_and_name_the_lost_one(backend):
+    job = Job(backend, "2", conf=NO_TIMERS).started("AB")
+    job.kill("B")
+    job.ends(A=1)
+    job.says("A", "lost 127.0.0.2 (connection reset); too few nodes remain")
+
+
+@isolated(300)
+def test_a_script_that_always_fails_ends_with_its_own_error(backend):
+    job = Job(backend, "2", "--max-restarts=2")
+    job.command = ["sh", "-c", "echo attempt $TORCHELASTIC_RESTART_COUNT in round $RALLYPOINT_ROUND; exit 7"]
+    for node in "AB":
+        job.start(node)
+    job.ends(A=1, B=1)
+    for log in map(job.log, "AB"):
+        assert ("attempt 2 in round 3" in log, "attempt 3" in log, "exitcode  : 7" in log) == (True, False, True)
+
+
+@isolated(300)
+def test_a_gap_restarts_nobody_while_no_other_round_could_form(backend):
+    job = Job(backend, "2", conf=SHORT_TTL).started("AB")
+    job.send_signal("B", signal.SIGSTOP)
+    job.says("A", "lost 127.0.0.2, and too few nodes remain")
+    job.send_signal("B", signal.SIGCONT)
+    job.says("A", "round 1 goes on")
+    job.finishes("AB")
+    assert job.rounds() == 1
+
+
+@isolated(300)
+def test_the_grace_has_a_limit():
+    monitor.GRACE_S = 1
+    job = Job(C10D, "2", conf=SHORT_TTL).started("AB")
+    job.send_signal("B", signal.SIGSTOP)
+    job.until(lambda: not job.running_workers("A"))
+    job.send_signal("B", signal.SIGCONT)
+    job.trains("AB").finishes("AB")
+
+
+@isolated(300)
+def test_a_reset_and_a_refusal_do_not_evict_a_node_that_answers():
+    def close_socket_on_signal():
+        create = LivenessSocket.__init__
+
+        def remember(self, ports):
+            create(self, ports)
+            signal.signal(signal.SIGUSR1, lambda *_: self.close())
+
+        LivenessSocket.__init__ = remember
+
+    monitor.PROBE_TIMEOUT_S = 3  # The machine may be busy.
+    job = Job(C10D, "1:2", conf="ports=30000-30003").started("AB", prepare=close_socket_on_signal)
+    for port in (30002, 30003):
+        with socket.create_connection(("127.0.0.1", port)) as stranger:
+            stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")
+    job.send_signal("B", signal.SIGUSR1)
+    assert not becomes(lambda: job.rounds() > 1, 5)
+    job.finishes("AB")
+
+
+@isolated(300)
+def test_workers_do_not_outlive_their_agent():
+    job = Job(C10D, "1", "--nproc-per-node=2").started("A")
+    job.send_signal("A", signal.SIGKILL)
+    job.until(lambda: not job.running_workers("A"))
+
+
+@pytest.mark.parametrize(
+    ("check", "problem"),
+    [("echo no NPU; exit 4", "exited with 4 and printed 'no NPU'"), ("sleep 99", "did not finish within")],
+)
+@isolated(300)
+def test_a_sick_node_stays_out_and_keeps_hosting_the_store(check, problem):
+    job = Job(C10D, "1:2", "--max-restarts=1", conf="health_command=sh health-$JOB_NODE,health_timeout=3")
+    for node in "AB":
+        job.touch(f"health-{node}")
+    job.started("AB")
+    (job.path / "health-A").write_text(check)
+    job.touch("fail-A")
+    job.trains("B", 1).says("A", problem)
+    job.finishes("B", failures=1)
+    job.ends(A=1)
+
+
+@isolated(300)
+def test_rounds_leave_no_keys_behind():
+    job, counts = Job(C10D, "2", "--max-restarts=20").started("AB"), []
+    for restarts in range(1, 9):
+        job.touch("fail-B")
+        job.trains("AB", restarts)
+        counts.append(TcpStore("127.0.0.1", PORT).num_keys())
+    assert counts[-1] == counts[1]
+
+
+@pytest.fixture(scope="module")
+def release(unpack_release):
+    return unpack_release("1e64590")
+
+
+@pytest.mark.parametrize("old", "AB")
+@isolated(300)
+def test_a_node_of_the_last_release_shares_the_job_under_its_rules(backend, release, old):
+    job = Job(backend, "2", "--max-restarts=1")
+    for node in "AB":
+        job.start(node, prepare=(lambda: use_release(release, backend)) if node == old else None)
+    share_a_job(job)
+    assert [("release 1e64590" in job.log(node)) for node in "AB"] == [node == old for node in "AB"]
+
+
+@pytest.mark.parametrize("theirs", ["c10d", "etcd", "etcd-v2"])
+@isolated(300)
+def test_a_node_of_pytorch_shares_the_job_under_its_rules(theirs, monkeypatch):
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    job = Job(f"rallypoint-{theirs}", "2", "--max-restarts=1")
+    job.start("A")
+    job.start("B", f"--rdzv-backend={theirs}")
+    share_a_job(job)
+
+
+def share_a_job(job):
+    job.until(lambda: len(job.events("connected")) == 2)
+    job.touch("fail-B")
+    job.until(lambda: len(job.events("connected")) == 4)
+    job.touch("finish")
+    job.ends(A=0, B=0)
+    assert sorted(event.number("RANK") for event in job.events("finished")) == [0, 1]
+    assert "PyTorch's rules apply" in job.log("A") + job.log("B")
