@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 
 import click
@@ -15,6 +16,7 @@ from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
+from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 from rich.text import Text
@@ -67,6 +69,10 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
         console.print(table("defects", ("id", "reports", "area", "upstream", "required"), map(_listed, chosen)))
         write_json(json_file, {"defects": [_described(defect) for defect in chosen]})
         return 0
+    if find_spec("torch") is None:
+        raise UnusableError("defects needs the extra 'torch'", "no module torch", "pip install 'torch>=2.7'")
+    if any(defect.area != "c10d" for defect in chosen):
+        find_etcd()
     started = time.monotonic()
     rows = []
     # The pool is left last: it waits for what only the end of the runners ends.

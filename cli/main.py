@@ -22,6 +22,7 @@ import click
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 
+EXTRA_MODULES = {"torch": "torch", **dict.fromkeys(("hypothesis", "jinja2", "markupsafe", "pygments"), "check")}
 UNUSABLE = 2
 INTERRUPTED = 128 + signal.SIGINT
 _ended_by: list[int] = []  # the signals that asked this process to end
@@ -41,15 +42,26 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     ),
     "tlc": SubCommand(".tlc", "Check the TLA+ specification with TLC."),
     "review": SubCommand(".review", "Show the properties, code, tests and evidence of each requirement."),
-    "defects": SubCommand(".defects", "Play defects of PyTorch's classes, and the same scenarios on ours."),
+    "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
     "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),
     "status": SubCommand(".status.command", "Show running jobs: who is missing, and what happens next."),
     "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them."),
     "live": SubCommand(".live", "Play random jobs with real processes and real faults."),
     "replay": SubCommand(".replay", "Play a job of `live` again, from the schedule that a failure printed."),
-    "trace": SubCommand(".trace", "Check what your workers have recorded under RALLYPOINT_TRACE."),
+    "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
     "doctor": SubCommand(".doctor.command", "Look for what rallypoint needs, and say how to get what is missing."),
 }
+
+
+def _command_without_extra(name: str, module: str) -> click.Command:
+    """Stand in for a command that needs an extra: it has a help text, and otherwise says what to install."""
+    advice = "run `pip install '.[check,torch]'` in a clone of rallypoint"
+
+    def refuse() -> None:
+        raise UnusableError(f"{name} needs the extra '{EXTRA_MODULES[module]}'", f"no module {module}", advice)
+
+    text = f"{SUB_COMMANDS[name].summary}\n\nTo use this command and to see its options, {advice}."
+    return click.Command(name, {"ignore_unknown_options": True, "allow_extra_args": True}, refuse, help=text)
 
 
 class LazyGroup(click.Group):
@@ -64,6 +76,8 @@ class LazyGroup(click.Group):
         try:
             command = importlib.import_module(SUB_COMMANDS[cmd_name].module, __package__).command
         except (ImportError, OSError, RuntimeError) as error:  # the last two: torch, when a library of it is missing
+            if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
+                return _command_without_extra(cmd_name, error.name)
             raise UnusableError(
                 f"{cmd_name} cannot be loaded",
                 f"{type(error).__name__}: {error}",

@@ -155,6 +155,7 @@ def command(
     else:
         console.print("nothing violated" if changes else "every run as expected")
     tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
+    tools["TLC"] = max((outcome.result.version for outcome in found.values()), default="")
     report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
     records = [{"name": it.name, "about": it.about, **_record(found.get(it.name))} for it in listed]
     write_json(json_file, {**report, "configurations": records})

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
 from copy import copy
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from rallypoint.impl.transport.etcd_http import Access
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 # What PyTorch's dynamic handler reads, and what its backends read.
@@ -41,6 +43,10 @@ C10D_OPTIONS = frozenset({"read_timeout", "is_host", "store_type"})
 OTHER_NAMES = {"timeout": "join_timeout", "heartbeat": "heartbeat_timeout"}
 
 
+WORKERS = "torchelastic/role_info/"
+EXCHANGED = (WORKERS, "torchelastic/assigned_ranks/")
+
+
 def with_known_options(
     params: RendezvousParameters, of_backend: frozenset[str] = BACKEND_OPTIONS
 ) -> RendezvousParameters:
@@ -57,3 +63,16 @@ def with_known_options(
     changed = copy(params)
     changed.config = config
     return changed
+
+
+def own_address(access: Access, local_addr: str | None) -> str:
+    """Return "HOST:PORT" with a free port, at which rank 0 could serve the workers' store."""
+    from rallypoint.impl.core.worker_store import WorkerStore
+
+    return WorkerStore(access.endpoints[0], local_addr, serves=False).address()
+
+
+def without_fsync(binary: str) -> list[str]:
+    """Return the arguments that switch off fsync, if this etcd has them."""
+    usage = subprocess.run([binary, "--help"], capture_output=True, text=True, timeout=30, check=False)
+    return [flag for flag in ["--unsafe-no-fsync"] if flag in usage.stdout + usage.stderr]

@@ -20,7 +20,7 @@ CHECKPOINT_STEPS = 50
 def save_checkpoint(folder: Path, state: dict) -> None:
     """Write atomically, and under this round's number, so that a worker of an earlier round overwrites nothing."""
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"step-{state['step']:09d}-round-{os.environ.get('RALLYPOINT_ROUND', 0)}.pt"
+    path = folder / f"step-{state['step']:09d}-round-{os.environ.get('RALLYPOINT_ROUND', '0')}.pt"
     with path.with_suffix(".tmp").open("wb") as file:
         torch.save(state, file)
         file.flush()

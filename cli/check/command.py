@@ -14,11 +14,13 @@ from pathlib import Path
 
 import click
 from rallypoint.cli.check.report import Row, Seen, page
+from rallypoint.cli.check.summary import MEETING, summary_table
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.live import network
+from rallypoint.live.jobs.search import search_all_backends
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import WORKERS, Jobs
 from rallypoint.live.machine.run import LONGEST, run_machine, sample
@@ -26,6 +28,7 @@ from rallypoint.live.shares import played
 from rallypoint.live.torchrun_job import run_job
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
+from rallypoint.spec.protocols import JOB, of_module
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config, load_manifest
 from rallypoint.tla.tools.tlc import state_graphs
@@ -36,21 +39,21 @@ TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine
 LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
 
 BOUNDARY = (
-    ("proved", "what a rendezvous is (tla/Meeting.tla) keeps its promises, for any number of workers"),
+    ("proved", "what a rendezvous is (tla/Meeting.tla) keeps its promises, for any number of nodes"),
     (
         "exhaustive",
-        "the protocols, at the sizes stated: every reachable state and every labelled edge of the model and of the "
+        "the protocols and the job, at small sizes: every reachable state and labelled edge of the model and of the "
         "TLA+ specification; and each step is a step of Meeting, in the configurations named x-meeting",
     ),
     ("sampled", "the live runs: the jobs that were drawn, on this machine's processes and this etcd"),
     (
         "assumed",
-        "etcd is linearizable for the requests we send; a TTL never fires early; a process that is not killed keeps "
-        "renewing its leases unless it is paused for longer than a TTL; a creation of the backend's state that is "
+        "etcd is linearizable for the requests we send; for progress, but not for safety, a lease expires only if its "
+        "process has died or is paused for longer than a TTL; a creation of the backend's state that is "
         "delayed does not outlive the state that was created meanwhile",
     ),
 )
-NOT_CHECKED_EVER = "more workers or faults than stated, in the protocols; etcd clusters; other versions of torch"
+NOT_CHECKED_EVER = "more nodes or faults than stated, in the protocols; etcd clusters; other versions of torch"
 CAN_PROVE = importlib.util.find_spec("z3") is not None  # it has no wheel for every platform
 
 
@@ -78,18 +81,26 @@ Progressing = Callable[[str], None]
 )
 @number_option("--nproc", 2, 64, f"Number of NPUs. No random job has more members than that.  [default: {WORKERS}]")
 @file_option("--html", "html_file", "Write all results to one HTML page. It needs no network.")
+@click.option("--verbose", is_flag=True, help="Also print a table of all single checks.")
 @json_option
 def command(
-    examples: int, seed: int, device: str, nproc: int | None, html_file: Path | None, json_file: Path | None
+    examples: int,
+    seed: int,
+    device: str,
+    nproc: int | None,
+    html_file: Path | None,
+    json_file: Path | None,
+    verbose: bool,
 ) -> int:
     """Check the model, the TLA+ specification, and real jobs on a real etcd and a real TCPStore.
 
     This searches the model, runs TLC, and compares both state graphs. It starts torchrun jobs, and plays random jobs
-    with real processes and faults. The exit code is 0 only if every line says "holds". With --device npu, the workers
+    with real processes and faults. The exit code is 0 only if every check holds. With --device npu, the workers
     also communicate by hccl: on real NPUs if there are any, else on an emulation of CANN. The report says which.
     """
     console = wide_console()
     etcd, java, jar = find_etcd(), find_java(), find_jar()
+    tools = {"etcd": etcd.version, "java": java.version, "jar": jar.sha256}
     devices = _devices(device, nproc)
     console.print(devices.text)
     manifest = load_manifest()
@@ -97,7 +108,7 @@ def command(
     biting = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
     seen, no_network = Seen(), network.lacking()
     left_out = [name for name, backend in backends().items() if backend.listens and no_network]
-    started, rows = time.monotonic(), []
+    started, rows = time.monotonic(), list[Row]()
     with spinners(console) as progress:
         task = progress.add_task("starting")
 
@@ -107,21 +118,25 @@ def command(
         for row in chain(
             _proof(tell) if CAN_PROVE else (),
             _model([it for it in (*quick, *biting) if not spaces.left_to_tlc(it)], seen, tell),
-            _tla(quick, tell),
+            _tla(quick, tools, tell),
             _torchrun(devices, no_network, tell),
             _live([name for name in backends() if name not in left_out], examples, seed, devices, seen, tell),
+            () if no_network else _whole_jobs(max(2, examples // 5), seed, tell),
         ):
-            console.print(f"{row.verdict}: {row.part}, {row.what} ({row.size})")
+            if row.part != "TLC = model" and all(row.part != earlier.part for earlier in rows):
+                console.print(f"checking: {row.part}")
             rows.append(row)
     cells = [(row.part, row.what, row.size, coloured(row.verdict), row.seconds) for row in rows]
-    console.print(table("rallypoint check", ("part", "what was checked", "size", "verdict", "seconds"), cells))
-    console.print(devices.text)
+    if verbose:
+        console.print(table("all checks", ("part", "what was checked", "size", "verdict", "seconds"), cells))
+    console.print(summary_table(rows))
+    console.print(f"{devices.text}; etcd {etcd.version}; TLC {tools.get('TLC')}")
     for row in rows:
-        if row.detail:
-            console.print(f"{row.part}, {row.what}: {row.detail}")
+        if row.verdict != HOLDS:
+            console.print(f"{row.verdict}: {row.part}, {row.what}: {row.detail}")
     boundary = {**dict(BOUNDARY), "not checked": f"{devices.not_checked}; {NOT_CHECKED_EVER}"}
     if left_out:
-        boundary["not checked"] += f"; random jobs on {' and '.join(left_out)}: {no_network}"
+        boundary["not checked"] += f"; whole jobs, and random jobs on {' and '.join(left_out)}: {no_network}"
     if not CAN_PROVE:
         boundary["proved"] = "not checked: z3-solver is not installed"
     for word, meaning in boundary.items():
@@ -129,7 +144,6 @@ def command(
     good = bool(rows) and all(row.verdict == HOLDS for row in rows)
     summary = f"{sum(row.verdict == HOLDS for row in rows)} of {len(rows)} hold, {time.monotonic() - started:.0f} s"
     console.print(Text(summary, "bold green" if good else "bold red"))
-    tools = {"etcd": etcd.version, "java": java.version, "jar": jar.sha256}
     if html_file:
         write_text(html_file, page(rows, boundary, {**tools, "devices": devices.text}, seen), "the page")
     checks = [asdict(row) for row in rows]
@@ -140,9 +154,9 @@ def command(
 
 
 @contextmanager
-def _checking(part: str, what: str, size: str = "") -> Iterator[Row]:
+def _checking(subject: str, part: str, what: str, size: str = "") -> Iterator[Row]:
     """A row, which is violated if it is given a detail; what goes wrong with the check itself is "harness failed"."""
-    row, started = Row(part, what, size, NOT_CHECKED), time.monotonic()
+    row, started = Row(part, what, size, NOT_CHECKED, subject=subject), time.monotonic()
     try:
         yield row
         row.verdict = VIOLATED if row.detail else HOLDS
@@ -151,6 +165,15 @@ def _checking(part: str, what: str, size: str = "") -> Iterator[Row]:
     except Exception as error:
         row.size, row.verdict, row.detail = "", HARNESS_FAILED, f"{type(error).__name__}: {error}"
     row.seconds = time.monotonic() - started
+
+
+def _subject(config: Config) -> str:
+    return of_module(config.module).title
+
+
+def _subject_of_backend(backend: str) -> str:
+    modules = {"c10d": "Dynamic", "etcd-v2": "Dynamic", "etcd3": "Rendezvous3"}
+    return of_module(modules.get(backend.removeprefix("rallypoint-"), "Rendezvous")).title
 
 
 def _claim(config: Config) -> str:
@@ -168,11 +191,11 @@ def _proof(tell: Progressing) -> Iterator[Row]:
     from rallypoint.tla.tools import proof
 
     for what, size, findings in (
-        ("Meeting keeps its promises in every step", "any number of workers", proof.proved),
+        ("Meeting keeps its promises in every step", "any number of nodes", proof.proved),
         ("Meeting without any one of its conditions breaks one, as it must", "2 workers", proof.needed),
     ):
         tell(f"proof: {what}")
-        with _checking("proof", what, size) as row:
+        with _checking(MEETING, "proof", what, size) as row:
             row.detail = "; ".join(finding.what for finding in findings() if not finding.good)
         yield row
 
@@ -180,23 +203,24 @@ def _proof(tell: Progressing) -> Iterator[Row]:
 def _model(manifest: list[Config], seen: Seen, tell: Progressing) -> Iterator[Row]:
     for config in manifest:
         tell(f"model: {config.name}")
-        with _checking("model", _claim(config)) as row:
+        with _checking(_subject(config), "model", _claim(config)) as row:
             found = spaces.explore(config)
             seen.spaces.append(found)
             row.size, row.detail = f"{found.states:,} states, {found.edges:,} edges", "; ".join(found.surprises())
         yield row
 
 
-def _tla(manifest: list[Config], tell: Progressing) -> Iterator[Row]:
+def _tla(manifest: list[Config], tools: dict[str, str], tell: Progressing) -> Iterator[Row]:
     """TLC on every configuration, two at a time, and the comparison of the graphs where the whole graph is there."""
     tell("TLC: starting Java")
     for index, result, graph in state_graphs([config.job() for config in manifest], min(2, os.cpu_count() or 1)):
         config = manifest[index]
         tell(f"TLC: {config.name} is done")
+        tools["TLC"] = result.version
         odd = config.surprises(result)
         verdict = HARNESS_FAILED if result.verdict == HARNESS_FAILED else VIOLATED if odd else HOLDS
         size = f"{result.states:,} states, {result.edges:,} edges"
-        yield Row("TLC", _claim(config), size, verdict, result.seconds, "; ".join(odd))
+        yield Row("TLC", _claim(config), size, verdict, result.seconds, "; ".join(odd), _subject(config))
         of_model = config.expected.verdict == HOLDS and not spaces.left_to_tlc(config)
         if of_model and (config.counts.states or 0) <= LARGEST_GRAPH:
             yield _compared(config, graph)
@@ -205,8 +229,10 @@ def _tla(manifest: list[Config], tell: Progressing) -> Iterator[Row]:
 def _compared(config: Config, graph: Graph | None) -> Row:
     what = f"{config.name}: the same graph as the model"
     if graph is None:
-        return Row("TLC = model", what, "", NOT_CHECKED, detail="TLC gave no complete graph")
-    with _checking("TLC = model", what, f"{len(graph.states):,} states, {graph.edges.total():,} edges") as row:
+        return Row("TLC = model", what, "", NOT_CHECKED, detail="TLC gave no complete graph", subject=_subject(config))
+    with _checking(
+        _subject(config), "TLC = model", what, f"{len(graph.states):,} states, {graph.edges.total():,} edges"
+    ) as row:
         row.detail = compare(graph, spaces.graph(config))
     return row
 
@@ -230,7 +256,7 @@ def _torchrun(devices: Devices, no_network: str, tell: Progressing) -> Iterator[
 
     def row(backend: str, endpoint: str) -> Row:
         what = f"two agents meet by --rdzv-backend={backend}, all-reduce by {devices.collectives}"
-        with _checking("torchrun", what, "2 agents, 2 workers") as found:
+        with _checking(_subject_of_backend(backend), "torchrun", what, "2 agents, 2 workers") as found:
             found.detail = run_job(
                 backend, endpoint, f"check-{backend}", timeout=seconds, device=devices.kind, environment=environment
             )
@@ -261,4 +287,11 @@ def _live(names: list[str], examples: int, seed: int, devices: Devices, seen: Se
             f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests"
         )
         what = f"{name}: ranks unique, worlds consistent, jobs heal, each request as the model and TLC say"
-        yield Row("live", what, size, result.verdict, result.seconds, result.failure or "")
+        yield Row("live", what, size, result.verdict, result.seconds, result.failure or "", _subject_of_backend(name))
+
+
+def _whole_jobs(examples: int, seed: int, tell: Progressing) -> Iterator[Row]:
+    tell(f"live: {examples} whole torchrun jobs on each backend")
+    for backend, result in search_all_backends(examples, seed).items():
+        what = f"{backend}: whole jobs have agreed ranks, right restart counts and right exit codes"
+        yield Row("live", what, result.size, result.verdict, result.seconds, result.failure, JOB.title)

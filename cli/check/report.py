@@ -59,6 +59,7 @@ class Row:
     verdict: str
     seconds: float = 0.0
     detail: str = ""
+    subject: str = ""
 
 
 @dataclass

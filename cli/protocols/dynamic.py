@@ -38,6 +38,7 @@ if TYPE_CHECKING:  # torch is imported only where there is such a run
 STATES, STORES = "/torch/elastic/rendezvous", "/torch/elastic/store"
 STATE = "torch.rendezvous."
 ROUND = re.compile(rf"{re.escape(STATE)}(.+?)\.[0-9]+/", re.DOTALL)
+JOB_KEY = STATE + "{}.0/job/{}"
 NO_STATE = "Y2FuaW1hZGFt"  # what c10d's backend writes before there is one
 LOST = 15  # seconds without a heartbeat, by the defaults of either handler at most
 
@@ -133,6 +134,10 @@ class EtcdRuns(OnEtcd):
     def __init__(self, access: Access, ttl: float) -> None:
         self.http, self._ttl = EtcdHttp(access, attempt_timeout=PATIENCE), ttl
 
+    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+        space = KeyValue(self.http, STORES)
+        return space.read(space.names(JOB_KEY.format(run_id, key).encode()), self.deadline()).value
+
     def check(self, run_id: str | None) -> None:
         self.http.check(self.keys_of(run_id)[0] if run_id else STATES, self.deadline())
 
@@ -221,6 +226,10 @@ class StoreRuns(Runs):
         names = [key.removeprefix(STATE) for key in keys if key.startswith(STATE) and not ROUND.match(key)]
         return {name: report for name in names if (report := self.report(name))}
 
+    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+        with self._reached() as store:
+            return store.read(JOB_KEY.format(run_id, key))
+
     def report(self, run_id: str) -> Report | None:
         with self._reached() as store:
             text = store.read(STATE + run_id)
@@ -247,7 +256,7 @@ class StoreRuns(Runs):
 
 
 def _no_torch(error: ImportError) -> UnusableError:
-    return UnusableError("runs of c10d and etcd-v2 are read with torch", str(error), "pip install 'rallypoint[torch]'")
+    return UnusableError("runs of c10d and etcd-v2 are read with torch", str(error), "pip install 'torch>=2.7'")
 
 
 def report_of(key: str, text: str, ttl: float) -> Report:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, Found, OnEtcd, Runs
 from rallypoint.cli.status.report import Report, member
 from rallypoint.impl.core.identity import Met, began, members_in, new_identity
+from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
@@ -114,6 +115,10 @@ class EtcdRuns(OnEtcd):
         self.http, self.place = EtcdHttp(access, attempt_timeout=PATIENCE), settings["etcd_prefix"]
         self.first = joined_key(self.place, "run_")
         self._rules = Rules(1, 1, keep_alive_ttl=settings["keep_alive_ttl"])
+
+    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+        space = KeyValue(self.http, f"{self.keys_of(run_id)[0]}/job")
+        return space.read(space.names(key.encode()), self.deadline()).value
 
     def check(self, run_id: str | None) -> None:
         self.http.check(self.keys_of(run_id)[0] if run_id else self.place, self.deadline())

@@ -15,6 +15,7 @@ from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
 from rallypoint.impl.core.identity import Met, members_in
 from rallypoint.impl.etcd3.client import below, lease_id, node_of
+from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
 from rallypoint.impl.transport.etcd_http import Access, joined_key
 from rallypoint.model.errors import BrokenDocumentError
@@ -115,6 +116,10 @@ class Etcd3Runs(OnEtcd):
     def __init__(self, access: Access, settings: Mapping[str, Any]) -> None:
         self.http, self.place = Etcd3Http(access, attempt_timeout=PATIENCE), settings["etcd_prefix"]
         self.first = joined_key(self.place, "run_")
+
+    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+        space = KeyValue3(self.http, f"{self.keys_of(run_id)[0]}/job3")
+        return space.read(space.names(key.encode()), self.deadline()).value
 
     def check(self, run_id: str | None) -> None:
         self.http.check(f"{self.keys_of(run_id)[0]}{ROOT}/" if run_id else self.first, self.deadline())

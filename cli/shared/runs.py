@@ -5,11 +5,19 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from rallypoint.cli.status.report import Report
+from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.impl.etcd.kv import UnreadableError
 from rallypoint.impl.transport.etcd_http import Endpoints, key_segment
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.job.codec import decode
+from rallypoint.model.job.record import Record
+from rallypoint.model.job.roster import Roster
 
 PATIENCE = 3.0  # seconds for one request
 KEPT, CAN_GO, REMOVED = "kept", "can go", "removed"
@@ -64,6 +72,19 @@ class Runs(ABC):
     @abstractmethod
     def report(self, run_id: str) -> Report | None:
         """None: there is no such run."""
+
+    @abstractmethod
+    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+        """Read one of the keys that ``impl/agent/record.py`` lists."""
+
+    def with_job(self, run_id: str, report: Report) -> Report:
+        """Add the job's record and roster to the report, if the run has valid ones that this user may read."""
+        with suppress(ValueError, UnusableError, UnreadableError, OutOfTimeError):
+            if text := self.read_job_key(run_id, "record"):
+                record = decode(Record, text)
+                roster = decode(Roster, self.read_job_key(run_id, f"roster/{record.round_id}") or b"[]")
+                return replace(report, record=record, roster=roster)
+        return report
 
     def collect(self, *, remove: bool) -> list[Found]:
         """Whose keys nobody needs any more."""

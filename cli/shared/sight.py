@@ -70,7 +70,12 @@ class Sight:
 
     def reports(self, *, leases: bool) -> Mapping[str, Report]:
         """All runs by their ids."""
-        found = self.each(lambda one: one.reports(leases=leases)).values()
+
+        def read(runs: Runs) -> dict[str, Report]:
+            reports = runs.reports(leases=leases)
+            return {name: runs.with_job(name, report) if leases else report for name, report in reports.items()}
+
+        found = self.each(read).values()
         names = sorted({name for some in found for name in some})
         return {name: _liveliest(some[name] for some in found if name in some) for name in names}
 
@@ -80,7 +85,12 @@ class Sight:
             key_segment(run_id)
         except ValueError as error:
             raise UnusableError("unusable options", f"--run-id: {error}", "give the --rdzv-id of the job") from error
-        found = [report for report in self.each(lambda one: one.report(run_id), run_id).values() if report]
+
+        def read(runs: Runs) -> Report | None:
+            report = runs.report(run_id)
+            return report and runs.with_job(run_id, report)
+
+        found = [report for report in self.each(read, run_id).values() if report]
         return _liveliest(found) if found else None
 
     def each(self, ask: Callable[[Runs], Answer], run_id: str | None = None) -> dict[Runs, Answer]:

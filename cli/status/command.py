@@ -120,6 +120,13 @@ def _facts(sight: Sight, run_id: str, report: Report) -> Table:
     facts = Table.grid(padding=(0, 2))
     facts.add_row("run", printable(f"{run_id} ({report.directory} on {sight.first.endpoint})"))
     facts.add_row("state", Text(printable(report.state), "bold"))
+    if (record := report.record) is not None:
+        members, largest = report.roster.members, report.roster.largest_size
+        size = f"nodes: {len(members)} (largest {largest}); restarts: {record.restarts}"
+        facts.add_row("job", Text(printable(f"round {record.round} {record.phase}; {size}")))
+        ranks = ", ".join(f"{rank}: {member.label}" for rank, member in enumerate(members[:ROWS]))
+        facts.add_row("node ranks", Text(printable(ranks + ", ..." * (len(members) > ROWS))))
+        facts.add_row("history", Text("\n".join(printable(str(summary)) for summary in report.roster.history)))
     if report.missing:
         more = len(report.missing) - 10
         rest = f"\nand {more} more (--json FILE has all)" if more > 0 else ""
@@ -209,6 +216,21 @@ def _described(sight: Sight, run_id: str, report: Report) -> dict[str, Any]:
         "next": [{**one._asdict(), "seconds": report.left.get(one.key or "")} for one in report.prospects()],
         "reachable": None if report.doubts is None else not report.doubts,
         "doubts": list(report.doubts or ()),
+        "job": _described_job(report),
+    }
+
+
+def _described_job(report: Report) -> dict[str, Any] | None:
+    if report.record is None:
+        return None
+    return {
+        "round": report.record.round,
+        "phase": report.record.phase,
+        "restarts": report.record.restarts,
+        "nodes": [member.label for member in report.roster.members],
+        "largest_size": report.roster.largest_size,
+        "total_down_s": report.roster.total_down_s,
+        "history": [{**summary._asdict(), "text": str(summary)} for summary in report.roster.history],
     }
 
 

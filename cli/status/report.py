@@ -16,6 +16,8 @@ from rallypoint.impl.core.identity import Met, began, host_of, process_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
 from rallypoint.model.etcd.outlook import Prospect
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.record import Record
+from rallypoint.model.job.roster import Roster
 
 TIMEOUT = 900  # seconds that torchrun gives a rendezvous where its user says nothing
 LAST_CALL = 30  # seconds of a last call by default
@@ -50,7 +52,7 @@ class Report:
     job, once the run is closed. ``awaited``: for whom or what it waits. ``prospects``: what can happen next.
     ``doubts``: why the model cannot be in this state; () if it can, None if nobody has judged that.
     ``nameless``: how many are missing of whom the run keeps no name. ``own_then``: in the place of ``then``.
-    ``lowest`` is 0 where the run does not say.
+    ``lowest`` is 0 where the run does not say. ``record`` and ``roster`` are the job's, if it has any.
     """
 
     directory: str
@@ -79,11 +81,13 @@ class Report:
     broken: str = ""
     nameless: int = 0
     own_then: str = ""
+    record: Record | None = None
+    roster: Roster = field(default_factory=Roster)
 
     @property
     def changes(self) -> object:
         """What has to change for the report to be worth repeating."""
-        return self.text, self.keys, self.doubts, self.outcome, self.missing
+        return self.text, self.keys, self.doubts, self.outcome, self.missing, self.record
 
     @property
     def _inside(self) -> list[Member]:
@@ -112,7 +116,8 @@ class Report:
     @property
     def ended(self) -> str:
         """How the job has ended; "" if nobody has said that."""
-        return self.outcome if self.outcome in (SUCCEEDED, FAILED) else ""
+        outcome = self.outcome or (self.record.phase if self.record and self.status == CLOSED else "")
+        return outcome if outcome in (SUCCEEDED, FAILED) else ""
 
     @property
     def state(self) -> str:

@@ -17,13 +17,14 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from rallypoint.impl.agent.codec import decode, encode
-from rallypoint.impl.agent.record import MAX_HISTORY_ROUNDS, JobStore, Roster, RoundSummary
+from rallypoint.impl.agent.record import JobStore, decode_stored
 from rallypoint.impl.agent.story import describe_changes
+from rallypoint.model.job.codec import encode
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.planning import REFUSE, RESUME, RETRY, START, Plan, plan_round
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, Member, Record
+from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousInfo
@@ -97,20 +98,20 @@ class RankExchange:
         return bool(self._store.compare_set(f"{_KEYS}/mixed", b"", b"no" if all_offered else b"yes") == b"yes")
 
     def collect_offers(self) -> list[Application]:
-        return [decode(Application, text) for text in self._store.multi_get(self._offer_keys)]
+        return [decode_stored(Application, text) for text in self._store.multi_get(self._offer_keys)]
 
     def publish_assignments(self, assignments: Sequence[Assignment]) -> None:
         keys = [f"{_KEYS}/assignment/{rank}" for rank in range(len(assignments))]
         self._store.multi_set(keys, [encode(assignment) for assignment in assignments])
 
     def wait_for_assignment(self) -> Assignment:
-        return decode(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
+        return decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
 
     def publish_address(self, address: Address) -> None:
         self._store.set(f"{_KEYS}/address", encode(address))
 
     def wait_for_address(self) -> Address:
-        return decode(Address, self._store.get(f"{_KEYS}/address"))
+        return decode_stored(Address, self._store.get(f"{_KEYS}/address"))
 
 
 def coordinate(

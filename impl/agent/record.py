@@ -10,46 +10,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, TypeVar
 
-from rallypoint.impl.agent.codec import decode, encode
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.record import Member, Record, RollCall, roll_call
+from rallypoint.impl.core.rendezvous import rendezvous_errors
+from rallypoint.model.job.codec import decode, encode
+from rallypoint.model.job.record import Record, RollCall, roll_call
+from rallypoint.model.job.roster import Roster
 from torch.distributed import DistError
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
-MAX_HISTORY_ROUNDS = 20
+_T = TypeVar("_T")
 _NEVER_STORED = b"?"
 
 
-class RoundSummary(NamedTuple):
-    """How one round came about. ``started`` is Unix time, and ``down_s`` how long no workers ran before it."""
-
-    round: int = 0
-    started: float = 0.0
-    nodes: int = 0
-    previous_nodes: int = 0
-    restarts: int = 0
-    changes: tuple[str, ...] = ()
-    down_s: float = 0.0
-
-    def __str__(self) -> str:
-        size = f"{self.nodes} node{'s' * (self.nodes != 1)}"
-        if self.previous_nodes not in (0, self.nodes):
-            size += f" (was {self.previous_nodes})"
-        down = [f"down {self.down_s:.1f} s"] if self.down_s else []
-        return "; ".join([f"round {self.round}: {size}", *self.changes, *down])
-
-
-class Roster(NamedTuple):
-    """The members of a round by rank, how they were launched, and the job's latest rounds up to this one."""
-
-    members: tuple[Member, ...] = ()
-    launches: tuple[Launch, ...] = ()
-    history: tuple[RoundSummary, ...] = ()
-    largest_size: int = 0
-    total_down_s: float = 0.0
+def decode_stored(kind: type[_T], text: bytes) -> _T:
+    """Decode what the store holds. Raises RendezvousStateError."""
+    with rendezvous_errors("cannot read the job's state"):
+        return decode(kind, text)
 
 
 class JobStore:
@@ -63,7 +41,7 @@ class JobStore:
     def read_record(self) -> Record:
         """Return the record as it is now."""
         self._record_text = self._read("record")
-        return decode(Record, self._record_text) if self._record_text else Record()
+        return decode_stored(Record, self._record_text) if self._record_text else Record()
 
     def replace_record(self, record: Record) -> bool:
         """Write the record, unless it has changed since the last ``read_record``."""
@@ -81,7 +59,7 @@ class JobStore:
     def read_roster(self, round_id: str) -> Roster:
         """Return the roster of this round. It is empty once a later round has started."""
         text = self._read(f"roster/{round_id}")
-        return decode(Roster, text) if text else Roster()
+        return decode_stored(Roster, text) if text else Roster()
 
     def write_roster(self, round_id: str, roster: Roster) -> None:
         with _connection_errors():

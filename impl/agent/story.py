@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from rallypoint.impl.agent.record import JobStore, Roster
+from rallypoint.impl.agent.record import JobStore
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.record import (
     ADDRESS_UNREACHABLE,
@@ -20,6 +20,7 @@ from rallypoint.model.job.record import (
     Member,
     Record,
 )
+from rallypoint.model.job.roster import Roster
 
 logger = logging.getLogger("rallypoint.job")
 

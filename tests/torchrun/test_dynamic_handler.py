@@ -346,7 +346,7 @@ def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
 @isolated(60)
 def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> None:
     with stage(backend) as run:
-        lost, other = run.make("127.0.0.1"), run.make("127.0.0.2")
+        other, lost = run.make("127.0.0.2"), run.make("127.0.0.1", is_host=False)  # A host would stay for the other.
         meet(lost, other)
         die(lost)
         assert becomes(lambda: other.num_nodes_waiting() == 1, 10)

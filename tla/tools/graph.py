@@ -60,10 +60,13 @@ class Graph:
 
 # ------------------------------------------------------------------------------------------------------ TLC's dump
 
-_NODE = re.compile(r'(-?\d+) \[label="(.*)"(,style = filled)?\];?$')
-_EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="([^"]*)",color="[^"]*",fontcolor="[^"]*"\];$')
+_QUOTED = r'"([^"\\]*(?:\\.[^"\\]*)*)"'
+_NODE = re.compile(rf"(-?\d+) \[label={_QUOTED}(,.*)?\];?$")
+_EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="([^"(]*).*\];$')  # Later versions add the action's arguments.
 _DASHED = re.compile(r'-?\d+ -> -?\d+ \[style="dashed"\];$')
-_FRAME = re.compile(r'(strict )?digraph \w+ \{|nodesep=.*|subgraph .*|color="white";|\{rank = same; .*\}|\}|$')
+_FRAME = re.compile(
+    r'(strict )?digraph \w+ \{|(node|edge) \[.*|nodesep=.*|subgraph .*|color="white";|\{rank = same; .*\}|\}|$'
+)
 
 
 def read_dot(path: Path) -> Graph:
@@ -79,7 +82,7 @@ def read_dot(path: Path) -> Graph:
                 edges[edge[1], edge[3], edge[2]] += 1
             elif node := _NODE.match(line):
                 names[node[1]] = _state(node[2])
-                if node[3]:
+                if node[3] and "style = filled" in re.sub(_QUOTED, "", node[3]):
                     initial.append(names[node[1]])
             elif not (_FRAME.match(line) or _DASHED.match(line)):
                 raise UnreadableError(f"line {number} of {path.name}: {line[:80]!r}")

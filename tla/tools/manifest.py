@@ -14,7 +14,8 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
     invariants = ["TypeOK", "RankUnique"]
     properties = ["EventuallyFinal"]   # optional; to learn *which* one failed, list a liveness property alone
-    specification = "Spec"             # optional
+    specification = "Spec"             # optional, as are symmetry, view, constraint (names) and deadlock = true
+    model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }                 # optional
     expected = { verdict = "violated", property = "RankUnique", steps = 17 }     # or { verdict = "holds" }
     counts = { states = 1201, edges = 4096, depth = 23 }                         # each optional
 
@@ -34,7 +35,7 @@ from typing import Any, Literal, TypeAlias
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.modules import declared, sources, uncommented
-from rallypoint.tla.tools.output import TEMPORAL, TlcResult
+from rallypoint.tla.tools.output import DEADLOCK, TEMPORAL, TlcResult
 from rallypoint.tla.tools.tables import filled, read, typed, wrong
 from rallypoint.tla.tools.tlc import Job
 
@@ -83,6 +84,11 @@ class Config:
     specification: str = "Spec"
     without: tuple[str, ...] = ()
     replaced: Mapping[str, str] = field(default_factory=dict)
+    model_values: Mapping[str, Any] = field(default_factory=dict)
+    symmetry: str = ""
+    view: str = ""
+    constraint: str = ""
+    deadlock: bool = False
 
     def source(self) -> str:
         """The text of its module and of those that this one needs, without comments; "" if it is not there."""
@@ -93,6 +99,9 @@ class Config:
         lines = [f"SPECIFICATION {self.specification}"]
         lines += [f"CONSTANT {name} = {_constant(value)}" for name, value in self.constants.items()]
         lines += [f"CONSTANT {name} <- {other}" for name, other in self.replaced.items()]
+        lines += [f"CONSTANT {name} = {_model_value(value)}" for name, value in self.model_values.items()]
+        named = {"SYMMETRY": self.symmetry, "VIEW": self.view, "CONSTRAINT": self.constraint}
+        lines += [f"{keyword} {name}" for keyword, name in named.items() if name]
         if checking:
             lines += [f"INVARIANT {name}" for name in self.invariants]
             lines += [f"PROPERTY {name}" for name in self.properties]
@@ -104,7 +113,8 @@ class Config:
             self.spec_dir,
             self.module,
             self.cfg(checking=checking),
-            workers=workers,
+            workers=1 if self.properties else workers,  # With more, TLC 2.15 can miss a violation of liveness.
+            deadlock=self.deadlock and checking,
             timeout_s=TIMEOUT_S[self.time],
             large=self.time == "long" or (self.counts.states or 0) > LARGE,
         )
@@ -226,16 +236,24 @@ def _config(entry: dict[str, Any], file: _File, path: Path) -> Config:
             raise wrong(f"without {name!r}, which Rules does not have, and which is none of the [variants]", where)
     for name in (*named, *without):
         replaced |= typed(name, file.variants.get(name, {}), dict, where)
-    config: Config = filled(Config, table, where, spec_dir=path.parent, constants=constants, replaced=replaced)
-    for fault in (*_nonsense(config), *_unknown(config, set(own), file.variants)):
+    values = typed("model_values", table.pop("model_values", {}), dict, where)
+    config: Config = filled(
+        Config, table, where, spec_dir=path.parent, constants=constants, replaced=replaced, model_values=values
+    )
+    for fault in (*_nonsense(config), *_unknown(config, {*own, *values}, file.variants)):
         raise wrong(fault, where)
     return replace(config, about=" ".join(config.about.split()))
 
 
 def _nonsense(config: Config) -> Iterator[str]:
     """Combinations that TLC would run, and whose verdict would then mean nothing."""
-    checked = [*config.invariants, *config.properties]
+    checked = [*config.invariants, *config.properties, *[DEADLOCK] * config.deadlock]
     want = config.expected
+    if config.symmetry and config.properties:
+        yield "symmetry together with properties: TLC's liveness check is unsound then"
+    for name, value in config.model_values.items():
+        if not all(isinstance(it, str) and it.isidentifier() for it in (value if isinstance(value, list) else [value])):
+            yield f"model value {name} = {value!r} is no name or list of names"
     if not checked:
         yield "nothing to check: no invariant, no property"
     if want.verdict == "violated" and want.property not in [*checked, TEMPORAL]:
@@ -277,6 +295,10 @@ def _constant(value: Constant) -> str:
     if isinstance(value, list):
         return "{" + ", ".join(map(_constant, value)) + "}"
     raise TypeError(value)
+
+
+def _model_value(value: str | list[str]) -> str:
+    return value if isinstance(value, str) else "{" + ", ".join(value) + "}"
 
 
 def _phrase(verdict: str, named: str | None) -> str:

@@ -20,6 +20,7 @@ from rallypoint.tla.tools.values import State, UnreadableError, parse_state
 
 Verdict: TypeAlias = Literal["holds", "violated", "harness failed"]
 
+DEADLOCK = "deadlock"
 TEMPORAL = "temporal"
 """Stands in for a property's name. TLC does not say *which* liveness property failed: check one per run to know it."""
 UNNAMED = "something"
@@ -31,6 +32,7 @@ _PROGRESS, _SIMULATION_PROGRESS = 2200, 2209
 _COVERAGE_START, _COVERAGE, _COVERAGE_DETAIL = 2201, 2772, 2221
 _SERVING, _REGISTERED, _BEHAVIOUR = 7000, 7001, 2121
 _STATE, _STUTTERING, _BACK_TO = 2217, 2218, 2122
+_VERSION = 2262
 _GARBAGE_COLLECTOR_ADVICE = 2401
 _INITIAL_COUNTS = (2190, 2191, 2207, 2208)
 _TRACE_FOLLOWS = (_BEHAVIOUR, 2264)
@@ -45,7 +47,8 @@ _VIOLATIONS = {
     2110: (12, r"Invariant (\S+) is violated"),
     _INITIAL_PROPERTY: (13, rf"Property {_NAMED} is violated by the initial state"),
     2112: (13, rf"Action property {_NAMED} is violated"),
-    2116: (13, r"(Temporal) properties were violated"),
+    2114: (11, r"(Deadlock) reached"),
+    2116: (13, r"(Temporal) propert.* (?:was|were) violated"),
 }
 
 TAIL_LINES = 40
@@ -103,6 +106,8 @@ class TlcResult:
     """Why the harness failed: one line."""
     tail: tuple[str, ...] = ()
     """The last lines that TLC printed, for a failed harness."""
+    version: str = ""
+    """The version of TLC, as it has printed it."""
 
     @property
     def edges(self) -> int:
@@ -214,6 +219,7 @@ class Output:
             partial=self._distributed,
             registered=self.registered,
             printed=tuple(self._printed),
+            version=self._last(_VERSION).removeprefix("TLC2 Version "),
         )
 
     def _coverage(self) -> dict[str, tuple[int, int]]:
@@ -258,7 +264,7 @@ class Output:
                 if named is None:
                     raise UnreadableError(f"violation without a name: {message.text!r}")
                 name = named[1].partition(" ")[0]
-                return exit_code, TEMPORAL if name in ("Temporal", "line") else name
+                return exit_code, {"Temporal": TEMPORAL, "line": TEMPORAL, "Deadlock": DEADLOCK}.get(name, name)
         return (0, UNNAMED) if self._distributed and self._last(_BEHAVIOUR) else None
 
     def _doubt(self, facts: TlcResult, exit_code: int) -> str:

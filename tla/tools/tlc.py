@@ -66,6 +66,7 @@ class Job:
     large: bool = False
     coverage: bool = True
     processes: int = 0
+    deadlock: bool = False
 
 
 OnProgress: TypeAlias = Callable[[int, Progress], None]
@@ -297,7 +298,9 @@ def _working_copy(job: Job, place: Path) -> Path:
 
 def _options(job: Job, place: Path) -> list[str]:
     options = ["-tool", "-fp", _FINGERPRINT_POLYNOMIAL, "-checkpoint", "0", "-metadir", str(place / "meta")]
-    options += ["-config", f"{job.module}.cfg", "-deadlock"]  # the flag switches the check off: each run has an end
+    options += ["-config", f"{job.module}.cfg"]
+    if not job.deadlock:
+        options.append("-deadlock")  # This flag switches the check off.
     if job.processes:
         return options
     options += ["-lncheck", "final"]  # temporal properties once, at the end, not again and again on the way

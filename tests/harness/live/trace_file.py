@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -126,12 +127,17 @@ def read(path: Path) -> Source:
     if len(data) > MOST:
         raise UnusableError("cannot read the trace", f"{path}: more than {MOST >> 20} MiB", todo)
     *whole, rest = data.split(b"\n")
+    with suppress(ValueError, RecursionError):
+        json.loads(rest)
+        whole, rest = [*whole, rest], b""  # Only the last line end is missing.
+    while whole and not whole[-1].strip():
+        whole.pop()
     number = 0
     try:
         if not whole:
             raise ValueError("its only line is cut off" if rest else "the file is empty")
         event = first = _checked(0, whole[0])
-        reading = _Reading(Source(path, *_opened(first), cut=bool(rest)))
+        reading = _Reading(Source(path, *_opened(first), cut=bool(rest.strip())))
         for number, line in enumerate(whole[1:], 1):
             event = _checked(number, line)
             reading.take(number + 1, event)

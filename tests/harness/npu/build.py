@@ -58,7 +58,7 @@ def built(torch: Path, torch_npu: Path | None, version: str) -> Path:
                 _build(workshop, torch, torch_npu)
                 workshop.rename(place)
     except ModuleNotFoundError as error:
-        raise UnusableError("the CANN emulation is not built", str(error), "pip install 'rallypoint[npu]'") from None
+        raise UnusableError("the CANN emulation is not built", str(error), "pip install pyelftools") from None
     except OSError as error:
         raise UnusableError("the CANN emulation cannot be stored", str(error), "set XDG_CACHE_HOME") from None
     except subprocess.TimeoutExpired as error:

@@ -115,8 +115,8 @@ def own_rank():
 
 @isolated(300)
 def test_a_second_launch_in_one_process_runs_or_raises(backend):
-    endpoint = Job(backend, "1").endpoint
-    config = launcher.LaunchConfig(1, 1, 2, rdzv_backend=backend, rdzv_endpoint=endpoint, start_method="fork")
+    job = Job(backend, "1")
+    config = launcher.LaunchConfig(1, 1, 2, rdzv_backend=backend, rdzv_endpoint=job.endpoint, start_method="fork")
     launch = launcher.elastic_launch(config, own_rank)
     assert launch() == {0: 0, 1: 1}
     if backend == C10D:

@@ -127,7 +127,7 @@ def test_every_line_of_a_recorded_job_is_read(job: Run) -> None:
     assert not any(source.cut for source in job.sources)
 
 
-@pytest.mark.parametrize("lost", [1, 40, 400])
+@pytest.mark.parametrize("lost", [2, 40, 400])
 def test_a_last_line_that_is_cut_off_is_told_and_the_rest_is_judged(lost: int, job: Run, tmp_path: Path) -> None:
     for source in job.sources:
         data = source.path.read_bytes()
@@ -210,3 +210,11 @@ def test_one_run_with_two_sets_of_rules_is_refused(job: Run, tmp_path: Path) -> 
     (tmp_path / "other.jsonl").write_text("".join(line + "\n" for line in lines))
     with pytest.raises(UnusableError, match="one run with two sets of rules"):
         read_runs([tmp_path, job.sources[1].path])
+
+
+@pytest.mark.parametrize("end", [b"", b"\n\n\n", b"\r\n \r\n "])
+def test_an_editor_may_change_the_end_of_a_trace(end, tmp_path):
+    original = min(STORED.iterdir())
+    (tmp_path / "trace.jsonl").write_bytes(original.read_bytes().rstrip() + end)
+    saved = read(tmp_path / "trace.jsonl")
+    assert (saved.history, saved.cut) == (read(original).history, False)

@@ -7,9 +7,8 @@ import signal
 from typing import NamedTuple
 
 from hypothesis import strategies as st
-from rallypoint.impl.agent.codec import decode
 from rallypoint.live.jobs.cluster import BACKENDS
-from torch.distributed.elastic.rendezvous import RendezvousStateError
+from rallypoint.model.job.codec import decode
 
 _AGENT = "torch.distributed.elastic.agent.server.local_elastic_agent:LocalElasticAgent"
 STEPS = {
@@ -76,7 +75,7 @@ def load_schedule(text: str) -> Schedule:
     """Read what ``Schedule.dumps`` has written. Raises ValueError."""
     try:
         it = decode(Schedule, json.dumps(json.loads(text)["job"]).encode())
-    except RendezvousStateError as error:
+    except ValueError as error:
         raise ValueError(f"not the schedule of a job: {error.__cause__}") from None
     traps = [node.trap for node in it.nodes if node.trap]
     unknown = {it.backend} - {*BACKENDS} | {event.kind for event in it.events} - {*EVENTS}

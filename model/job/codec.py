@@ -7,7 +7,7 @@ from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
-from torch.distributed.elastic.rendezvous import RendezvousStateError
+from rallypoint.model.errors import BrokenDocumentError
 
 _T = TypeVar("_T")
 
@@ -18,11 +18,11 @@ def encode(value: tuple[object, ...]) -> bytes:
 
 
 def decode(kind: type[_T], text: bytes) -> _T:
-    """Return the named tuple of this ``kind``. Raises RendezvousStateError if the text is something else."""
+    """Return the named tuple of this ``kind``. Raises BrokenDocumentError if the text is something else."""
     try:
         return cast(_T, _convert(kind, json.loads(text)))
     except (TypeError, ValueError, RecursionError) as error:
-        raise RendezvousStateError(
+        raise BrokenDocumentError(
             f"the store holds an invalid job {kind.__name__.lower()} ({text[:60]!r}): use another --rdzv-id"
         ) from error
 

@@ -1,0 +1,40 @@
+"""The one screen with which ``rallypoint check`` ends: a row for each protocol, and a column for each kind of check."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rallypoint.cli.check.report import Row
+from rallypoint.cli.shared.console import coloured, table
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.protocols import MODELLED
+from rich.table import Table
+from rich.text import Text
+
+MEETING = "abstract rendezvous"
+COLUMNS = {
+    "proved": ("proof",),
+    "model-checked": ("model", "TLC"),
+    "TLA+ = model": ("TLC = model",),
+    "tested live": ("torchrun", "live"),
+}
+_WORST_FIRST = (VIOLATED, HARNESS_FAILED, NOT_CHECKED, HOLDS)
+
+
+def summary_table(rows: Sequence[Row]) -> Table:
+    """Sum the checks up by their subject. A dash stands where there is no such check."""
+    cells = [
+        (
+            subject,
+            *(_cell([r.verdict for r in rows if r.subject == subject and r.part in of]) for of in COLUMNS.values()),
+        )
+        for subject in (MEETING, *(protocol.title for protocol in MODELLED))
+    ]
+    return table("rallypoint check", ("", *COLUMNS), cells)
+
+
+def _cell(verdicts: Sequence[str]) -> Text:
+    if not verdicts:
+        return Text("-")
+    worst = min(verdicts, key=_WORST_FIRST.index)
+    return Text.assemble(coloured(worst), f" ({verdicts.count(worst)} of {len(verdicts)})")

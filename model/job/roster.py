@@ -1,0 +1,39 @@
+"""The roster of a round, with the job's history. The log and ``rallypoint status`` both show it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.record import Member
+
+MAX_HISTORY_ROUNDS = 20
+
+
+class RoundSummary(NamedTuple):
+    """How one round came about. ``started`` is Unix time, and ``down_s`` how long no workers ran before it."""
+
+    round: int = 0
+    started: float = 0.0
+    nodes: int = 0
+    previous_nodes: int = 0
+    restarts: int = 0
+    changes: tuple[str, ...] = ()
+    down_s: float = 0.0
+
+    def __str__(self) -> str:
+        size = f"{self.nodes} node{'s' * (self.nodes != 1)}"
+        if self.previous_nodes not in (0, self.nodes):
+            size += f" (was {self.previous_nodes})"
+        down = [f"down {self.down_s:.1f} s"] if self.down_s else []
+        return "; ".join([f"round {self.round}: {size}", *self.changes, *down])
+
+
+class Roster(NamedTuple):
+    """The members of a round by rank, how they were launched, and the job's latest rounds up to this one."""
+
+    members: tuple[Member, ...] = ()
+    launches: tuple[Launch, ...] = ()
+    history: tuple[RoundSummary, ...] = ()
+    largest_size: int = 0
+    total_down_s: float = 0.0

@@ -1,0 +1,28 @@
+"""``rallypoint status`` shows the history that the log tells, so that an alert can see a shrunken job."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+from rallypoint.cli.status.command import command
+from rallypoint.live.jobs.cluster import BACKENDS
+from rallypoint.live.network import isolated
+from whole_jobs import Job
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+@isolated(300)
+def test_text_json_and_metrics_show_a_lost_node(backend, tmp_path):
+    job = Job(backend, "1:2").started("AB")
+    job.kill("B")
+    job.trains("A")
+    where = ["--endpoint", job.endpoint, "--run-id", "job"]
+    printed = CliRunner().invoke(command, [*where, "--json", str(tmp_path / "status")], catch_exceptions=False).output
+    told = json.loads((tmp_path / "status").read_text())["job"]
+    assert (told["round"], told["nodes"], told["largest_size"]) == (2, ["127.0.0.1"], 2)
+    line = told["history"][-1]["text"]
+    assert ("lost 127.0.0.2" in line, line in printed, line in job.log("A")) == (True, True, True)
+    metrics = CliRunner().invoke(command, [*where[:2], "--metrics"]).output
+    for sample in ('job_nodes{run_id="job"} 1', 'job_largest_nodes{run_id="job"} 2', '{round="1",run_id="job"} 2'):
+        assert sample in metrics
