@@ -12,7 +12,7 @@ import struct
 from base64 import b64encode
 from types import SimpleNamespace
 
-from rallypoint.impl.transport.tcpstore import HELLO, PING, Query, _key, _text, serve
+from rallypoint.impl.transport.tcpstore import PING, VALIDATION_MAGIC, Query, _encode_key, _encode_value, serve
 
 Exchange = tuple[bytes, bytes]  # a request, and what its reply begins with
 
@@ -34,8 +34,11 @@ def _etcd3(key: str) -> tuple[Exchange, Exchange]:
 
 
 def _tcpstore(key: str) -> tuple[Exchange, Exchange]:
-    write, read = (bytes([Query.COMPARE_SET]) + _key(key) + _text(before) + _text("1") for before in ("", "0"))
-    return (write, _text("1")[:8]), (read, _text("1")[:8])
+    write, read = (
+        bytes([Query.COMPARE_SET]) + _encode_key(key) + _encode_value(before) + _encode_value("1")
+        for before in ("", "0")
+    )
+    return (write, _encode_value("1")[:8]), (read, _encode_value("1")[:8])
 
 
 FLOORS = {
@@ -56,7 +59,7 @@ class Bare:
         self._server = serve(int(port)) if wire is _tcpstore and number == 0 else None
         self._socket = socket.create_connection((host, int(port)))
         if wire is _tcpstore:
-            self._ask(struct.pack("=BI", Query.VALIDATE, HELLO) + PING, PING[1:])
+            self._ask(struct.pack("=BI", Query.VALIDATE, VALIDATION_MAGIC) + PING, PING[1:])
         self._exchanges = (wire(f"floor{number}") * requests)[:requests]
         self._met = SimpleNamespace(rank=number, world_size=count)
 

@@ -11,7 +11,7 @@ import time
 from collections import Counter
 
 from crowd import FT_PACKAGE, FailedError
-from rallypoint.live.torchrun_agents import TORCHRUN, Agents, becomes
+from rallypoint.live.torchrun_agents import TORCHRUN, Agents, wait_until
 from results import FT_LAUNCHER
 
 START = 90  # seconds for the first round, with its last call
@@ -37,7 +37,7 @@ def _after(job: Agents, event: float, nodes: str) -> dict[str, float]:
     while not has_ended() and time.monotonic() < event + PATIENCE:
         if (met := job.met(nodes, 0.2, event)) is None:
             continue
-        if not becomes(lambda since=met: has_ended() or bool(job.told(since)), SETTLE):
+        if not wait_until(lambda since=met: has_ended() or bool(job.told(since)), SETTLE):
             starts = [one for one in job.told(event) if not one.total]
             rounds = max(Counter(one.node for one in starts).values())
             return {"seconds": met - event, "started": starts[-1].when - event, "rounds": rounds}

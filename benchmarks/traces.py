@@ -53,14 +53,14 @@ def _untraced(*_: object) -> None:
 
 def recording(rounds: int, folder: str) -> None:
     """Print the medians of the contenders."""
-    on = mock.patch.dict(os.environ, {trace.VARIABLE: folder})
+    on = mock.patch.dict(os.environ, {trace.TRACE_VARIABLE: folder})
     out = mock.patch.object(etcd_run.trace, "started", _untraced)  # type: ignore[attr-defined]
     contenders: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = {
         "no hook": lambda: out,
         "hook, off": contextlib.nullcontext,
         "hook, on": lambda: on,
     }
-    os.environ.pop(trace.VARIABLE, None)
+    os.environ.pop(trace.TRACE_VARIABLE, None)
     found: dict[str, list[tuple[float, float]]] = {name: [] for name in contenders}
     with EtcdServer() as server:
         for number in range(rounds):

@@ -8,11 +8,11 @@ from pathlib import Path
 import click
 from rallypoint.cli.shared.options import json_option, write_json
 from rallypoint.cli.shared.runs import KEPT, Found
-from rallypoint.cli.shared.sight import Sight, sight_options
+from rallypoint.cli.shared.sight import RunInspector, inspector_options
 
 
 @click.command("gc")
-@sight_options
+@inspector_options
 @click.option("--remove", is_flag=True, help="Delete the keys. Without this option, nothing is changed.")
 @json_option
 def command(remove: bool, json_file: Path | None, **options: str) -> int:
@@ -20,7 +20,7 @@ def command(remove: bool, json_file: Path | None, **options: str) -> int:
 
     The exit code is 0, or 2 with one line on stderr if the server cannot be used.
     """
-    with closing(Sight(**options)) as sight:
+    with closing(RunInspector(**options)) as sight:
         answers = sight.each(lambda one: one.collect(remove=remove))
     if all(one.TIDY for one in answers):
         if sight.refused:

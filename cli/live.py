@@ -20,7 +20,7 @@ from rallypoint.live.faults import FAULTS
 from rallypoint.live.jobs import search
 from rallypoint.live.machine import find
 from rallypoint.live.machine.backend import backends
-from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.script import KINDS, UPSTREAM
 from rallypoint.live.paths import UNPLAYABLE
 from rallypoint.live.verdicts import HOLDS, NOT_CHECKED
@@ -38,7 +38,7 @@ class Part(NamedTuple):
     listens: bool = False
 
 
-def _drawn(about: str, sizes: Mapping[str, Any], jobs: Jobs) -> Part:
+def _drawn(about: str, sizes: Mapping[str, Any], jobs: JobSpace) -> Part:
     play = find.play_upstream if jobs.kinds == (UPSTREAM,) else find.play_profile
     return Part(f"{jobs.backend}: {about}", sizes, functools.partial(play, jobs), jobs.on.listens)
 
@@ -51,19 +51,19 @@ EVERY_FAULT = "drawn jobs of our workers, with every fault"
 MIXED = "with PyTorch's workers among ours"
 ALONE = "PyTorch's workers in the place of ours: their defects must show"
 PARTS: Mapping[str, Part] = {
-    "ours": _drawn(EVERY_FAULT, OWN, Jobs()),
-    **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, Jobs(name)) for name in list(backends())[1:]},
+    "ours": _drawn(EVERY_FAULT, OWN, JobSpace()),
+    **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, JobSpace(name)) for name in list(backends())[1:]},
     "jobs": Part(
         "whole torchrun jobs on all backends, with faults at every step of the agent",
         {"ci": 12, "nightly": 300, "deep": 2000},
         lambda examples, seed, _, tell: search.play_profile(examples, seed, tell),
         listens=True,
     ),
-    "mixed": _drawn(MIXED, OWN, Jobs(kinds=KINDS)),
-    "mixed-dynamic": _drawn(MIXED, SMALLER, Jobs("rallypoint-c10d", KINDS)),
-    "cluster": _drawn("on an etcd of three members, whose leader is killed", SMALLER, Jobs(members=3)),
-    "upstream": _drawn(ALONE, HUNT, Jobs(kinds=(UPSTREAM,))),
-    "upstream-dynamic": _drawn(ALONE, HUNT, Jobs("rallypoint-etcd-v2", (UPSTREAM,))),
+    "mixed": _drawn(MIXED, OWN, JobSpace(kinds=KINDS)),
+    "mixed-dynamic": _drawn(MIXED, SMALLER, JobSpace("rallypoint-c10d", KINDS)),
+    "cluster": _drawn("on an etcd of three members, whose leader is killed", SMALLER, JobSpace(members=3)),
+    "upstream": _drawn(ALONE, HUNT, JobSpace(kinds=(UPSTREAM,))),
+    "upstream-dynamic": _drawn(ALONE, HUNT, JobSpace("rallypoint-etcd-v2", (UPSTREAM,))),
     "walks": Part("the model's own runs, step by step", OWN, walks.play_profile),
     "mutants": Part(
         "planted faults: a judge refuses each",
@@ -91,7 +91,7 @@ def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | No
     for name, part in PARTS.items():
         if name in parts or (not parts and profile in part.sizes):
             click.echo(f"{name}: {part.about}")
-            if not parts and part.listens and (why := network.lacking()):
+            if not parts and part.listens and (why := network.why_unavailable()):
                 click.echo(f"  {NOT_CHECKED}: {why}")
                 rows.append((name, part.about, 0, NOT_CHECKED))
                 continue

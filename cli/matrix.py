@@ -60,7 +60,7 @@ from rallypoint.npu.cann import find_cann
 examples, device = int(sys.argv[1]), sys.argv[2]
 environment = find_cann(2).environment if device == "npu" else os.environ
 found = MachineResult("holds")
-names = [name for name, backend in backends().items() if not (backend.listens and network.lacking())]
+names = [name for name, backend in backends().items() if not (backend.listens and network.why_unavailable())]
 for name in names:
     found.add(run_machine(sample(examples), Jobs(name, most=2), 0, device, environment))
 size = "{0[examples]} jobs on {1} backends, {0[kills]} kills, {0[groups]} groups".format(found.counts, len(names))

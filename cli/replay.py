@@ -18,7 +18,7 @@ from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.run import replay_script
 from rallypoint.live.machine.script import Script
-from rallypoint.live.paths import Chosen
+from rallypoint.live.paths import ModelPath
 from rallypoint.live.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.live.walks import Walk
 from rallypoint.model.errors import UnusableError
@@ -74,7 +74,7 @@ def _job(script: Script) -> tuple[str, dict[str, Any]]:
     return result.size(), found
 
 
-def _walk(walk: Walk | Chosen) -> tuple[str, dict[str, Any]]:
+def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
     result = walks.replay_walk(walk) if isinstance(walk, Walk) else walks.replay_path(walk)
     if result.verdict == NOT_CHECKED:
         raise UnusableError("cannot play the walk", str(result.failure), "`rallypoint doctor` may help")
@@ -82,7 +82,7 @@ def _walk(walk: Walk | Chosen) -> tuple[str, dict[str, Any]]:
     return f"{result.walks} walks, {result.steps} steps", {"schedule": asdict(walk), **found}
 
 
-def read(file: Path) -> tuple[Any, Schedule | Script | Walk | Chosen]:
+def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
     """The JSON in a file, and the schedule that it is. Raises UnusableError for anything else."""
     todo = "name a file with one line of JSON, as a failed live run prints it"
     try:
@@ -95,7 +95,7 @@ def read(file: Path) -> tuple[Any, Schedule | Script | Walk | Chosen]:
         raise UnusableError("cannot read the schedule", f"{file}: {error}", todo) from error
 
 
-def _loads(text: str) -> Schedule | Script | Walk | Chosen:
+def _loads(text: str) -> Schedule | Script | Walk | ModelPath:
     """Raises ValueError for anything else."""
     data = json.loads(text)
     if isinstance(data, dict) and data.keys() == {"job"}:

@@ -1,11 +1,10 @@
-"""The live implementation: the model's workers on a real store, under the module and class names of upstream's.
+"""The live implementation: it performs on real stores and processes what ``model/`` decides.
 
-Replace the prefix ``torch.distributed.elastic.rendezvous`` by ``rallypoint.impl``: ``etcd_rendezvous``,
-``etcd_rendezvous_backend``, ``etcd_store``, ``etcd_server``. Below them, for each protocol:
+The modules at this level are what users import. Four of them replace PyTorch's modules of the same name.
 
-                                  all           etcd          etcd3          dynamic
-    a process and its run         run, course   etcd_run      etcd3_run      dynamic_run
-    the model's requests                        etcd_client   etcd3_client   dynamic_client
-    one attempt at one request    connections   etcd_http     etcd3_http     tcpstore, or etcd_http
-    the store of a version        kv            etcd_kv       etcd3_kv       dynamic_kv
+    agent/                      runs a node's workers; the only part that touches PyTorch's agent and launcher
+    core/                       the handler, the driver, options and addresses; knows no protocol
+    dynamic/, etcd/, etcd3/     one protocol each, with ``rendezvous.py``, ``client.py``, ``kv.py`` and ``trace.py``
+    transport/                  clients of TCPStore and etcd
+    server/                     starting and supervising etcd
 """

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rallypoint.impl.core.options import OPTION_TABLE, Options, options_table, parse_options, parse_text, redacted
-from rallypoint.impl.transport.etcd_http import checked_key, endpoints_of, joined_key, key_segment
+from rallypoint.impl.transport.etcd_http import checked_key, joined_key, key_segment, parse_endpoints
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
@@ -65,7 +65,7 @@ def rendezvous_parameters(url: str) -> RendezvousParameters:
     try:
         if "@" in path:
             raise ValueError("a @ in a name, or a / in a password, is written as %40 or %2F")
-        if not endpoints_of(hosts):
+        if not parse_endpoints(hosts):
             raise ValueError("no endpoint is named")
         config = _query(query)
         if at:

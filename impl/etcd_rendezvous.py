@@ -1,7 +1,6 @@
 """Drop-in for ``torch.distributed.elastic.rendezvous.etcd_rendezvous``: same names, same wire format.
 
-May live here: torch's handler interface and its events. Must not live here: the run on etcd (``etcd_run.py``), options
-and the URL form (``etcd_options.py``).
+This module creates the handlers of the etcd backends. The handler itself is in ``core/handler.py``.
 
 Source of the contract: PyTorch documentation, "Rendezvous" (``torch.distributed.elastic.rendezvous``).
 """
@@ -15,15 +14,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from typing import Any, TypeVar
 
-from rallypoint.impl.core.handler import Handler, failure_recorded
+from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
-from rallypoint.impl.core.retry import answered
+from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rendezvous_parameters
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_access import access_to, check_password, is_open
+from rallypoint.impl.transport.etcd_access import access_to, check_password, is_v2_unprotected
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
@@ -41,7 +40,7 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-OPEN = (
+V2_UNPROTECTED_WARNING = (
     "run %r: etcd at %s asks for a user in its v3 API only. This run uses v2, where everybody can read and change it, "
     "and no password is checked: start etcd without --enable-v2, or give all nodes --rdzv-backend=rallypoint-etcd3"
 )
@@ -60,47 +59,47 @@ _Run = TypeVar("_Run", bound=Rendezvous[Any])
 
 
 class EtcdRendezvousHandler(Handler[EtcdRendezvous]):
-    """Over etcd's v2 API, as upstream's class of this name."""
+    """The replacement for PyTorch's handler of this name, on etcd's v2 API."""
 
 
 class Etcd3RendezvousHandler(Handler[Etcd3Rendezvous]):
-    """Over etcd's v3 API."""
+    """The handler on etcd's v3 API."""
 
 
 def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool = False) -> EtcdRendezvousHandler:
-    """A handler from torch's parameters, or from the URL form (``rendezvous_parameters``).
+    """Create a handler from PyTorch's parameters, or from the URL form of ``rendezvous_parameters``.
 
     ``OPTIONS`` lists the options. ``endpoint``: HOST[:PORT], or several, separated by commas. ``agent_store``: this
     process serves the workers' store, as torchrun expects it of a handler with ``use_agent_store``.
     Raises ValueError for an unknown or unusable option, RendezvousConnectionError if etcd cannot be used.
     """
     params = rendezvous_parameters(params) if isinstance(params, str) else params
-    with failure_recorded(params, "create_rdzv_handler"):
+    with record_creation_failure(params, "create_rdzv_handler"):
         return _v2_handler(params, parse_etcd_options(params.config), agent_store)
 
 
 def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = False) -> Etcd3RendezvousHandler:
-    """As ``create_rdzv_handler``, over etcd's v3 API: with a protocol of its own, which only its like understand."""
-    with failure_recorded(params, "create_etcd3_handler"):
+    """Create a handler on etcd's v3 API. PyTorch's nodes cannot join its runs."""
+    with record_creation_failure(params, "create_etcd3_handler"):
         return _v3_handler(params, parse_etcd_options(params.config), agent_store)
 
 
 def create_handler(
     params: RendezvousParameters, *, agent_store: bool = False
 ) -> EtcdRendezvousHandler | Etcd3RendezvousHandler:
-    """Over the v2 API where etcd offers it, and over v3 elsewhere. Raises as ``create_rdzv_handler``.
+    """Create a handler on the v2 API if etcd offers it, and else on v3. Raises as ``create_rdzv_handler``.
 
     All workers of a run must choose alike. So what counts is how etcd was started, not what answers first or faster.
     And where there is v2, workers of PyTorch's own class may be in the run, which know nothing else.
     """
-    with failure_recorded(params, "create_handler"):
+    with record_creation_failure(params, "create_handler"):
         options = parse_etcd_options(params.config)
         http, prefix = _connect(params, options, EtcdHttp), options.etcd_prefix
         with rendezvous_errors("cannot use etcd"), contextlib.closing(http):
             deadline = time.monotonic() + min(REQUEST_TIMEOUT_S, options.timeout)
-            offered = answered(lambda: http.offered(prefix, deadline), deadline)
-            if offered and is_open(http, prefix, deadline):
-                logger.warning(OPEN, params.run_id, http.endpoint)
+            offered = retry_while_unavailable(lambda: http.offers_v2(prefix, deadline), deadline)
+            if offered and is_v2_unprotected(http, prefix, deadline):
+                logger.warning(V2_UNPROTECTED_WARNING, params.run_id, http.endpoint)
         return (_v2_handler if offered else _v3_handler)(params, options, agent_store)
 
 

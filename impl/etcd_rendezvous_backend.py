@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.etcd.exactly_once import HistoryLostError, insist, is_absent, write_once
+from rallypoint.impl.etcd.exactly_once import HistoryLostError, is_absent, retry_until_answered, write_once
 from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_access import access_of
@@ -116,7 +116,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
     def _vacancy(self, deadline: float) -> tuple[int, int] | None:
         """The absence of a state, as ``write_once`` takes it; None: there is one."""
-        before = insist(self._http, "GET", self._key, {}, deadline).reply
+        before = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
         if not is_absent(before):
             return None
         if self.before_creation is not None:
@@ -133,7 +133,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
         return reply
 
     def _read(self, deadline: float) -> Current | None:
-        reply = insist(self._http, "GET", self._key, {}, deadline).reply
+        reply = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
         if is_absent(reply):
             return None
         if isinstance(reply, Refusal) or reply.node.value is None:

@@ -36,7 +36,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, TYPE_CHECKING, Any
 
-from rallypoint.impl.server.process import End, Supervised, await_ready
+from rallypoint.impl.server.process import ProcessExit, SupervisedProcess, await_ready
 from rallypoint.impl.transport.etcd_http import bracketed
 from rallypoint.model.errors import UnusableError
 
@@ -227,7 +227,7 @@ class EtcdServer:
         self._extra_args = list(extra_args)
         self._address = ""
         self._port = -1
-        self._process: Supervised | None = None
+        self._process: SupervisedProcess | None = None
         self._at_exit: weakref.finalize[Any, Any] | None = None
         self._pid = os.getpid()
 
@@ -322,7 +322,7 @@ class EtcdServer:
     def _launch(self, command: list[str], ports: list[int], stderr: int | IO[str] | None = None) -> None:
         """The process before it gives up directory and ports only when this one has them."""
         before, own = self._process, [(self._address, port) for port in ports]
-        self._process = Supervised(command, directory=self._temporary, ports=own, stderr=stderr)
+        self._process = SupervisedProcess(command, directory=self._temporary, ports=own, stderr=stderr)
         if self._at_exit is not None:
             self._at_exit.detach()
         self._at_exit = weakref.finalize(self, self._process.close)
@@ -335,7 +335,7 @@ class EtcdServer:
             raise EtcdStartTimeout("etcd was not ready in time", self.get_endpoint(), "allow more time")
         logger.info("etcd serves on %s", self.get_endpoint())
 
-    def kill(self) -> End | None:
+    def kill(self) -> ProcessExit | None:
         """End etcd at once (SIGKILL), as a crash does; its data stays for ``start``. What it printed last.
 
         A single etcd before 3.5.5 can lose the write that it has answered last (etcd issue 14370).

@@ -1,6 +1,6 @@
 """``torch.distributed.Store`` on etcd: drop-in for ``torch.distributed.elastic.rendezvous.etcd_store``.
 
-Same keys and values in etcd as upstream's (see ``etcd_kv``), the whole of torch's Store interface, and one read per
+Same keys and values in etcd as upstream's (see ``etcd/kv.py``), the whole of torch's Store interface, and one read per
 ``get`` instead of a listing of the directory (defect S-I). May live here: what torch's interface asks for, and torch's
 exceptions. Must not live here: how etcd is talked to.
 """
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
 Text: TypeAlias = str | bytes | bytearray
 
-LOOK = 1.0  # seconds between two questions whether a wait is in vain
-GRACE = 0.5  # seconds that a request may take even if the store's timeout is shorter
+ABORT_CHECK_INTERVAL_S = 1.0  # seconds between two questions whether a wait is in vain
+MIN_REQUEST_TIMEOUT_S = 0.5  # seconds that a request may take even if the store's timeout is shorter
 INT64 = 1 << 63
 
 # torch's PrefixStore keeps the C++ half of a store, but not the Python half that does the work: without this list, the
@@ -51,14 +51,15 @@ class StoreTimeoutError(dist.DistStoreError, LookupError):
 
 
 class _Wait:
-    """One wait: how long it was to take, and when it ends. Its requests may take GRACE even when it is over."""
+    """One wait: how long it was to take, and when it ends. Its requests may take MIN_REQUEST_TIMEOUT_S even when it is
+    over."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self.end = time.monotonic() + seconds
 
     def deadline(self) -> float:
-        return max(self.end, time.monotonic() + GRACE)
+        return max(self.end, time.monotonic() + MIN_REQUEST_TIMEOUT_S)
 
 
 def cas_delay() -> None:
@@ -82,7 +83,7 @@ class EtcdStore(Store):
     """
 
     timeout: datetime.timedelta  # torch's, set by set_timeout
-    in_vain = AbortCheck()
+    should_abort = AbortCheck()
 
     def __init__(
         self,
@@ -92,7 +93,7 @@ class EtcdStore(Store):
     ) -> None:
         super().__init__()
         self.client: Any = etcd_client
-        self._kv = _space(etcd_client, etcd_store_prefix)
+        self._kv = _key_space(etcd_client, etcd_store_prefix)
         self.prefix = self._kv.root + "/"
         if timeout is not None:
             self.set_timeout(timeout)
@@ -100,19 +101,19 @@ class EtcdStore(Store):
 
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
-        with self._call("set", key):
+        with self._translated_errors("set", key):
             self._kv.put(self._names(key), _bytes(value), self._deadline())
 
     def get(self, key: Text) -> bytes:
         """The value of the key, waiting for it if need be."""
-        return self._values("get", [key], self._seconds())[0]
+        return self._wait_for_values("get", [key], self._seconds())[0]
 
     def add(self, key: Text, num: SupportsIndex) -> int:
         """Add to the decimal number that the key holds (0 if absent) and return the sum, as a signed 64-bit number."""
         amount = operator.index(num)
         if not -INT64 <= amount < INT64:
             raise TypeError(f"the amount to add must be a 64-bit integer, not {num!r}")
-        return int(self._update("add", key, lambda old: b"%d" % _wrapped(int(old or b"0") + amount)) or 0)
+        return int(self._update("add", key, lambda old: b"%d" % _wrap_int64(int(old or b"0") + amount)) or 0)
 
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
@@ -133,37 +134,37 @@ class EtcdStore(Store):
         if not isinstance(override_timeout, datetime.timedelta | None):
             raise TypeError(f"a timeout must be a timedelta, not {override_timeout!r}")
         seconds = self._seconds() if override_timeout is None else override_timeout.total_seconds()
-        self._values("wait", keys, seconds)
+        self._wait_for_values("wait", keys, seconds)
 
     def check(self, keys: Iterable[Text]) -> bool:
         """Are all keys there now?"""
-        wanted = _listed(keys)
-        with self._call("check", *wanted):
+        wanted = _as_key_list(keys)
+        with self._translated_errors("check", *wanted):
             deadline = self._deadline()
             return all(self._kv.read(self._names(key), deadline).value is not None for key in wanted)
 
     def delete_key(self, key: Text) -> bool:
         """Delete the key. True if it was there."""
-        with self._call("delete_key", key):
+        with self._translated_errors("delete_key", key):
             return self._kv.remove(self._names(key), self._deadline())
 
     def num_keys(self) -> int:
         """How many keys there are, queues not counted. Reads the whole store."""
-        with self._call("num_keys"):
+        with self._translated_errors("num_keys"):
             return len(self._kv.keys(self._deadline()))
 
     def list_keys(self) -> list[str]:
         """The names of all keys, queues not counted. Reads the whole store."""
-        with self._call("list_keys"):
+        with self._translated_errors("list_keys"):
             return [key.decode() for key in self._kv.keys(self._deadline())]
 
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
         """The values of several keys, waiting for all of them."""
-        return self._values("multi_get", keys, self._seconds())
+        return self._wait_for_values("multi_get", keys, self._seconds())
 
     def multi_set(self, keys: Iterable[Text], values: Iterable[Text]) -> None:
         """Write several keys, one after the other."""
-        names, texts = _listed(keys), _listed(values)
+        names, texts = _as_key_list(keys), _as_key_list(values)
         if len(names) != len(texts):
             raise dist.DistStoreError(f"multi_set of {len(names)} keys and {len(texts)} values")
         for name, text in zip(names, texts, strict=True):
@@ -172,7 +173,7 @@ class EtcdStore(Store):
     def queue_push(self, key: Text, value: Text) -> None:
         """Append an item to a queue; queues and keys of the same name are different things."""
         item = b64encode(_bytes(value)) + b","
-        with self._call("queue_push", key):
+        with self._translated_errors("queue_push", key):
             self._kv.update(self._kv.queue_names(_bytes(key)), lambda old: (old or b"") + item, self._deadline())
 
     def queue_pop(self, key: Text, block: bool = True) -> bytes:
@@ -185,7 +186,7 @@ class EtcdStore(Store):
             taken[:] = [item] if comma else []
             return rest if comma else None
 
-        with self._call("queue_pop", key):
+        with self._translated_errors("queue_pop", key):
             wait = _Wait(self._seconds())
             while True:
                 slot = self._kv.read(names, wait.deadline())
@@ -197,7 +198,7 @@ class EtcdStore(Store):
 
     def queue_len(self, key: Text) -> int:
         """How many items a queue holds."""
-        with self._call("queue_len", key):
+        with self._translated_errors("queue_len", key):
             return (self._kv.read(self._kv.queue_names(_bytes(key)), self._deadline()).value or b"").count(b",")
 
     def has_extended_api(self) -> bool:
@@ -221,51 +222,56 @@ class EtcdStore(Store):
         return float(self.timeout.total_seconds())
 
     def _deadline(self) -> float:
-        return time.monotonic() + max(GRACE, self._seconds())
+        return time.monotonic() + max(MIN_REQUEST_TIMEOUT_S, self._seconds())
 
     def _update(self, what: str, key: Text, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
-        with self._call(what, key):
+        with self._translated_errors(what, key):
             return self._kv.update(self._names(key), change, self._deadline())
 
-    def _values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
-        wanted, wait = _listed(keys), _Wait(seconds)
-        with self._call(what, *wanted):
+    def _wait_for_values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
+        wanted, wait = _as_key_list(keys), _Wait(seconds)
+        with self._translated_errors(what, *wanted):
             return [self._await(key, wait) for key in wanted]
 
     def _await(self, key: Text, wait: _Wait) -> bytes:
-        names, in_vain = self._names(key), False
+        names, should_abort = self._names(key), False
         while True:
             slot = self._kv.read(names, wait.deadline())
             if slot.value is not None:
                 return slot.value
-            if in_vain:
-                raise dist.DistStoreError(f"{_shown(key)} is awaited in vain: its version of the run is over")
+            if should_abort:
+                raise dist.DistStoreError(f"{_format_keys(key)} is awaited in vain: its version of the run is over")
             self._wait_on(slot, wait, key)
-            in_vain = self.in_vain()
+            should_abort = self.should_abort()
 
     def _wait_on(self, slot: Slot, wait: _Wait, key: Text) -> None:
         if time.monotonic() >= wait.end:
-            raise StoreTimeoutError(f"wait timeout after {wait.seconds * 1000:.0f}ms, keys: {_shown(key)}")
+            raise StoreTimeoutError(f"wait timeout after {wait.seconds * 1000:.0f}ms, keys: {_format_keys(key)}")
         self._kv.await_change(
-            slot, wait.end if self.in_vain is EtcdStore.in_vain else min(wait.end, time.monotonic() + LOOK)
+            slot,
+            wait.end
+            if self.should_abort is EtcdStore.should_abort
+            else min(wait.end, time.monotonic() + ABORT_CHECK_INTERVAL_S),
         )
 
     @contextmanager
-    def _call(self, what: str, *keys: Text) -> Iterator[None]:
+    def _translated_errors(self, what: str, *keys: Text) -> Iterator[None]:
         """Turn what etcd's side raises into what stores raise."""
         try:
             yield
         except OutOfTimeError as error:
-            raise StoreTimeoutError(f"{what} of {_shown(*keys)} not done in time: {error}") from error
+            raise StoreTimeoutError(f"{what} of {_format_keys(*keys)} not done in time: {error}") from error
         except HistoryLostError as error:
-            raise dist.DistStoreError(f"{what} of {_shown(*keys)} may or may not have taken effect: {error}") from error
+            raise dist.DistStoreError(
+                f"{what} of {_format_keys(*keys)} may or may not have taken effect: {error}"
+            ) from error
         except UnreadableError as error:
             raise dist.DistStoreError(str(error)) from error
         except UnusableError as error:
             raise dist.DistNetworkError(str(error)) from error
 
 
-def _space(client: Any, prefix: str) -> KeyValue | KeyValue3:
+def _key_space(client: Any, prefix: str) -> KeyValue | KeyValue3:
     if isinstance(client, KeyValue | KeyValue3):
         return client
     if isinstance(client, Etcd3Http):
@@ -284,15 +290,15 @@ def _bytes(text: Text) -> bytes:
     raise TypeError(f"keys and values must be str, bytes or bytearray, not {type(text).__name__}")
 
 
-def _listed(keys: Iterable[Text]) -> list[Text]:
+def _as_key_list(keys: Iterable[Text]) -> list[Text]:
     if isinstance(keys, str | bytes | bytearray):
         raise TypeError("a sequence of keys is needed, not a single one")
     return list(keys)
 
 
-def _wrapped(number: int) -> int:
+def _wrap_int64(number: int) -> int:
     return (number + INT64) % (2 * INT64) - INT64
 
 
-def _shown(*keys: Text) -> str:
+def _format_keys(*keys: Text) -> str:
     return ", ".join(key if isinstance(key, str) else repr(bytes(key)) for key in keys[:5])

@@ -134,9 +134,9 @@ def with_own_id(params: RendezvousParameters) -> RendezvousParameters:
 
     Raises ValueError for a job of several nodes without an id, because all such jobs would join each other.
     """
-    from rallypoint.impl.core.options import own_run_id
+    from rallypoint.impl.core.options import resolve_run_id
 
-    return _changed(params, own_run_id(params.run_id, params.max_nodes), params.config)
+    return _changed(params, resolve_run_id(params.run_id, params.max_nodes), params.config)
 
 
 def _changed(params: RendezvousParameters, run_id: str, config: dict[str, Any]) -> RendezvousParameters:

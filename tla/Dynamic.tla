@@ -162,11 +162,11 @@ SawClosed(x, d) == [At(x.id, "closed", NoView) EXCEPT !.outcome = d.outcome]
 Placed(x, d) == [x EXCEPT !.version = d.round, !.rank = RankOf(d, x.id), !.world = Count(d), !.roster = ByRank(d)]
 
 \* Whoever writes next removes the lost.
-Tidied(x, v) == Without(v.document, v.lost \ {x.id}, MinOf(x.id))
+WithoutLost(x, v) == Without(v.document, v.lost \ {x.id}, MinOf(x.id))
 WithoutMe(x, d) == Without(d, {x.id}, MinOf(x.id))
 
 \* The document that names the node: it takes part, or waits to be let in, or waits behind a full round.
-Entered(x, now) ==
+WithNode(x, now) ==
     LET d == IF x.id \in now.beating THEN now ELSE [now EXCEPT !.bounds = <<MinOf(x.id), MaxOf(x.id)>>]
     IN  IF x.id \in Inside(d) THEN d
         ELSE IF d.complete THEN (IF Count(d) < MaxOf(x.id) THEN Asked(d, x.id) ELSE Spared(d, {x.id}))
@@ -174,14 +174,14 @@ Entered(x, now) ==
         ELSE Joined(d, x.id)
 
 \* Whom it expects in the next round.  Nodes of ours ask as they leave; plain ones are away for a moment.
-Known(x, members) == {x.id} \cup {id \in members : IsPlain(id)}
+ExpectedNodes(x, members) == {x.id} \cup {id \in members : IsPlain(id)}
 
 MeetingAgain(x) ==
-    [Fresh(x.id) EXCEPT !.version = x.version, !.expected = Known(x, Elements(x.roster)), !.address = AddressPerRound(x)]
+    [Fresh(x.id) EXCEPT !.version = x.version, !.expected = ExpectedNodes(x, Elements(x.roster)), !.address = AddressPerRound(x)]
 
 \* On the way into a round.
-Seek(x, v) ==
-    LET d == Tidied(x, v)
+DecideJoinStep(x, v) ==
+    LET d == WithoutLost(x, v)
         here == [At(x.id, "wait", v) EXCEPT !.version = IF d.complete THEN x.version ELSE -1,
                                             !.expected = x.expected \ v.lost, !.address = x.address]
     IN  IF d.closed THEN SawClosed(x, d)
@@ -189,33 +189,33 @@ Seek(x, v) ==
         ELSE IF d.complete /\ x.id \in Inside(d) THEN
             IF d.round # x.version /\ Roster(x, d)
             THEN [Placed(here, d) EXCEPT !.pc = IF RankOf(d, x.id) = 0 THEN "gather" ELSE "confirm", !.expected = {}]
-            ELSE [here EXCEPT !.pc = "leave", !.expected = Known(x, @ \cup Inside(d))]
-        ELSE IF Entered(x, d) # v.document THEN [here EXCEPT !.pc = "enter"]
+            ELSE [here EXCEPT !.pc = "leave", !.expected = ExpectedNodes(x, @ \cup Inside(d))]
+        ELSE IF WithNode(x, d) # v.document THEN [here EXCEPT !.pc = "enter"]
         ELSE IF ~d.complete /\ Count(d) >= MinOf(x.id) /\ AllExpected(here, d) THEN [here EXCEPT !.pc = "complete"]
         ELSE here
 
 \* Rank 0 has gathered all, or a node has found the address: but only in a round that is whole.
-Agree(x, reply) ==
-    LET d == Tidied(x, reply.view)
+OnRoundKeys(x, reply) ==
+    LET d == WithoutLost(x, reply.view)
     IN  IF d.closed THEN SawClosed(x, d)
-        ELSE IF Watch(x, d) THEN Seek(MeetingAgain(x), reply.view)
+        ELSE IF Watch(x, d) THEN DecideJoinStep(MeetingAgain(x), reply.view)
         ELSE IF ~reply.found THEN [x EXCEPT !.seen = reply.view]
         ELSE IF x.pc = "gather" THEN [x EXCEPT !.pc = "publish"]
         ELSE [x EXCEPT !.pc = "member", !.seen = NoView, !.address = reply.address]
 
 \* A run is closed once, but for a failure.  A member has no say in a job that goes on without it.
 Closing(x, v) ==
-    LET d == Tidied(x, v)
+    LET d == WithoutLost(x, v)
     IN  IF d.closed /\ (x.outcome = "failed" => d.outcome = "failed") THEN SawClosed(x, d)
         ELSE IF ~d.closed /\ x.roster # None /\ IsBroken(x, d) /\ Cardinality(d.beating \ {x.id}) >= MinOf(x.id)
              THEN Withdrawing(x, v, "overruled")
         ELSE [x EXCEPT !.seen = v]
 
 Want(x) ==
-    LET d == Tidied(x, x.seen)
+    LET d == WithoutLost(x, x.seen)
     IN  IF x.pc \in {"wait", "foreign"} \/ x.seen = NoView THEN Await(x.seen)
-        ELSE CASE x.pc = "enter" -> Swap(x.seen.document, Entered(x, d))
-               [] x.pc = "leave" -> Swap(x.seen.document, Entered(x, WithoutMe(x, d)))
+        ELSE CASE x.pc = "enter" -> Swap(x.seen.document, WithNode(x, d))
+               [] x.pc = "leave" -> Swap(x.seen.document, WithNode(x, WithoutMe(x, d)))
                [] x.pc = "complete" -> Swap(x.seen.document, Completed(d, Count(d)))
                [] x.pc = "withdraw" -> Swap(x.seen.document, WithoutMe(x, d))
                [] x.pc = "close" -> Swap(x.seen.document, Closed(d, x.outcome))
@@ -226,11 +226,11 @@ Want(x) ==
 
 Step(x, reply) ==
     CASE x.pc \in {"confirm", "publish"} -> [x EXCEPT !.pc = "find"]
-      [] x.pc \in {"gather", "find"} -> Agree(x, reply)
+      [] x.pc \in {"gather", "find"} -> OnRoundKeys(x, reply)
       [] x.pc = "close" -> Closing(x, reply.view)
       [] x.pc = "withdraw" ->
             IF x.id \in reply.view.document.beating THEN [x EXCEPT !.seen = reply.view] ELSE At(x.id, x.then, NoView)
-      [] OTHER -> Seek(x, reply.view)
+      [] OTHER -> DecideJoinStep(x, reply.view)
 
 \* What the clock and the agent do to a node.
 
@@ -264,11 +264,11 @@ MembershipStatus(x, v) ==
         ELSE IF d.closed \/ TellLoss(x, d) THEN 1
         ELSE Spares(x, d)
 
-WaitsInVain(x, v) == x.then = "wait" \/ IF v.document.closed THEN ~MayFinish(x, v.document) ELSE Watch(x, v.document)
+ShouldAbortWait(x, v) == x.then = "wait" \/ IF v.document.closed THEN ~MayFinish(x, v.document) ELSE Watch(x, v.document)
 
 \* The document as a member owes it to the others: without the lost, and who waits behind a full round is a spare.
 Upkeep(x, v) ==
-    LET d == Tidied(x, v)
+    LET d == WithoutLost(x, v)
     IN  IF d.closed THEN v.document ELSE IF d.complete /\ Spares(x, d) = 0 THEN Spared(d, d.waiting) ELSE d
 
 -----------------------------------------------------------------------------
@@ -360,7 +360,7 @@ End(i) == w[i].pc = "barrier" /\ Runs(i) /\ AllCame(i) /\ Free /\ Move(i, store,
 \* The store that our handler hands out ends a wait that is in vain.
 BreakOff(i) ==
     /\ w[i].pc \in {"exchange", "barrier"} /\ i \notin Theirs /\ Runs(i) /\ ~AllCame(i) /\ Free
-    /\ ~WaitsInVain(w[i], FullView(w[i])) => store.away # ""
+    /\ ~ShouldAbortWait(w[i], FullView(w[i])) => store.away # ""
     /\ Move(i, store, IF w[i].pc = "barrier" THEN StartClosing(w[i], "succeeded") ELSE LetGo([w[i] EXCEPT !.pc = "member"]))
 
 \* Its workers have failed, or it is told to meet again, or it tries again after its time was up.
@@ -515,7 +515,7 @@ Awake(i) ==
         ELSE IF x.pc \notin Returned THEN \E r \in {Want(x)}, v \in Views(store, x) : CanAnswer(store, r, v)
         ELSE \/ Upkeep(x, FullView(x)) # store.document
              \/ IF x.pc = "member" THEN (ours /\ MayFinish(x, store.document)) \/ (Told(x) /\ ~TooManyRounds)
-                ELSE AllCame(i) \/ (ours /\ WaitsInVain(x, FullView(x)))
+                ELSE AllCame(i) \/ (ours /\ ShouldAbortWait(x, FullView(x)))
 
 Quiet == store.away # "hung" /\ \A i \in Slots : ~IsOff(i) => ~Awake(i)
 

@@ -48,7 +48,7 @@ WrongAnswer(e) ==
 IsOwed(x, r) ==
     /\ r.what = "swap"
     /\ LET v == View(r.seen, r.seen.beating \ r.document.beating)
-       IN  r.document \in {Upkeep(x, v), WithoutMe(x, Tidied(x, v))}
+       IN  r.document \in {Upkeep(x, v), WithoutMe(x, WithoutLost(x, v))}
 
 Wrong(e) ==
     LET x == Me(e)

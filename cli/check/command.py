@@ -22,9 +22,9 @@ from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.live import network
 from rallypoint.live.jobs.search import search_all_backends
 from rallypoint.live.machine.backend import backends
-from rallypoint.live.machine.draw import WORKERS, Jobs
-from rallypoint.live.machine.run import LONGEST, run_machine, sample
-from rallypoint.live.shares import played
+from rallypoint.live.machine.draw import WORKERS, JobSpace
+from rallypoint.live.machine.run import LONGEST, run_machine, sample_profile
+from rallypoint.live.shares import run_in_processes
 from rallypoint.live.torchrun_job import run_job
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
@@ -106,7 +106,7 @@ def command(
     manifest = load_manifest()
     quick = [config for config in manifest if config.time == "quick"]
     biting = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
-    seen, no_network = Seen(), network.lacking()
+    seen, no_network = Seen(), network.why_unavailable()
     left_out = [name for name, backend in backends().items() if backend.listens and no_network]
     started, rows = time.monotonic(), list[Row]()
     with spinners(console) as progress:
@@ -275,9 +275,11 @@ def _live(names: list[str], examples: int, seed: int, devices: Devices, seen: Se
     """All these backends at once: their jobs mostly wait."""
     tell(f"live: {examples} jobs on each of {len(names)} backends")
     environment = dict(devices.environment)
-    play = functools.partial(run_machine, sample(examples), seed=seed, device=devices.kind, environment=environment)
-    jobs = [Jobs(name, most=devices.members) for name in names]
-    for name, result in zip(names, played(play, jobs, LONGEST + 60 * examples), strict=True):
+    play = functools.partial(
+        run_machine, sample_profile(examples), seed=seed, device=devices.kind, environment=environment
+    )
+    jobs = [JobSpace(name, most=devices.members) for name in names]
+    for name, result in zip(names, run_in_processes(play, jobs, LONGEST + 60 * examples), strict=True):
         seen.runs += result.runs
         seen.kinds.update(result.coverage.kinds)
         counts = result.counts

@@ -25,7 +25,7 @@ from rallypoint.cli.conform.child import OURS, PACKAGE, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, Failure, Reason, TestFile, reason_of
 from rallypoint.impl.etcd_server import find_etcd
-from rallypoint.impl.server.process import Supervised
+from rallypoint.impl.server.process import SupervisedProcess
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 
@@ -143,7 +143,7 @@ def _child(
     """A process in the folder; the call waits for its end, and says how it was. Nothing that it started outlives this
     context or this process; nor does the folder outlive this process."""
     deadline = time.monotonic() + bound
-    child = Supervised(command, directory=str(place), environment=environment, cwd=place)
+    child = SupervisedProcess(command, directory=str(place), environment=environment, cwd=place)
 
     def ended() -> str:
         end = child.ended(max(0.0, deadline - time.monotonic()))

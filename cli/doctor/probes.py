@@ -129,7 +129,7 @@ def embedded_v2() -> Finding:
         server.start(timeout=20)
         host, port = server.get_host(), server.get_port()
         http, deadline = EtcdHttp(Access(((host, port),))), time.monotonic() + 10
-        if not http.offered("/", deadline):
+        if not http.offers_v2("/", deadline):
             return Finding(Verdict.BROKEN, "no v2 API", "start etcd with --enable-v2; 3.6 and later have no v2 API")
         http.call("PUT", "/rallypoint_doctor", {"value": "1"}, deadline)
         return Finding(Verdict.OK, f"started on {host}:{port}, made a key by the v2 API, stopped")

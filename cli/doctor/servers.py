@@ -1,4 +1,5 @@
-"""The probes of ``doctor --endpoint``. Each takes the arguments of ``Sight``: the endpoint, and the others as JSON."""
+"""The probes of ``doctor --endpoint``. Each takes the arguments of ``RunInspector``: the endpoint, and the others as
+JSON."""
 
 from __future__ import annotations
 
@@ -14,11 +15,19 @@ from typing import Any
 from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
 from rallypoint.cli.doctor.probes import ENVIRONMENT
 from rallypoint.cli.shared.runs import ETCD, TCPSTORE
-from rallypoint.cli.shared.sight import Sight
-from rallypoint.impl.transport.connections import Connections, NotConnectedError
+from rallypoint.cli.shared.sight import RunInspector
+from rallypoint.impl.transport.connections import ConnectionPool, NotConnectedError
 from rallypoint.impl.transport.etcd3_http import FULL, NO_V3, Etcd3Http
-from rallypoint.impl.transport.etcd_access import is_open
-from rallypoint.impl.transport.etcd_http import NO_V2, EtcdHttp, EtcdUnavailable, bracketed, joined_key, tls_of, trouble
+from rallypoint.impl.transport.etcd_access import is_v2_unprotected
+from rallypoint.impl.transport.etcd_http import (
+    NO_V2,
+    EtcdHttp,
+    EtcdUnavailable,
+    bracketed,
+    create_tls_context,
+    joined_key,
+    translate_network_error,
+)
 from rallypoint.model.errors import UnusableError
 
 PATIENCE = 5  # seconds for an answer
@@ -26,14 +35,14 @@ PATIENCE = 5  # seconds for an answer
 
 def kind(where: str, options: str) -> Finding:
     """The name of the server that answers; else of the one that the port suggests."""
-    sight = Sight(where, **json.loads(options))
+    sight = RunInspector(where, **json.loads(options))
     with contextlib.suppress(UnusableError):
         sight.each(bool)
     return Finding(Verdict.OK, sight.first.SERVER.name)
 
 
 def runs(where: str, options: str) -> Finding:
-    sight = Sight(where, **json.loads(options))
+    sight = RunInspector(where, **json.loads(options))
     try:
         reports = sight.reports(leases=False)
     except UnusableError as error:
@@ -45,7 +54,7 @@ def runs(where: str, options: str) -> Finding:
 
 def tcpstore(where: str, options: str) -> Finding:
     try:
-        Sight(where, **json.loads(options)).each(bool)
+        RunInspector(where, **json.loads(options)).each(bool)
     except UnusableError as error:
         return Finding(Verdict.MISSING, error.where, error.todo)
     return Finding(Verdict.OK, "a TCPStore answers: for the backends rallypoint-c10d and c10d")
@@ -53,9 +62,9 @@ def tcpstore(where: str, options: str) -> Finding:
 
 def etcd(where: str, options: str) -> Finding:
     try:
-        access = Sight(where, **json.loads(options)).access
+        access = RunInspector(where, **json.loads(options)).access
         [(host, port)] = access.endpoints
-        server = Connections(host, port, tls_of(access))
+        server = ConnectionPool(host, port, create_tls_context(access))
     except UnusableError as error:
         return Finding(Verdict.BROKEN, f"{error.what} ({error.where})", error.todo)
 
@@ -81,7 +90,7 @@ def etcd(where: str, options: str) -> Finding:
         if access.protocol == "http" and _speaks_tls(host, port):
             todo = "give --protocol https here, protocol=https to jobs, and cacert to both if its CA is your own"
             return Finding(Verdict.BROKEN, f"{where} speaks TLS only", todo)
-        cause = trouble(error, where) if isinstance(error, OSError) else None
+        cause = translate_network_error(error, where) if isinstance(error, OSError) else None
         if isinstance(cause, UnusableError):
             return Finding(Verdict.BROKEN, f"{cause.what} ({where})", cause.todo)
         return Finding(Verdict.BROKEN, f"{where} answers, but not as an etcd does", "correct --endpoint")
@@ -106,7 +115,7 @@ def _speaks_tls(host: str, port: int) -> bool:
 
 def etcd_api(where: str, options: str) -> Finding:
     """Which APIs there are, and whether they let this user in. Each has users of its own."""
-    sight = Sight(where, **json.loads(options))
+    sight = RunInspector(where, **json.loads(options))
     http, key = EtcdHttp(sight.access), joined_key(sight.prefix, "run_")
     refusals: dict[str, UnusableError] = {}
     for name, api in (("v2", http), ("v3", Etcd3Http(http.access))):
@@ -129,7 +138,7 @@ def etcd_api(where: str, options: str) -> Finding:
     if refused and http.access.username:
         first = refusals[refused[0]]
         return Finding(Verdict.BROKEN, f"{' and '.join(refused)}: {first.what}", first.todo)
-    if len(there) == 2 and is_open(http, key, time.monotonic() + PATIENCE):
+    if len(there) == 2 and is_v2_unprotected(http, key, time.monotonic() + PATIENCE):
         found += "; but only v3 asks for a user, and v2 lets in everybody"
     elif refused:
         found += "; etcd asks for a user: --username and --password-file try one"

@@ -24,7 +24,7 @@ from urllib.parse import parse_qs
 
 import click
 from rallypoint.cli.shared.spaces import CHOICES, Model
-from rallypoint.live.paths import MOST, Chosen, dumps, left_out
+from rallypoint.live.paths import MOST, ModelPath, dumps, why_unplayable
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.participant import MEMBER
 from rallypoint.model.relation import paid, relation, slot_of
@@ -85,8 +85,8 @@ class Walker(Model):
             "name": self.config.name,
             "about": self.config.about,
             "path": path,
-            "text": dumps(Chosen(self.config.name, self.changes, path)),
-            "left out": left_out(self.space, path),
+            "text": dumps(ModelPath(self.config.name, self.changes, path)),
+            "left out": why_unplayable(self.space, path),
             "workers": [self._worker(worker) for worker in state.workers],
             "steps": [self._step(state, name, step) for name, step in self._steps(state).items()],
             "document": self.protocol.shown.state_text(self.space.rules, state),

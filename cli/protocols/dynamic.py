@@ -268,7 +268,7 @@ def report_of(key: str, text: str, ttl: float) -> Report:
     except ImportError as error:
         raise _no_torch(error) from error
     try:
-        state = wire.read(None if text == NO_STATE else b64decode(text, validate=True))
+        state = wire.load_state(None if text == NO_STATE else b64decode(text, validate=True))
         ages = {wire.name_of(node): time.time() - beat.timestamp() for node, beat in state.last_heartbeats.items()}
         ends = f", at {clock(int(state.deadline.timestamp()))}" if state.deadline else ""
     except (RendezvousStateError, ValueError, OverflowError) as error:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, Found, OnEtcd, Runs
 from rallypoint.cli.status.report import Report, member
-from rallypoint.impl.core.identity import Met, began, members_in, new_identity
+from rallypoint.impl.core.identity import RoundMembers, decode_members, join_time_of, new_identity
 from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
 from rallypoint.model.errors import BrokenDocumentError
@@ -172,7 +172,7 @@ def judged(rules: Rules, store: Store, seen: Report) -> Report:
         version=document.version,
         confirmed=len(set(document.keep_alives or ())),
         waiting=document.num_workers_waiting or 0,
-        called=next((began(one.name) for one in actors if one.role == owner), None),
+        called=next((join_time_of(one.name) for one in actors if one.role == owner), None),
         members=tuple(
             member(one.name, one.role, alive=one.alive, left=seen.left.get(one.key or ""), ttl=rules.keep_alive_ttl)
             for one in actors
@@ -299,10 +299,10 @@ def _look(read: Read, directory: str, run: Answer) -> tuple[Store, Report]:
     )
 
 
-def _last_met(read: Read, root: str, numbers: list[int]) -> tuple[int, Met] | None:
+def _last_met(read: Read, root: str, numbers: list[int]) -> tuple[int, RoundMembers] | None:
     for version in numbers[: -BACK - 1 : -1]:
         answer = read(f"{root}/v_{version}/extra_data")
-        if answer is not None and (met := members_in(answer.node.value)):
+        if answer is not None and (met := decode_members(answer.node.value)):
             return version, met
     return None
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
-from rallypoint.impl.core.identity import Met, members_in
-from rallypoint.impl.etcd3.client import below, lease_id, node_of
+from rallypoint.impl.core.identity import RoundMembers, decode_members
+from rallypoint.impl.etcd3.client import lease_id, node_of, prefix_range
 from rallypoint.impl.etcd3.kv import KeyValue3
-from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refused
+from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refusal_error
 from rallypoint.impl.transport.etcd_http import Access, joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd.document import ABSENT, CLOSED
@@ -205,7 +205,7 @@ class Look3(NamedTuple):
     view: View
     revision: int
     left: dict[str, tuple[int, int]]
-    met: tuple[int, Met] | None
+    met: tuple[int, RoundMembers] | None
 
 
 def _looks(http: Etcd3Http, prefixes: Iterable[str], depth: int, deadline: float) -> dict[str, Look3]:
@@ -213,7 +213,7 @@ def _looks(http: Etcd3Http, prefixes: Iterable[str], depth: int, deadline: float
     views: dict[str, list[Node]] = {}
     records: dict[str, list[Node]] = {}
     for prefix in prefixes:
-        answer = _ask(http, "/kv/range", below(prefix), deadline)
+        answer = _ask(http, "/kv/range", prefix_range(prefix), deadline)
         for node in map(node_of, answer.found):
             *place, kind, _ = [*node.key.split("/", depth + 2), "", ""][: depth + 3]
             if kind in (ROOT[1:], MET[1:]):  # the rest is the workers' store
@@ -224,17 +224,17 @@ def _looks(http: Etcd3Http, prefixes: Iterable[str], depth: int, deadline: float
     }
 
 
-def _met(records: Iterable[Node]) -> tuple[int, Met] | None:
+def _met(records: Iterable[Node]) -> tuple[int, RoundMembers] | None:
     versions = [node for node in records if is_number(node.key.rpartition("/")[2])]
     last = max(versions, key=lambda node: node.created, default=None)
-    met = None if last is None else members_in(last.value)
+    met = None if last is None else decode_members(last.value)
     return None if last is None or met is None else (int(last.key.rpartition("/")[2]), met)
 
 
 def _ask(http: Etcd3Http, path: str, fields: Fields, deadline: float) -> Answer:
     answer = http.call(path, fields, deadline)
     if isinstance(answer, Refusal):
-        raise refused(answer, http.endpoint)
+        raise refusal_error(answer, http.endpoint)
     return answer
 
 

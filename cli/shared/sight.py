@@ -24,15 +24,15 @@ from rallypoint.spec.protocols import PROTOCOLS
 Answer = TypeVar("Answer")
 
 
-def sight_options(command: Command) -> Command:
-    """The arguments of ``Sight``."""
+def inspector_options(command: Command) -> Command:
+    """The arguments of ``RunInspector``."""
     about, usual = "The job's --rdzv-endpoint: an etcd, or the node with the TCPStore.", OPTIONS["etcd_prefix"].default
     endpoint = click.option("--endpoint", metavar="HOST:PORT[,...]", required=True, help=about)
     prefix = click.option("--prefix", default=usual, show_default=True, help="The runs' etcd_prefix.")
     return endpoint(prefix(access_options(command)))
 
 
-class Sight:
+class RunInspector:
     """Raises UnusableError for unusable options, and for each look at a server that cannot be used.
 
     ``refused``: why a protocol could not be asked, though the server serves it.

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 import click
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import json_option, write_json
-from rallypoint.cli.shared.sight import Sight, sight_options
+from rallypoint.cli.shared.sight import RunInspector, inspector_options
 from rallypoint.cli.status.report import Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
@@ -33,7 +33,7 @@ ROWS = 40  # members that are listed; --json has all
 
 
 @click.command("status")
-@sight_options
+@inspector_options
 @click.option("--run-id", help="The id of the run: torchrun's --rdzv-id.")
 @click.option("--watch", is_flag=True, help="Follow the run until Ctrl-C. Nothing is written to it.")
 @click.option("--metrics", is_flag=True, help="Print metrics for Prometheus instead.")
@@ -53,7 +53,7 @@ def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | No
     """
     if watch and (metrics or run_id is None):
         raise UnusableError("nothing to follow", "--watch", "give --run-id, and leave out --metrics")
-    with closing(Sight(**options)) as sight:
+    with closing(RunInspector(**options)) as sight:
         if watch:
             with suppress(KeyboardInterrupt), Live(console=wide_console(), auto_refresh=False) as live:
                 _follow(sight, str(run_id), json_file, live)
@@ -74,7 +74,7 @@ def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | No
         return 1 if any(report.doubts for report in reports.values()) else 0
 
 
-def _one_report(sight: Sight, run_id: str) -> Report:
+def _one_report(sight: RunInspector, run_id: str) -> Report:
     report = sight.report(run_id)
     if report is None:
         others = []
@@ -88,7 +88,7 @@ def _one_report(sight: Sight, run_id: str) -> Report:
     return report
 
 
-def _show_all(reports: Mapping[str, Report], sight: Sight) -> None:
+def _show_all(reports: Mapping[str, Report], sight: RunInspector) -> None:
     """What needs somebody first: broken, then with somebody missing, then the rest. A line each, also of thousands."""
     rows = [("run", "state", "missing", "since")]
     for name, one in sorted(reports.items(), key=lambda item: (not item[1].doubts, not item[1].missing)):
@@ -102,7 +102,7 @@ def _show_all(reports: Mapping[str, Report], sight: Sight) -> None:
 # --- how it is shown --------------------------------------------------------------------------------------------------
 
 
-def _shown(sight: Sight, run_id: str, report: Report) -> Group:
+def _shown(sight: RunInspector, run_id: str, report: Report) -> Group:
     parts: list[Table | Text] = [_facts(sight, run_id, report)]
     if report.members:
         parts.append(_members(report.members))
@@ -116,7 +116,7 @@ def _shown(sight: Sight, run_id: str, report: Report) -> Group:
     return Group(*parts)
 
 
-def _facts(sight: Sight, run_id: str, report: Report) -> Table:
+def _facts(sight: RunInspector, run_id: str, report: Report) -> Table:
     facts = Table.grid(padding=(0, 2))
     facts.add_row("run", printable(f"{run_id} ({report.directory} on {sight.first.endpoint})"))
     facts.add_row("state", Text(printable(report.state), "bold"))
@@ -193,7 +193,7 @@ def _advice(report: Report) -> str:
     return "Somebody else has written here, keys were lost, or a defect of PyTorch's class has struck."
 
 
-def _described(sight: Sight, run_id: str, report: Report) -> dict[str, Any]:
+def _described(sight: RunInspector, run_id: str, report: Report) -> dict[str, Any]:
     return {
         "run_id": run_id,
         "directory": report.directory,
@@ -237,7 +237,7 @@ def _described_job(report: Report) -> dict[str, Any] | None:
 # --- following it -----------------------------------------------------------------------------------------------------
 
 
-def _follow(sight: Sight, run_id: str, json_file: Path | None, live: Live) -> NoReturn:
+def _follow(sight: RunInspector, run_id: str, json_file: Path | None, live: Live) -> NoReturn:
     """On a terminal the picture is kept up to date, elsewhere each change is printed."""
     console, last = live.console, object()
     while True:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from rallypoint.impl.core.identity import Met, began, host_of, process_of
+from rallypoint.impl.core.identity import RoundMembers, host_of, join_time_of, process_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
 from rallypoint.model.etcd.outlook import Prospect
 from rallypoint.model.job import FAILED, SUCCEEDED
@@ -73,7 +73,7 @@ class Report:
     waiting: int = 0
     called: int | None = None
     members: tuple[Member, ...] = ()
-    met: tuple[int, Met] | None = None
+    met: tuple[int, RoundMembers] | None = None
     outcome: str = ""
     awaited: str = ""
     prospects: Callable[[], Sequence[Prospect]] = tuple
@@ -171,10 +171,10 @@ class Report:
 
 def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -> Member:
     """``left``: of its lease, which is granted for ``ttl`` seconds."""
-    return Member(name, role, alive, began(name), left, None if left is None or left > ttl else ttl - left)
+    return Member(name, role, alive, join_time_of(name), left, None if left is None or left > ttl else ttl - left)
 
 
-def _not_back(version: int, met: Met, here: Sequence[str]) -> Iterator[str]:
+def _not_back(version: int, met: RoundMembers, here: Sequence[str]) -> Iterator[str]:
     """Who met in that version, and has nobody in its place among those who are here now."""
     missing, now = dict(sorted(met.members.items())), list(here)
     for part in (process_of, host_of):  # whose agent was started again has another process on the same host

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from rallypoint.impl.core.retry import rest
+from rallypoint.impl.core.retry import sleep_within
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ def wait_for_names(hosts: Sequence[str], timeout: float) -> None:
         if not warned:
             logger.warning("%s; trying again for %g s", "; ".join(problems), timeout)
         warned = True
-        rest(LOOKUP_PAUSE_S, deadline)
+        sleep_within(LOOKUP_PAUSE_S, deadline)
 
 
 def connect(host: str, port: int, timeout: float) -> socket.socket:

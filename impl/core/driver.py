@@ -1,6 +1,6 @@
-"""Runs a worker of the model on a real store: performs what it wants, tells it what came back and what time it is.
+"""Runs a protocol's model on a real store: performs its requests, and tells it the replies and the time.
 
-May live here: clocks, pauses, and what the ``Driver`` of every ``*_run.py`` needs. Must not live here: any decision
+May live here: clocks, pauses, and what the ``Driver`` of every protocol needs. Must not live here: any decision
 about the rendezvous; those are in ``worker.py`` of ``model/``'s protocols.
 """
 
@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
-from rallypoint.impl.core.leases import KEEPER, Renewing
-from rallypoint.impl.core.retry import PAUSE, answered, rest
+from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
+from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import Unavailable
 
@@ -25,14 +25,14 @@ WITHDRAWAL_GRACE_S = 2.0  # seconds after the deadline for giving up the lease
 
 
 class Rules(Protocol):
-    """What a course needs to know of a run's parameters."""
+    """The parameters of a run that the driver needs."""
 
     @property
     def keep_alive_ttl(self) -> float: ...
 
 
 class Worker(Protocol):
-    """And of a worker."""
+    """The fields of a node's state that the driver needs."""
 
     @property
     def id(self) -> str: ...
@@ -56,7 +56,7 @@ _R_contra = TypeVar("_R_contra", bound=Rules, contravariant=True)
 
 
 class Machine(Protocol[_R_contra, W]):
-    """The module ``worker`` of a protocol's folder in ``model/``: what is said there holds."""
+    """The decisions of a protocol: the module ``worker`` of its folder in ``model/``, which documents them."""
 
     @property
     def ENDED(self) -> tuple[str, ...]: ...  # noqa: N802
@@ -74,14 +74,14 @@ class Machine(Protocol[_R_contra, W]):
     def reason(self, rules: _R_contra, worker: W, /) -> str: ...
 
 
-class Client(Renewing, Protocol):
-    """What performs a protocol's requests: see its ``*_client.py``."""
+class Client(LeaseRenewer, Protocol):
+    """Performs a protocol's requests on its store. See the protocol's ``client.py``."""
 
     def perform(self, request: Any, deadline: float, /) -> Any: ...
 
 
 class ProtocolDriver(Generic[R, W]):
-    """One participant of one run. Not safe for several threads; its leases are kept by the process's keeper.
+    """Drives one node of one run. It is not thread-safe. The process's ``LeaseKeeper`` renews its leases.
 
     ``worker``: as it is now; ``nobody`` while it takes no part, as at first in a fork. ``agent_store``: where the store
     of the workers is, if this participant becomes rank 0.
@@ -92,18 +92,18 @@ class ProtocolDriver(Generic[R, W]):
     """Cuts the last call short: see ``JoinPolicy``."""
 
     def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
-        self.worker = self._nobody = nobody
+        self.worker = self._idle_state = nobody
         self.client = client
         self.rules = rules
         self.machine = machine
         self._tickets: dict[Any, int] = {}
-        self._told = ""
+        self._logged_reason = ""
         self.cut_off = ""
         """Why nothing answers at the moment."""
         self._pid = os.getpid()
 
     def run(self, worker: W, deadline: float, last_call: float, on_step: Callable[[W], None]) -> W:
-        """Until the attempt has ended (``worker.ENDED``), at the latest WITHDRAWAL_GRACE_S seconds after ``deadline``.
+        """Run the machine until it has ended, at most WITHDRAWAL_GRACE_S after ``deadline``.
 
         ``deadline`` in monotonic seconds, ``last_call`` in seconds. ``on_step`` sees the worker after each change.
         Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
@@ -112,14 +112,14 @@ class ProtocolDriver(Generic[R, W]):
         last_call_ends: tuple[int | None, str, float] | None = None
         others_known: tuple[int | None, float] | None = None
         while worker.pc not in machine.ENDED:
-            self._tell(worker)
+            self._log_wait(worker)
             now = time.monotonic()
             if now >= deadline:
-                worker = self._moved(machine.deadline(self.rules, worker), on_step)
+                worker = self._enter_state(machine.deadline(self.rules, worker), on_step)
                 deadline += WITHDRAWAL_GRACE_S
                 continue
-            if (interrupted := self._interrupted(worker)) is not None:
-                worker = self._moved(interrupted, on_step)
+            if (interrupted := self._apply_local_event(worker)) is not None:
+                worker = self._enter_state(interrupted, on_step)
                 continue
             until = deadline
             if machine.owns_last_call(self.rules, worker):
@@ -128,102 +128,102 @@ class ProtocolDriver(Generic[R, W]):
                 if self.is_everyone_here is not None and (joined := self._count_joined(worker)):
                     until = now if self.is_everyone_here(joined) else min(until, now + LAST_CALL_POLL_S)
                 if now >= min(until, last_call_ends[2]):
-                    worker = self._moved(machine.last_call_over(worker), on_step)
+                    worker = self._enter_state(machine.last_call_over(worker), on_step)
                     continue
                 until = min(until, last_call_ends[2])
             elif last_call_ends is not None and worker.pc == last_call_ends[1]:
                 last_call_ends = None  # it waits on, but no longer with min workers: the next last call is a whole one
             if machine.awaits_others(worker):
                 if others_known is None or others_known[0] != worker.version:
-                    others_known = (worker.version, now + self._longest_lease() + EXPIRY_LAG_S)
+                    others_known = (worker.version, now + self._max_lease_ttl() + EXPIRY_LAG_S)
                 if now >= others_known[1]:
-                    worker = self._moved(machine.others_stay(self.rules, worker), on_step)
+                    worker = self._enter_state(machine.others_stay(self.rules, worker), on_step)
                     continue
                 until = min(until, others_known[1])
             reply = self._perform(worker, until)
             if reply is not None:
-                worker = self._moved(machine.step(self.rules, worker, reply), on_step)
-        self._tell(worker)
+                worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)
+        self._log_wait(worker)
         return worker
 
-    def once(self, request: Any, deadline: float) -> Any:
-        """One request outside the worker's course, repeated until it is answered. Raises Unavailable."""
-        reply = answered(lambda: self.client.perform(request, deadline), deadline)
+    def request(self, request: Any, deadline: float) -> Any:
+        """Perform one request outside the machine, and repeat it until it is answered. Raises Unavailable."""
+        reply = retry_while_unavailable(lambda: self.client.perform(request, deadline), deadline)
         assert reply is not None
         return reply
 
     def renew(self, lease: Any, deadline: float) -> bool:
-        """For the keeper: see ``leases.Renewing``."""
+        """Renew a lease, and return whether it is still alive."""
         return self.client.renew(lease, deadline)
 
-    def publish_by(self, store: WorkerStore) -> None:
-        """From now on; ends the one before."""
+    def prepare_worker_store(self, store: WorkerStore) -> None:
+        """Close the previous workers' store, and use this one from now on."""
         if self.agent_store is not None:
             self.agent_store.close()
         self.agent_store = store
 
     def release(self) -> None:
         """Stop renewing all leases, and serving the workers' store."""
-        self._keep(())
+        self._hold_leases(())
         if self.agent_store is not None:
             self.agent_store.close()
 
     def resign(self) -> W:
-        """Take part no more, without a word to anybody; the worker as it was."""
+        """Stop taking part without telling anyone, and return the node's last state."""
         self.release()
-        worker, self.worker = self.worker, self._nobody
+        worker, self.worker = self.worker, self._idle_state
         return worker
 
-    def forked(self) -> None:
+    def reset_after_fork(self) -> None:
         """In a fork, forget the parent's membership and leases; they stay kept there."""
         if self._pid != os.getpid():
-            self._pid, self._tickets, self.worker = os.getpid(), {}, self._nobody
+            self._pid, self._tickets, self.worker = os.getpid(), {}, self._idle_state
 
     def reason(self, worker: W) -> str:
-        """What it waits for, or why it has ended."""
+        """Say what the node waits for, or why it has ended."""
         return self.machine.reason(self.rules, worker)
 
     def _count_joined(self, worker: W) -> int:
         """Return how many nodes are in during the last call, or 0 if the protocol knows by itself whom to expect."""
         return 0
 
-    def _longest_lease(self) -> float:
-        """Seconds for which etcd keeps the lease of a participant that has died."""
+    def _max_lease_ttl(self) -> float:
+        """Return for how many seconds the store keeps the lease of a node that has died."""
         return self.rules.keep_alive_ttl
 
-    def _interrupted(self, worker: W) -> W | None:
-        """The worker after something that happened beside its requests, if that matters to it."""
+    def _apply_local_event(self, worker: W) -> W | None:
+        """Return the node's state after an event that is not a reply, or None if there was none."""
         return None
 
     def _perform(self, worker: W, until: float) -> Any:
-        """The reply, or None: nothing came in time, so the worker wants the same again."""
+        """Perform the node's next request. Return None if no reply came in time."""
         try:
             reply = self.client.perform(self.machine.want(self.rules, worker), until)
         except Unavailable as error:
             if not self.cut_off:
                 logger.warning("%s, while %s; trying again", error, self.reason(worker))
             self.cut_off = str(error)
-            rest(PAUSE, until)
+            sleep_within(RETRY_PAUSE_S, until)
             return None
         self.cut_off = ""
         return reply
 
-    def _moved(self, worker: W, on_step: Callable[[W], None]) -> W:
-        self._keep(self.machine.leases(self.rules, worker))
+    def _enter_state(self, worker: W, on_step: Callable[[W], None]) -> W:
+        self._hold_leases(self.machine.leases(self.rules, worker))
         self.worker = worker
         on_step(worker)
         return worker
 
-    def _keep(self, leases: tuple[Any, ...]) -> None:
-        self.forked()
+    def _hold_leases(self, leases: tuple[Any, ...]) -> None:
+        self.reset_after_fork()
         for lease in set(self._tickets) - set(leases):
             KEEPER.release(self._tickets.pop(lease))
         for lease in leases:
             if lease not in self._tickets:
                 self._tickets[lease] = KEEPER.hold(self, lease)
 
-    def _tell(self, worker: W) -> None:
-        """Each change of what is waited for, once."""
-        if logger.isEnabledFor(logging.INFO) and (reason := self.reason(worker)) != self._told:
-            self._told = reason
+    def _log_wait(self, worker: W) -> None:
+        """Log what the node waits for, whenever that changes."""
+        if logger.isEnabledFor(logging.INFO) and (reason := self.reason(worker)) != self._logged_reason:
+            self._logged_reason = reason
             logger.info("worker %s: %s", worker.id, reason)

@@ -34,12 +34,12 @@ class AbortCheck:
         return False
 
 
-def outcome_by(error: BaseException | None) -> str:
+def outcome_proved_by(error: BaseException | None) -> str:
     """Return the outcome of the job that ``error`` proves, or "". The absence of an error proves no success."""
     return FAILED if isinstance(error, ChildFailedError) else ""
 
 
-def closed(run_id: str, outcome: str) -> RendezvousClosedError:
+def closed_run_error(run_id: str, outcome: str) -> RendezvousClosedError:
     """Return the error for a node that tries to join a closed run."""
     if outcome == SUCCEEDED:
         return JobSucceededError(f"run {run_id!r} is closed: the job has succeeded. A new job needs its own --rdzv-id")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Generic, TypeAlias, TypeVar
 
-from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_by
+from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_proved_by
 from rallypoint.impl.core.options import DEFAULTS, Options
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.rendezvous import AnyRendezvous, JoinPolicy
@@ -83,12 +83,12 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         Raises as ``Rendezvous.rendezvous_barrier`` does. If a job has succeeded, that error is a JobSucceededError.
         """
-        self.rendezvous.publish_by(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
+        self.rendezvous.prepare_worker_store(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
         return self._join(None)
 
     def rejoin(self, timeout: float) -> RendezvousInfo:
         """Join the next round for workers that keep running, and so need no new store."""
-        self.rendezvous.publish_by(self.local_addr)
+        self.rendezvous.prepare_worker_store(self.local_addr)
         return self._join(timeout)
 
     def is_closed(self) -> bool:
@@ -104,7 +104,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         """Close the run as "succeeded" or "failed". Return False if the job goes on without this member."""
         with self._failures_recorded("set_closed"):
             if closed := self.rendezvous.close_run(outcome):
-                self._record("set_closed", f"closed run {self.run_id!r}", NodeState.SUCCEEDED)
+                self._record_event("set_closed", f"closed run {self.run_id!r}", NodeState.SUCCEEDED)
         return closed
 
     def num_nodes_waiting(self) -> int:
@@ -117,11 +117,11 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
     def membership_status(self) -> MembershipStatus:
         """Return whether this member must join again, and log each new reason."""
-        status = self.rendezvous.standing()
+        status = self.rendezvous.membership_status()
         if status.reason and status.reason != self._logged_reason:
             level = logging.WARNING if status.stale and not self._has_agent else logging.INFO
             logger.log(level, "run %r: %s", self.run_id, status.reason)
-            self._record("num_nodes_waiting", status.reason)
+            self._record_event("num_nodes_waiting", status.reason)
         self._logged_reason = status.reason
         return status
 
@@ -135,8 +135,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             return True
         error = None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
         try:
-            if error is None or outcome_by(error):
-                self._close_without_agent(outcome_by(error))
+            if error is None or outcome_proved_by(error):
+                self._close_without_agent(outcome_proved_by(error))
         except RendezvousError as problem:
             logger.warning("shutdown: %s", problem)
             return False
@@ -158,13 +158,13 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     def _is_left_behind(self) -> bool:
         with suppress(RendezvousConnectionError):
             others = self.rendezvous.living_nodes() - {self.rendezvous.node_id}
-            return len(others) >= self.rendezvous.bounds[0] and self.rendezvous.waits_in_vain()
+            return len(others) >= self.rendezvous.bounds[0] and self.rendezvous.should_abort_wait()
         return False
 
     def _join(self, timeout: float | None) -> RendezvousInfo:
         started, self.has_joined = time.monotonic(), False
         with self._failures_recorded("next_rendezvous"):
-            self._record("next_rendezvous", f"trying to meet in run {self.run_id!r}")
+            self._record_event("next_rendezvous", f"trying to meet in run {self.run_id!r}")
             version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
             while True:
                 store = self.rendezvous.setup_kv_store(version)
@@ -173,29 +173,29 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
                     break
                 except SupersededError as ended:
                     logger.warning("run %r: meeting again: %s", self.run_id, ended)
-                    self._record("next_rendezvous", f"meeting again: {ended}", rank=rank)
+                    self._record_event("next_rendezvous", f"meeting again: {ended}", rank=rank)
                     version, rank, world_size = self.rendezvous.join_by_deadline()
         self._logged_reason, self.has_joined = "", True
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
         if (trace := self.rendezvous.trace) is not None:
-            trace.met(version, rank, world_size, address)
+            trace.record_joined(version, rank, world_size, address)
         joined = f"met as rank {rank} of {world_size} in version {version}, after {time.monotonic() - started:.2f} s"
-        self._record("next_rendezvous", joined, rank=rank, master=address)
-        store.in_vain = AbortCheck(self._is_round_broken if self._has_agent else self.rendezvous.waits_in_vain)
+        self._record_event("next_rendezvous", joined, rank=rank, master=address)
+        store.should_abort = AbortCheck(self._is_round_broken if self._has_agent else self.rendezvous.should_abort_wait)
         return RendezvousInfo(store, rank, world_size, bootstrap)
 
     def _is_round_broken(self) -> bool:
-        return self.rendezvous.standing().stale
+        return self.rendezvous.membership_status().stale
 
     @contextmanager
     def _failures_recorded(self, call: str) -> Iterator[None]:
         try:
             yield
         except Exception as error:
-            self._record(call, f"{type(error).__name__}: {error}", NodeState.FAILED)
+            self._record_event(call, f"{type(error).__name__}: {error}", NodeState.FAILED)
             raise
 
-    def _record(
+    def _record_event(
         self,
         call: str,
         message: str,
@@ -204,7 +204,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         rank: int | None = None,
         master: str = "",
     ) -> None:
-        """An event as torch's dynamic handler records them; costs next to nothing while nobody listens."""
+        """Record an event, as PyTorch's dynamic handler does."""
         construct_and_record_rdzv_event(
             self.get_run_id(),
             message,
@@ -220,7 +220,8 @@ AnyHandler: TypeAlias = Handler[AnyRendezvous]
 
 
 @contextmanager
-def failure_recorded(params: RendezvousParameters, call: str) -> Iterator[None]:
+def record_creation_failure(params: RendezvousParameters, call: str) -> Iterator[None]:
+    """Record a rendezvous event if the creation of a handler fails."""
     try:
         yield
     except (RendezvousError, ValueError) as error:

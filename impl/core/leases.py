@@ -1,10 +1,10 @@
-"""The keeper: one thread per process that renews every lease of the process, through every outage.
+"""One thread per process renews all leases and heartbeats of that process, also through outages.
 
 May live here: when a lease is renewed. Must not live here: what is leased, which the model says (``worker.leases``),
 or how etcd is asked (``EtcdV2.renew``, ``EtcdV3.renew``).
 
-A lease is renewed three times per TTL; after a failure the keeper tries again at once and then every ``RETRY``
-seconds, for as long as it is held. It is lost only when etcd says that the key is gone.
+A lease is renewed three times per TTL; after a failure the keeper tries again at once and then every
+``RENEWAL_RETRY_S`` seconds, for as long as it is held. It is lost only when etcd says that the key is gone.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from rallypoint.model.errors import Unavailable, UnusableError
 
 logger = logging.getLogger(__name__)
 
-LONGEST_WAIT = 3600.0  # seconds; what a Condition can wait is limited, and a TTL need not be
-RETRY = 0.5  # seconds between two attempts to renew while etcd cannot be reached
+MAX_WAIT_S = 3600.0  # seconds; what a Condition can wait is limited, and a TTL need not be
+RENEWAL_RETRY_S = 0.5  # seconds between two attempts to renew while etcd cannot be reached
 
 
 class Lease(Protocol):
@@ -34,18 +34,18 @@ class Lease(Protocol):
     def __getitem__(self, index: int, /) -> object: ...
 
 
-class Renewing(Protocol):
-    """An etcd client."""
+class LeaseRenewer(Protocol):
+    """Something that can renew a lease on its store."""
 
     def renew(self, lease: Any, deadline: float, /) -> bool:
         """Keep the lease alive. False: it is gone. Raises Unavailable, UnusableError."""
 
 
 @dataclass
-class _Held:
+class _HeldLease:
     """A lease in hand. ``client``: the etcd that it lives on; ``due``: its next renewal, in monotonic seconds."""
 
-    client: Renewing
+    client: LeaseRenewer
     lease: Lease
     due: float
     lost: bool = False
@@ -62,14 +62,14 @@ class LeaseKeeper:
     def forget(self) -> None:
         """Start anew: in a forked child there is no keeper thread, and the leases are its parent's."""
         self._condition = threading.Condition()
-        self._held: dict[int, _Held] = {}
+        self._held: dict[int, _HeldLease] = {}
         self._thread: threading.Thread | None = None
 
-    def hold(self, client: Renewing, lease: Lease) -> int:
+    def hold(self, client: LeaseRenewer, lease: Lease) -> int:
         """Keep ``lease`` alive from now on; the key was written just now. Returns a ticket for ``release``."""
         with self._condition:
             ticket = next(self._numbers)
-            self._held[ticket] = _Held(client, lease, time.monotonic() + lease.ttl / 3)
+            self._held[ticket] = _HeldLease(client, lease, time.monotonic() + lease.ttl / 3)
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="rallypoint-leases", daemon=True)
                 self._thread.start()
@@ -83,17 +83,17 @@ class LeaseKeeper:
             self._condition.notify()
 
     def lost(self, ticket: int) -> bool:
-        """Etcd has said that the key is gone."""
+        """Return whether the store has said that this lease is gone."""
         held = self._held.get(ticket)
         return held is not None and held.lost
 
     def _run(self) -> None:
-        while (task := self._next()) is not None:
+        while (task := self._wait_for_due_lease()) is not None:
             ticket, held = task
             wait = self._renew(ticket, held)
             held.due = time.monotonic() + wait
 
-    def _next(self) -> tuple[int, _Held] | None:
+    def _wait_for_due_lease(self) -> tuple[int, _HeldLease] | None:
         """The next lease that is due; None when nothing is held any more."""
         with self._condition:
             while leases := self._held.copy():  # the finalizer of a run can release one at any time, in this thread
@@ -101,14 +101,14 @@ class LeaseKeeper:
                 wait = held.due - time.monotonic()
                 if wait <= 0:
                     return ticket, held
-                self._condition.wait(min(wait, LONGEST_WAIT))
+                self._condition.wait(min(wait, MAX_WAIT_S))
             self._thread = None
             return None
 
-    def _renew(self, ticket: int, held: _Held) -> float:
-        """One renewal; the seconds until the next.
+    def _renew(self, ticket: int, held: _HeldLease) -> float:
+        """Renew one lease, and return the seconds until its next renewal.
 
-        A loss is told after RETRY only: who gives up a lease has it revoked, and then releases it.
+        A loss is told after RENEWAL_RETRY_S only: who gives up a lease has it revoked, and then releases it.
         """
         lease = held.lease
         if held.lost:
@@ -119,16 +119,16 @@ class LeaseKeeper:
         except (Unavailable, UnusableError) as error:
             if not held.cut_off and ticket in self._held:
                 logger.warning("lease of %s not renewed, trying again: %s", lease[0], error)
-            wait = RETRY if held.cut_off else 0
+            wait = RENEWAL_RETRY_S if held.cut_off else 0
             held.cut_off = True
             return wait
         except Exception:
             logger.exception("lease of %s not renewed, trying again", lease[0])
-            return RETRY
+            return RENEWAL_RETRY_S
         held.cut_off = False
         if not alive:
             held.lost = True
-            return RETRY
+            return RENEWAL_RETRY_S
         return lease.ttl / 3
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 logger = logging.getLogger(__name__)
 
-LONGEST = 10**9
+MAX_DURATION_S = 10**9
 NO_ID = "none"  # torchrun's run id for a job that was given none
 ANY_PORT = (0,)
 
@@ -72,11 +72,11 @@ class Option(NamedTuple):
 
 
 def redacted(value: object) -> str:
-    """For messages: a mistyped separator makes the password that comes next a part of this value."""
+    """Shorten a value for a message. After a mistyped separator, it may contain the password."""
     return re.sub("(?is)(password).+", r"\1...", str(value))[:40]
 
 
-def _number(name: str, value: Any) -> float:
+def _parse_seconds(name: str, value: Any) -> float:
     try:
         if isinstance(value, bool):
             raise TypeError
@@ -88,24 +88,24 @@ def _number(name: str, value: Any) -> float:
     return int(number) if number.is_integer() else number
 
 
-def duration(name: str, value: Any) -> float:
-    """Seconds above 0, at most ``LONGEST``; as a number or as text."""
-    seconds = _number(name, value)
-    if not 0 < seconds <= LONGEST:
-        raise ValueError(f"{name}={seconds}: times must be positive, and at most {LONGEST} s")
+def parse_duration(name: str, value: Any) -> float:
+    """Parse a number of seconds above 0."""
+    seconds = _parse_seconds(name, value)
+    if not 0 < seconds <= MAX_DURATION_S:
+        raise ValueError(f"{name}={seconds}: times must be positive, and at most {MAX_DURATION_S} s")
     return seconds
 
 
-def duration_or_none(name: str, value: Any) -> float:
-    """Seconds from 0 on, at most ``LONGEST``."""
-    return 0 if _number(name, value) == 0 else duration(name, value)
+def parse_duration_or_zero(name: str, value: Any) -> float:
+    """Parse a number of seconds from 0 on."""
+    return 0 if _parse_seconds(name, value) == 0 else parse_duration(name, value)
 
 
-def time_to_live(name: str, value: Any) -> int:
-    """A TTL as etcd counts it."""
-    seconds = _number(name, value)
-    if not 1 <= seconds <= LONGEST or seconds != int(seconds):
-        raise ValueError(f"{name}={seconds}: etcd counts whole seconds, at least 1, and here at most {LONGEST}")
+def parse_ttl(name: str, value: Any) -> int:
+    """Parse a TTL, which etcd counts in whole seconds."""
+    seconds = _parse_seconds(name, value)
+    if not 1 <= seconds <= MAX_DURATION_S or seconds != int(seconds):
+        raise ValueError(f"{name}={seconds}: etcd counts whole seconds, at least 1, and here at most {MAX_DURATION_S}")
     return int(seconds)
 
 
@@ -115,33 +115,33 @@ def parse_text(name: str, value: Any) -> str:
     return value
 
 
-def _secret(name: str, value: Any) -> str:
+def _parse_password(name: str, value: Any) -> str:
     if not isinstance(value, str) or not value:
         raise ValueError(f"{name}: it must be a non-empty text")
     return value
 
 
-def _protocol(name: str, value: Any) -> str:
+def _parse_protocol(name: str, value: Any) -> str:
     protocol = str(value).lower()
     if protocol not in ("http", "https"):
         raise ValueError(f"{name}={redacted(value)!r}: the etcd protocol must be http or https")
     return protocol
 
 
-def _flag(name: str, value: object) -> bool:
+def _parse_flag(name: str, value: object) -> bool:
     text = str(value).lower()
     if text not in ("1", "true", "t", "yes", "y", "0", "false", "f", "no", "n"):
         raise ValueError(f"{name}={redacted(value)}: it must be true or false")
     return text[0] in "1ty"
 
 
-def _rank(name: str, value: object) -> int:
+def _parse_rank(name: str, value: object) -> int:
     if not re.fullmatch("[0-9]{1,9}", str(value)):
         raise ValueError(f"{name}={redacted(value)}: it must be a whole number from 0 on")
     return int(str(value))
 
 
-def _ports(name: str, value: object) -> tuple[int, ...]:
+def _parse_ports(name: str, value: object) -> tuple[int, ...]:
     if isinstance(value, tuple) and value and all(type(port) is int and 0 <= port <= 65535 for port in value):
         return value
     found = re.fullmatch("([0-9]{1,5})(?:-([0-9]{1,5}))?", str(value))
@@ -161,45 +161,55 @@ def _rows(backends: tuple[str, ...], *rows: tuple[str, Callable[[str, Any], Any]
 OPTION_TABLE = {
     **_rows(
         BACKENDS,
-        ("timeout join_timeout", duration, "s", "how long a node waits for a round or the store; torchrun sets 900"),
-        ("last_call_timeout", duration_or_none, "s", "how long to wait for more nodes once MIN have joined"),
-        ("node_rank rank", _rank, "number", "this node's `GROUP_RANK`; `--node-rank` sets it"),
-        ("ports", _ports, "PORT or FIRST-LAST", "where this node may listen, apart from the endpoint"),
+        (
+            "timeout join_timeout",
+            parse_duration,
+            "s",
+            "how long a node waits for a round or the store; torchrun sets 900",
+        ),
+        ("last_call_timeout", parse_duration_or_zero, "s", "how long to wait for more nodes once MIN have joined"),
+        ("node_rank rank", _parse_rank, "number", "this node's `GROUP_RANK`; `--node-rank` sets it"),
+        ("ports", _parse_ports, "PORT or FIRST-LAST", "where this node may listen, apart from the endpoint"),
         ("health_command", parse_text, "shell command", "must exit with 0 before this node joins a round"),
-        ("health_timeout", duration, "s", "how long the health command may take"),
+        ("health_timeout", parse_duration, "s", "how long the health command may take"),
     ),
     **_rows(
         ("c10d",),
-        ("is_host", _flag, "true, false", "whether this node hosts the store; detected if it is not given"),
+        ("is_host", _parse_flag, "true, false", "whether this node hosts the store; detected if it is not given"),
         ("store_type", parse_text, "tcp", "the kind of store; a file store is not supported"),
     ),
     **_rows(
         _WITH_HEARTBEATS,
-        ("read_timeout", duration, "s", "how long an operation on the store may take"),
-        ("close_timeout", duration, "s", "how long closing the run may take"),
-        ("keep_alive_interval", duration, "s", "the time between two heartbeats; 3 if it is not given"),
-        ("keep_alive_max_attempt", duration, "number", "missed heartbeats until a node is lost; 3 if it is not given"),
+        ("read_timeout", parse_duration, "s", "how long an operation on the store may take"),
+        ("close_timeout", parse_duration, "s", "how long closing the run may take"),
+        ("keep_alive_interval", parse_duration, "s", "the time between two heartbeats; 3 if it is not given"),
+        (
+            "keep_alive_max_attempt",
+            parse_duration,
+            "number",
+            "missed heartbeats until a node is lost; 3 if it is not given",
+        ),
     ),
     **_rows(
         _WITH_ETCD,
-        ("protocol", _protocol, "http, https", "how to reach etcd"),
+        ("protocol", _parse_protocol, "http, https", "how to reach etcd"),
         ("cacert ca_cert", parse_text, "file", "CA certificate to check the server with, instead of the system's"),
         ("cert ssl_cert", parse_text, "file", "client certificate"),
         ("key ssl_cert_key", parse_text, "file", "private key of the client certificate"),
         ("username", parse_text, "text", "etcd user"),
-        ("password", _secret, "text", "the user's password; torchrun logs it, as it does all options"),
+        ("password", _parse_password, "text", "the user's password; torchrun logs it, as it does all options"),
         ("password_file", parse_text, "file", "the password, kept out of logs and command lines"),
     ),
     **_rows(
         _WITH_LEASES,
         ("etcd_prefix", parse_text, "etcd directory", "the folder of all runs; slashes at its ends do not matter"),
-        ("keep_alive_ttl", time_to_live, "s", "how long it takes to notice a silent node"),
-        ("closed_ttl", time_to_live, "s", "how long the id of a closed run cannot be reused"),
-        ("setup_ttl", time_to_live, "s", "how long a node may take to open a round (v2 API)"),
-        ("joinable_ttl", time_to_live, "s", "how long a last call outlives the node that leads it (v2 API)"),
-        ("frozen_ttl", time_to_live, "s", "how long the next confirmation may take (v2 API)"),
+        ("keep_alive_ttl", parse_ttl, "s", "how long it takes to notice a silent node"),
+        ("closed_ttl", parse_ttl, "s", "how long the id of a closed run cannot be reused"),
+        ("setup_ttl", parse_ttl, "s", "how long a node may take to open a round (v2 API)"),
+        ("joinable_ttl", parse_ttl, "s", "how long a last call outlives the node that leads it (v2 API)"),
+        ("frozen_ttl", parse_ttl, "s", "how long the next confirmation may take (v2 API)"),
     ),
-    **_rows(("etcd-v2",), ("ttl", time_to_live, "s", "how long the state is kept after its last write")),
+    **_rows(("etcd-v2",), ("ttl", parse_ttl, "s", "how long the state is kept after its last write")),
 }
 UNUSED_OPTIONS = ("heartbeat", "heartbeat_timeout", "cas_backoff_max_seconds", "use_libuv")
 """Options of PyTorch's backends that none of ours needs."""
@@ -244,19 +254,19 @@ def parse_options(config: Mapping[str, Any], backend: str) -> Options:
     return Options(**values)
 
 
-def run_id_of(run_id: object) -> str:
-    """Raises ValueError for what cannot name a run."""
+def check_run_id(run_id: object) -> str:
+    """Return the run id. Raises ValueError if it cannot name a run."""
     if not isinstance(run_id, str) or not run_id.strip():
         raise ValueError(f"run_id is {run_id!r}: it must be a non-empty text that names the job")
     return run_id
 
 
-def own_run_id(run_id: str, max_workers: int) -> str:
-    """The run id; for a job that was given none, one that no other job has (R05).
+def resolve_run_id(run_id: str, max_workers: int) -> str:
+    """Return the run id, or a unique one for a job of one node that was given none.
 
     Raises ValueError if it has to be the same on several nodes, and for what cannot name a run.
     """
-    if run_id_of(run_id) != NO_ID:
+    if check_run_id(run_id) != NO_ID:
         return run_id
     if max_workers == 1:
         return f"{NO_ID}-{uuid.uuid4().hex}"

@@ -15,7 +15,7 @@ from typing import Any, Generic, Protocol, TypeAlias
 
 from rallypoint.impl.core import errors
 from rallypoint.impl.core.driver import ProtocolDriver, W
-from rallypoint.impl.core.options import ANY_PORT, duration, duration_or_none, run_id_of
+from rallypoint.impl.core.options import ANY_PORT, check_run_id, parse_duration, parse_duration_or_zero
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
@@ -37,7 +37,7 @@ LEAVE_TIMEOUT_S = 1.0  # seconds at most for giving up the lease; else it is lef
 
 @contextmanager
 def rendezvous_errors(where: str) -> Iterator[None]:
-    """Nothing leaves but torch's rendezvous errors (L-F)."""
+    """Translate the errors of the stores into PyTorch's rendezvous errors."""
     try:
         yield
     except (Unavailable, UnusableError) as error:
@@ -57,7 +57,7 @@ class JoinPolicy(Protocol):
 
 
 class Rendezvous(ABC, Generic[W]):
-    """Only ``standing`` and ``is_closed`` may be called from several threads at once. Timeouts are in seconds.
+    """Only ``membership_status`` and ``is_closed`` may be called from several threads at once. Timeouts are in seconds.
 
     Raises ValueError for invalid arguments. All requests raise RendezvousConnectionError and RendezvousStateError.
     """
@@ -66,17 +66,17 @@ class Rendezvous(ABC, Generic[W]):
     trace: Trace | None
     _endpoint: tuple[str, int]
     _driver: ProtocolDriver[Any, W]
-    _asking: ProtocolDriver[Any, W]
+    _side_driver: ProtocolDriver[Any, W]
     """Performs the requests that are not part of joining."""
 
     def __init__(self, run_id: str, timeout: float, last_call_timeout: float) -> None:
-        self._run_id = run_id_of(run_id)
-        self._timeout = duration("timeout", timeout)
-        self._last_call_timeout = duration_or_none("last_call_timeout", last_call_timeout)
-        self._answer = min(REQUEST_TIMEOUT_S, self._timeout)
+        self._run_id = check_run_id(run_id)
+        self._timeout = parse_duration("timeout", timeout)
+        self._last_call_timeout = parse_duration_or_zero("last_call_timeout", last_call_timeout)
+        self._request_timeout = min(REQUEST_TIMEOUT_S, self._timeout)
         self._deadline = 0.0
         self._waited_for = "waiting for the store"
-        self._is_spare = False
+        self._waits_as_standby = False
         self._has_own_timeout = False
         self.policy: JoinPolicy | None = None
 
@@ -114,12 +114,14 @@ class Rendezvous(ABC, Generic[W]):
         """Whether the store of the rendezvous lives in this process."""
         return False
 
-    def publish_by(self, local_addr: str | None, *, agent_store: bool = False, ports: Sequence[int] = ANY_PORT) -> None:
+    def prepare_worker_store(
+        self, local_addr: str | None, *, agent_store: bool = False, ports: Sequence[int] = ANY_PORT
+    ) -> None:
         """Say which address all nodes get if this one becomes rank 0. Without ``local_addr``, it is detected.
 
         With ``agent_store`` this process serves the workers' store there, until the next call or ``leave``.
         """
-        self._driver.publish_by(WorkerStore(self._endpoint, local_addr, serves=agent_store, ports=ports))
+        self._driver.prepare_worker_store(WorkerStore(self._endpoint, local_addr, serves=agent_store, ports=ports))
 
     def take_worker_store(self) -> WorkerStore:
         """Hand the workers' store over to the caller, who then has to close it."""
@@ -138,14 +140,14 @@ class Rendezvous(ABC, Generic[W]):
         return self.join_by_deadline()
 
     def bootstrap(self, version: str, rank: int, store: Any) -> RendezvousStoreInfo:
-        """The address of this version's rank 0."""
+        """Return the address of this round's rank 0."""
         host, _, port = self._worker.address.rpartition(":")
         return RendezvousStoreInfo(host, int(port))
 
     @property
     def is_member(self) -> bool:
-        """This process has met, and has neither left nor seen its version closed."""
-        self._driver.forked()
+        """Whether this node has joined a round, and has neither left it nor seen the run closed."""
+        self._driver.reset_after_fork()
         return self._worker.pc == self._driver.machine.MEMBER
 
     def set_closed(self, outcome: str = "") -> None:
@@ -157,12 +159,14 @@ class Rendezvous(ABC, Generic[W]):
 
         An ``outcome`` is a member's verdict on its job. If the job goes on without that member, nothing is closed.
         """
-        with self._errors():
-            ended = self._asking.run(self._closer(outcome), time.monotonic() + self._answer, 0, lambda _: None)
+        with self._translated_errors():
+            ended = self._side_driver.run(
+                self._closing_state(outcome), time.monotonic() + self._request_timeout, 0, lambda _: None
+            )
         if ended.pc == "overruled":
             logger.info("run %r: it goes on without this node, and stays open", self._run_id)
         elif ended.pc != "closed":
-            raise RendezvousConnectionError(f"run {self._run_id!r}: could not be closed in {self._answer:g} s")
+            raise RendezvousConnectionError(f"run {self._run_id!r}: could not be closed in {self._request_timeout:g} s")
         elif self.is_member:
             self.is_closed()  # The member notices it, and stops its heartbeat.
         return ended.pc == "closed"
@@ -195,81 +199,81 @@ class Rendezvous(ABC, Generic[W]):
 
     @abstractmethod
     def setup_kv_store(self, rdzv_version: str | int) -> Any:
-        """The store of one version; versions never share a key."""
+        """Return the store of one round. Rounds never share a key."""
 
     @abstractmethod
-    def standing(self) -> MembershipStatus:
-        """How many workers wait to be let in, and why this member should meet again."""
+    def membership_status(self) -> MembershipStatus:
+        """Return how many nodes wait to join, and why this member must join again, if it must."""
 
     @abstractmethod
     def is_closed(self) -> bool:
-        """The run is over."""
+        """Return whether the run is closed."""
 
     @abstractmethod
-    def waits_in_vain(self) -> bool:
-        """The other members of this process's version will not finish their work there."""
+    def should_abort_wait(self) -> bool:
+        """Return whether a wait for the other members is pointless, because their round is over."""
 
     @abstractmethod
     def leave(self) -> None:
-        """Give up membership at once, so that nobody waits for a TTL. May be repeated. A fork's parent stays."""
+        """Leave at once, so that nobody waits for a TTL. This may be repeated. In a fork, the parent stays."""
 
     @abstractmethod
-    def _attempt(self) -> W:
-        """The worker at the end of one meeting."""
+    def _attempt_join(self) -> W:
+        """Try once to join, and return the state in which the machine has ended."""
 
     @abstractmethod
-    def _closer(self, outcome: str) -> W:
-        """A worker that is about to close the run."""
+    def _closing_state(self, outcome: str) -> W:
+        """Return the state of a machine that is about to close the run."""
 
     @property
     def _worker(self) -> W:
         return self._driver.worker
 
-    def _errors(self) -> AbstractContextManager[None]:
+    def _translated_errors(self) -> AbstractContextManager[None]:
         return rendezvous_errors(f"run {self._run_id!r}")
 
     def join_by_deadline(self) -> tuple[str, int, int]:
         """Do the work of ``rendezvous_barrier``, within the time that its last call has left."""
-        self._driver.forked()
+        self._driver.reset_after_fork()
         try:
-            with self._errors():
-                ended = self._attempt()
+            with self._translated_errors():
+                ended = self._attempt_join()
         except BaseException:  # Ctrl-C, too: nobody is to wait for this worker
             self.leave()
             raise
         if ended.pc != self._driver.machine.MEMBER:
             self._driver.resign()
-            raise self._failure(ended)
+            raise self._join_error(ended)
         assert ended.rank is not None
         assert ended.world is not None
         logger.info("run %r: rank %d of %d in version %s", self._run_id, ended.rank, ended.world, ended.version)
         return str(ended.version), ended.rank, ended.world
 
-    def _enter(self, name: str) -> W:
+    def _run_machine(self, name: str) -> W:
         start = self._driver.machine.reenter(self._driver.rules, self._worker, name)
         self._driver.is_everyone_here = None if self.policy is None else self.policy.is_everyone_here
-        return self._driver.run(start, self._deadline, self._last_call_timeout, self._note)
+        return self._driver.run(start, self._deadline, self._last_call_timeout, self._on_step)
 
-    def _note(self, worker: W) -> None:
+    def _on_step(self, worker: W) -> None:
         if worker.pc not in (*self._driver.machine.ENDED, "withdraw", "leave"):
             self._waited_for = self._driver.reason(worker)
-            was_standby, self._is_spare = self._is_spare, self._is_standby(worker)
-            if was_standby and not self._is_spare and self.policy is not None:
+            was_standby, self._waits_as_standby = self._waits_as_standby, self._is_standby(worker)
+            if was_standby and not self._waits_as_standby and self.policy is not None:
                 self.policy.wait_for_turn(is_standby=True)
 
-    def _failure(self, ended: W) -> RendezvousError:
+    def _join_error(self, ended: W) -> RendezvousError:
         if ended.pc == "closed":
-            return errors.closed(self._run_id, ended.outcome)
+            return errors.closed_run_error(self._run_id, ended.outcome)
         if ended.pc == "timed_out":
-            return self._timed_out(f"run {self._run_id!r}: not met within {self._timeout:g} s")
+            return self._timeout_error(f"run {self._run_id!r}: not met within {self._timeout:g} s")
         return RendezvousStateError(f"run {self._run_id!r}: {self._driver.reason(ended)}")
 
-    def _timed_out(self, message: str) -> RendezvousError:
+    def _timeout_error(self, message: str) -> RendezvousError:
         return RendezvousTimeoutError(f"{message}; last seen {self._waited_for}")
 
-    def _give_up(self, lease: str, request: object) -> None:
+    def _revoke_lease(self, lease: str, request: object) -> None:
         try:
-            self._asking.once(request, time.monotonic() + LEAVE_TIMEOUT_S)
+            self._side_driver.request(request, time.monotonic() + LEAVE_TIMEOUT_S)
         except (Unavailable, UnusableError) as error:
             logger.warning("run %r: %s is left to its TTL: %s", self._run_id, lease, error)
 

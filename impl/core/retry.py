@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from rallypoint.model.errors import Unavailable
 
-PAUSE = 0.2  # seconds between two attempts of a worker while its store cannot be reached
-PAUSES = (0.02, 0.05, 0.1, 0.2, 0.5)  # and of an operation on keys; the last one from then on
+RETRY_PAUSE_S = 0.2  # seconds between two attempts of a worker while its store cannot be reached
+BACKOFF_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5)  # and of an operation on keys; the last one from then on
 
 _T = TypeVar("_T")
 
@@ -18,16 +18,17 @@ class OutOfTimeError(Exception):
     """The deadline came before a definite reply; the text says what the last attempt met."""
 
 
-def rest(seconds: float, deadline: float) -> None:
+def sleep_within(seconds: float, deadline: float) -> None:
+    """Sleep for so many seconds, but not beyond the deadline."""
     time.sleep(max(0.0, min(seconds, deadline - time.monotonic())))
 
 
-def answered(ask: Callable[[], _T], deadline: float) -> _T:
-    """What etcd answers, asked again until the deadline while it is away. Raises Unavailable, saying why."""
+def retry_while_unavailable(ask: Callable[[], _T], deadline: float) -> _T:
+    """Repeat a request until the store answers. Raises the last Unavailable at the deadline."""
     while True:
         try:
             return ask()
         except Unavailable:
-            rest(PAUSE, deadline)
+            sleep_within(RETRY_PAUSE_S, deadline)
             if time.monotonic() >= deadline:
                 raise

@@ -1,7 +1,7 @@
-"""What one worker asks its store and is told, one JSON line each, if RALLYPOINT_TRACE names a directory.
+"""Records a node's requests and replies as JSON lines, if RALLYPOINT_TRACE names a directory.
 
 May live here: the lines and their file. Must not live here: judgement; ``rallypoint trace`` judges. The format is
-``spec/TRACE_FORMAT.md``. Off, there is nothing on the way of a request: ``started`` is asked once per rendezvous
+``spec/TRACE_FORMAT.md``. Off, there is nothing on the way of a request: ``open_trace`` is asked once per rendezvous
 object, and gives the classes that record only if they are wanted.
 """
 
@@ -25,13 +25,13 @@ from rallypoint.model.errors import UnusableError
 
 logger = logging.getLogger(__name__)
 
-VARIABLE = "RALLYPOINT_TRACE"
+TRACE_VARIABLE = "RALLYPOINT_TRACE"
 MEET = "meet"  # the worker's machine
 ASK = "ask"  # a question or a farewell outside the machine
 LEASE = "lease"  # the keeper
 
 
-class Format(NamedTuple):
+class TraceFormat(NamedTuple):
     """A protocol's traces: their number, the module with the worker's machine, and the requests that only ask."""
 
     number: int
@@ -39,33 +39,35 @@ class Format(NamedTuple):
     questions: tuple[type, ...] = ()
 
 
-def started(rules: Any, form: Format, root: str = "") -> Trace | None:
-    """A new file in the directory that RALLYPOINT_TRACE names; None if it names none. ValueError if that fails.
+def open_trace(rules: Any, form: TraceFormat, root: str = "") -> Trace | None:
+    """Open a new trace file, or return None if tracing is off. Raises ValueError if that fails.
 
     ``root``: the name of the run, if its rules have none.
     """
-    directory = os.environ.get(VARIABLE, "")
+    directory = os.environ.get(TRACE_VARIABLE, "")
     if not directory:
         return None
     try:
         return Trace(directory, rules, form, root)
     except OSError as error:
-        reason = UnusableError(f"no trace can be written ({error.strerror})", directory, f"name another in {VARIABLE}")
+        reason = UnusableError(
+            f"no trace can be written ({error.strerror})", directory, f"name another in {TRACE_VARIABLE}"
+        )
         raise ValueError(str(reason)) from error
 
 
-def encoded(value: Any) -> dict[str, Any] | None:
-    """A request or reply as a JSON object: its fields, and its kind under "is"; so for what is in its fields."""
+def encode_message(value: Any) -> dict[str, Any] | None:
+    """Return a request or reply as a JSON object, with its kind under "is"."""
     if value is None:
         return None
     names = value._fields if hasattr(value, "_fields") else [field.name for field in fields(value)]
-    return {"is": type(value).__name__, **{name: _plain(getattr(value, name)) for name in names}}
+    return {"is": type(value).__name__, **{name: _to_json(getattr(value, name)) for name in names}}
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     if isinstance(value, tuple) and not hasattr(value, "_fields"):
-        return [_plain(item) for item in value]
-    return value if value is None or isinstance(value, str | int | float) else encoded(value)
+        return [_to_json(item) for item in value]
+    return value if value is None or isinstance(value, str | int | float) else encode_message(value)
 
 
 class Trace:
@@ -75,7 +77,7 @@ class Trace:
     warning: nobody's training stops for it. Raises OSError if there cannot be a file.
     """
 
-    def __init__(self, directory: str, rules: Any, form: Format, root: str = "") -> None:
+    def __init__(self, directory: str, rules: Any, form: TraceFormat, root: str = "") -> None:
         self._directory = directory
         self._rules = {"root": root, **asdict(rules)}
         self._form = form
@@ -112,7 +114,7 @@ class Trace:
         return number
 
     def line(self, event: str, **fields: Any) -> int:
-        """Append one line; its number."""
+        """Append one line and return its number."""
         with self._lock:
             try:
                 if self._pid != os.getpid():
@@ -124,54 +126,54 @@ class Trace:
                 return 0
 
     def kind(self) -> str:
-        """On whose behalf the calling thread asks."""
+        """Return on whose behalf the calling thread makes requests."""
         if getattr(self._meets, "renews", False):
             return LEASE
         return MEET if getattr(self._meets, "worker", None) is not None else ASK
 
-    def attempt(self, worker: Any) -> None:
-        """The machine starts."""
+    def record_attempt(self, worker: Any) -> None:
+        """Record that the machine starts."""
         self._meets.worker = worker
         self.line("attempt", worker=asdict(worker))
 
-    def moved(self, worker: Any) -> None:
-        """The machine has taken a step: by its reply, or because time has passed."""
+    def record_step(self, worker: Any) -> None:
+        """Record a step of the machine, which a reply or a timeout has caused."""
         before = self._meets.worker
         self._meets.worker = worker
         self.line("step", by=worker.id, before=before.pc, after=worker.pc, version=worker.version, rank=worker.rank)
 
-    def ended(self) -> None:
-        """The machine has ended, or was left by an exception."""
+    def record_end(self) -> None:
+        """Record that the machine has ended, or was left by an exception."""
         worker: Any = self._meets.worker
         self._meets.worker = None
         if worker.pc not in self._form.machine.ENDED:
             self.line("left", by=worker.id, at=worker.pc)
 
-    def asked(self, request: Any) -> int:
-        """A request goes out; the number of its line."""
+    def record_request(self, request: Any) -> int:
+        """Record a request and return the number of its line."""
         kind = self.kind()
         worker = getattr(self._meets, "worker", None)
         by, action = ("", "")
         if kind == MEET and worker is not None and worker.pc in self._form.machine.TABLE:
             by, action = worker.id, self._form.machine.TABLE[worker.pc].action
-        return self.line("request", kind=kind, by=by, action=action, request=encoded(request))
+        return self.line("request", kind=kind, by=by, action=action, request=encode_message(request))
 
-    def answered(self, number: int, reply: Any, index: int, reason: str = "") -> None:
-        """The reply to the request of that line; None and the reason: none came."""
-        self.line("reply", to=number, reply=encoded(reply), index=index, reason=reason)
+    def record_reply(self, number: int, reply: Any, index: int, reason: str = "") -> None:
+        """Record the reply to the request of that line, or the reason why none came."""
+        self.line("reply", to=number, reply=encode_message(reply), index=index, reason=reason)
 
-    def heard(self, request: Any, reply: Any, index: int) -> None:
-        """The reply to a question, which changes nothing: both lines, if it is not what was heard the last time."""
+    def record_poll(self, request: Any, reply: Any, index: int) -> None:
+        """Record a read and its reply, unless the reply is the same as last time."""
         if reply is not None and self._heard.get(request) != reply:
             self._heard[request] = reply
-            self.answered(self.asked(request), reply, index)
+            self.record_reply(self.record_request(request), reply, index)
 
-    def met(self, version: str, rank: int, world: int, address: str) -> None:
-        """next_rendezvous returns."""
+    def record_joined(self, version: str, rank: int, world: int, address: str) -> None:
+        """Record that ``next_rendezvous`` returns."""
         self.line("met", version=int(version), rank=rank, world=world, address=address)
 
-    def records(self, *drivers: Any) -> None:
-        """From now on these drivers (``course.Course``) and their clients write down what they do."""
+    def attach(self, *drivers: Any) -> None:
+        """Make these drivers and their clients record what they do."""
         for client in {driver.client for driver in drivers}:
             client.perform = functools.partial(self._perform, client, client.perform)
             client.renew = functools.partial(self._renew, client.renew)
@@ -181,15 +183,15 @@ class Trace:
     def _perform(self, client: Any, perform: Callable[..., Any], request: Any, deadline: float) -> Any:
         if isinstance(request, self._form.questions) and self.kind() == ASK:
             heard = perform(request, deadline)
-            self.heard(request, heard, client.last_index)
+            self.record_poll(request, heard, client.last_index)
             return heard
-        number = self.asked(request)
+        number = self.record_request(request)
         try:
             reply = perform(request, deadline)
         except BaseException as error:  # Ctrl-C, too
-            self.answered(number, None, 0, str(error) or type(error).__name__)
+            self.record_reply(number, None, 0, str(error) or type(error).__name__)
             raise
-        self.answered(number, reply, 0 if reply is None else client.last_index)
+        self.record_reply(number, reply, 0 if reply is None else client.last_index)
         return reply
 
     def _renew(self, renew: Callable[[Any, float], bool], lease: Any, deadline: float) -> bool:
@@ -201,10 +203,10 @@ class Trace:
 
     def _run(self, run: Callable[..., Any], worker: Any, deadline: float, last_call: float, on_step: Any) -> Any:
         def note(after: Any) -> None:
-            self.moved(after)
+            self.record_step(after)
             on_step(after)
 
-        self.attempt(worker)
+        self.record_attempt(worker)
         with contextlib.ExitStack() as ending:
-            ending.callback(self.ended)
+            ending.callback(self.record_end)
             return run(worker, deadline, last_call, note)

@@ -20,7 +20,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple, Protocol
 
 from rallypoint.impl.dynamic import wire
-from rallypoint.impl.dynamic.trace import LIFE
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic import store as requests
 from rallypoint.model.dynamic.document import NOTHING, Document, inside, is_plain, members
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
@@ -31,11 +31,11 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
-LONGEST = 1.0  # seconds between two looks
-SLOT = 0.004  # seconds that one node takes to read the state and write it
-CROWD = 24  # nodes up to which the times of heartbeats are as given
+MAX_POLL_INTERVAL_S = 1.0  # seconds between two looks
+WRITE_SLOT_S = 0.004  # seconds that one node takes to read the state and write it
+HEARTBEAT_SCALING_NODES = 24  # nodes up to which the times of heartbeats are as given
 MAX_REMEMBERED_KEYS = 64
-ALERT = 3  # pauses after a change in which a node listens for the bell, which costs requests
+WAKE_UP_WAITS = 3  # pauses after a change in which a node listens for the bell, which costs requests
 
 
 class Backend(Protocol):
@@ -61,7 +61,7 @@ class StoreLocation(NamedTuple):
     stop_hosting: Callable[[], None] = lambda: None
 
 
-class Beat(NamedTuple):
+class Heartbeat(NamedTuple):
     """A node's last heartbeat: as written, when it was new here in monotonic seconds, and whether one came before."""
 
     written: datetime
@@ -70,7 +70,7 @@ class Beat(NamedTuple):
 
 
 def round_key(run_id: str, number: int) -> str:
-    """What all keys of this round begin with, as PyTorch names them."""
+    """Return the prefix of a round's keys, as PyTorch names them."""
     return f"torch.rendezvous.{run_id}.{number}"
 
 
@@ -80,7 +80,7 @@ def job_key(run_id: str) -> str:
 
 
 class StateClient:
-    """One node's access to its run. Safe for several threads.
+    """Reads and writes the shared state of a run for one node. It is thread-safe.
 
     ``ttl``: seconds after which a node is lost whose heartbeat does not change; ``plain_ttl``: one that runs PyTorch's
     handler. ``last_call`` in seconds. ``looked``: when the state was last known, in monotonic seconds.
@@ -95,13 +95,13 @@ class StateClient:
         self.node = node
         self._ttl = ttl
         self._plain_ttl = plain_ttl
-        self._period = min(LONGEST, ttl / 6)
+        self._period = min(MAX_POLL_INTERVAL_S, ttl / 6)
         self._last_call = last_call
         self._lock = threading.RLock()
         self._text: bytes | None = None
         self._state, self._document = _RendezvousState(), NOTHING
         self._token: Any = None
-        self._beats: dict[str, Beat] = {}
+        self._beats: dict[str, Heartbeat] = {}
         self._written: deque[tuple[int, str]] = deque(maxlen=MAX_REMEMBERED_KEYS)
         self._refusals = 0
         self._unanswered: tuple[dict[str, str], int] | None = None
@@ -110,24 +110,25 @@ class StateClient:
 
     @property
     def last_index(self) -> int:
-        """Of the view that the calling thread was given last; 0: there was no state."""
+        """The index of the view that the calling thread got last, or 0 if there was no state."""
         return wire.index_of(getattr(self._shown, "state", self._state))
 
     def perform(self, request: Request, deadline: float) -> Reply | None:
-        """The reply; None if nothing came before the deadline. Raises Unavailable, RendezvousStateError."""
-        with _reached():
+        """Return the reply, or None if none came in time. Raises Unavailable and RendezvousStateError."""
+        with _unavailable_on_error():
             if isinstance(request, requests.Await):
-                return self._await(request.seen, deadline)
+                return self._wait_for_change(request.seen, deadline)
             if isinstance(request, requests.Swap):
                 return self._swap(request, deadline)
             key = round_key(self._run_id, request.round)
             address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
-            ours = f"{key}/rallypoint/{self.last_index // LIFE}"  # a late write for a state that is lost reaches nobody
+            # a late write for a state that is lost reaches nobody
+            ours = f"{key}/rallypoint/{self.last_index // INDEXES_PER_STATE}"
             if isinstance(request, requests.Confirm):
-                return self._set(request.round, {f"{ours}/confirmed/{request.rank}": "1"})
+                return self._set_round_keys(request.round, {f"{ours}/confirmed/{request.rank}": "1"})
             if isinstance(request, requests.Publish):
                 plain = dict(zip(address, request.address.rsplit(":", 1), strict=True))
-                return self._set(request.round, {**plain, f"{ours}/address": request.address})
+                return self._set_round_keys(request.round, {**plain, f"{ours}/address": request.address})
             if isinstance(request, requests.Gather):
                 awaited, told = [f"{ours}/confirmed/{rank}" for rank in request.ranks], []
             elif request.seen is None or any(map(is_plain, members(request.seen.document)[:1])):
@@ -135,41 +136,41 @@ class StateClient:
             else:
                 awaited = told = [f"{ours}/address"]
             while time.monotonic() < deadline:
-                there = not awaited or self._come(awaited, deadline)
-                found = Found(b":".join(self._store.multi_get(told)).decode() if there else None, self.look())
+                there = not awaited or self._wait_for_keys(awaited, deadline)
+                found = Found(b":".join(self._store.multi_get(told)).decode() if there else None, self.read_view())
                 if there or found.view != request.seen:
                     return found
         return None
 
-    def look(self, *, anew: bool = False) -> View:
-        """The view now. Sends a heartbeat if one is due. How a run has ended stays known when its store is gone.
+    def read_view(self, *, anew: bool = False) -> View:
+        """Read the state, and send a heartbeat if one is due. A closed run stays known when its store is gone.
 
         A failed job is final, and is read again only ``anew``.
         """
         with self._lock:
             try:
-                with _reached():
-                    if (anew or self._document.outcome != FAILED) and not self._beat():
-                        self._take(self._backend.get_state())
+                with _unavailable_on_error():
+                    if (anew or self._document.outcome != FAILED) and not self._send_heartbeat_if_due():
+                        self._remember_state(self._backend.get_state())
             except Unavailable:
                 if not self._document.closed:
                     raise
             return self._view()
 
-    def recent(self) -> View:
-        """A view that is a second old at most."""
+    def recent_view(self) -> View:
+        """Return a view that is at most a second old."""
         with self._lock:
-            return self.look() if time.monotonic() - self.looked >= self._period else self._view()
+            return self.read_view() if time.monotonic() - self.looked >= self._period else self._view()
 
     def renew(self, _: Any, deadline: float) -> bool:
-        """A heartbeat, if one is due. False: the state names this node no more."""
-        self.recent()
+        """Send a heartbeat if one is due, and return whether the state still names this node."""
+        self.recent_view()
         return self.node in self._beats
 
     def expire(self, node: str) -> None:
         """Count this node as lost, unless it sends another heartbeat."""
         with self._lock:
-            self.look()
+            self.read_view()
             if node in self._beats:
                 self._beats[node] = self._beats[node]._replace(new=-math.inf)
 
@@ -183,12 +184,12 @@ class StateClient:
                 else:
                     self._written.append((number, key))
 
-    def _set(self, number: int, values: dict[str, str]) -> Done:
+    def _set_round_keys(self, number: int, values: dict[str, str]) -> Done:
         """A write is not repeated into a store that has come back empty: it counts as lost with the old one."""
-        life = now = self.last_index // LIFE
+        life = now = self.last_index // INDEXES_PER_STATE
         if self._unanswered == (values, life):
             found = self._backend.get_state()
-            now = wire.index_of(wire.read(found[0] if found else None)) // LIFE
+            now = wire.index_of(wire.load_state(found[0] if found else None)) // INDEXES_PER_STATE
         self._unanswered = values, life
         if now == life:
             self._store.multi_set(list(values), list(values.values()))
@@ -202,53 +203,52 @@ class StateClient:
         silent = [name for name, beat in self._beats.items() if beat.new < since]
         return View(self._document, tuple(sorted(filter(self._is_lost, silent))))
 
-    def _await(self, seen: View | None, deadline: float) -> View | None:
-        view, pauses = self.look() if seen is None else self.recent(), 0
-        while view == seen or (seen is None and any(map(self._is_doubtful, self._beats))):
+    def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
+        view, pauses = self.read_view() if seen is None else self.recent_view(), 0
+        while view == seen or (seen is None and any(map(self._may_be_dead, self._beats))):
             if time.monotonic() >= deadline:
                 return None
-            if (pauses := pauses + 1) <= ALERT or view.document.complete:
-                self._come([self._bell(view.document)], deadline)
+            if (pauses := pauses + 1) <= WAKE_UP_WAITS or view.document.complete:
+                self._wait_for_keys([self._wake_up_key(view.document)], deadline)
             else:
-                time.sleep(self._pause(deadline))
-            view = self.look()
+                time.sleep(self._time_to_next_poll(deadline))
+            view = self.read_view()
         return view
 
-    def _bell(self, document: Document) -> str:
-        """The one that is to ring next."""
+    def _wake_up_key(self, document: Document) -> str:
+        """Return the key that is set when this round completes, or when it ends."""
         return f"{round_key(self._run_id, document.round)}/rallypoint/{'over' if document.complete else 'complete'}"
 
-    def _come(self, keys: list[str], deadline: float) -> bool:
-        """These keys are there before it is time for the next look."""
+    def _wait_for_keys(self, keys: list[str], deadline: float) -> bool:
+        """Wait for these keys until the next poll is due, and return whether they are there."""
         with suppress(DistStoreError):
-            self._store.wait(keys, timedelta(seconds=self._pause(deadline)))
+            self._store.wait(keys, timedelta(seconds=self._time_to_next_poll(deadline)))
             return True
         return False
 
-    def _pause(self, deadline: float) -> float:
+    def _time_to_next_poll(self, deadline: float) -> float:
         return max(0.0, min(self._period, deadline - time.monotonic()))
 
-    def _crowding(self) -> float:
-        """All heartbeats go into one value: of many nodes they come less often, and take longer to get through."""
-        return max(1.0, len(self._beats) / CROWD)
+    def _heartbeat_scale(self) -> float:
+        """Return by how much heartbeats slow down. They all go into one value, so many nodes need longer."""
+        return max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)
 
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_plain(name) else self._ttl
-        return name != self.node and time.monotonic() - self._beats[name].new > limit * self._crowding()
+        return name != self.node and time.monotonic() - self._beats[name].new > limit * self._heartbeat_scale()
 
-    def _is_doubtful(self, name: str) -> bool:
-        """Its heartbeat is old by our clock, and there was none since: it is dead, or the clocks are apart. Who comes
-        waits until that is known."""
+    def _may_be_dead(self, name: str) -> bool:
+        """Is its heartbeat old by our clock, with none since? Then it is dead, or the clocks are apart."""
         beat = self._beats[name]
         old = (datetime.now(timezone.utc) - beat.written).total_seconds() > self._ttl
         return old and not beat.alive and name != self.node and not self._is_lost(name)
 
     def _swap(self, request: requests.Swap, deadline: float) -> View | None:
-        """Compares what the state says: its heartbeats change all the time."""
+        """Write the document if the state still says what was seen. Heartbeats are left out of the comparison."""
         with self._lock:
             while self._document == request.seen:
                 if self._write(wire.state_of(request.document, self._state, self.node, self._last_call)):
-                    if self._bell(request.document) != (bell := self._bell(request.seen)):
+                    if self._wake_up_key(request.document) != (bell := self._wake_up_key(request.seen)):
                         self._store.set(bell, "1")
                         self._written.append((request.seen.round, bell))
                     break
@@ -256,12 +256,12 @@ class StateClient:
                     return None
             return self._view()
 
-    def _beat(self) -> bool:
-        """A heartbeat was due; so the state is known now."""
+    def _send_heartbeat_if_due(self) -> bool:
+        """Return whether a heartbeat was due. If so, the state has just been read."""
         mine, began = self._beats.get(self.node), time.monotonic()
-        if mine is None or began - mine.new < self._ttl / 3 * min(2, self._crowding()):
+        if mine is None or began - mine.new < self._ttl / 3 * min(2, self._heartbeat_scale()):
             return False
-        while self.node in self._beats and not self._write(wire.beaten(self._state, self.node)):
+        while self.node in self._beats and not self._write(wire.with_heartbeat(self._state, self.node)):
             if time.monotonic() - began > self._period:
                 break
         return True
@@ -272,38 +272,40 @@ class StateClient:
         Of all who write at once, one succeeds. The others spread out, further with each refusal, and read again.
         """
         began = time.monotonic()
-        found = self._backend.set_state(wire.written(state), self._token)
+        found = self._backend.set_state(wire.dump_state(state), self._token)
         if found is not None and found[2]:
             self._refusals = 0
-            self._take(found[:2], state)
+            self._remember_state(found[:2], state)
             return True
         if found is not None and began - self.looked >= self._period:  # no race: what it knew was old
-            self._take(found[:2])
+            self._remember_state(found[:2])
             return False
         self._refusals += 1
         crowd = max(*wire.bounds_of(state) or (1,), len(self._beats))
         if not self._document.complete and self.node not in inside(self._document):
             crowd = max(1, crowd - len(self._document.participants))  # those who are in race no more
-        time.sleep(random.uniform(0, min(self._period, SLOT * crowd * self._refusals)))
-        self._take(self._backend.get_state())
+        time.sleep(random.uniform(0, min(self._period, WRITE_SLOT_S * crowd * self._refusals)))
+        self._remember_state(self._backend.get_state())
         return False
 
-    def _take(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
-        """``state``: what the text says, if that is known."""
+    def _remember_state(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
+        """Take over what the store has returned. ``state`` is its parsed form, if that is known."""
         (text, token), now = found or (None, None), time.monotonic()
         known = self._beats if now - self.looked < self._ttl / 2 else {}  # while nobody looked, nobody was lost
         if text != self._text or not known:
-            self._state = state or wire.read(text)
+            self._state = state or wire.load_state(text)
             self._document, beats = wire.document_of(self._state), {}
             for node, written in self._state.last_heartbeats.items():
                 before = known.get(name := wire.name_of(node))
-                beats[name] = before if before and before.written == written else Beat(written, now, before is not None)
+                beats[name] = (
+                    before if before and before.written == written else Heartbeat(written, now, before is not None)
+                )
             self._beats = beats
         self._text, self._token, self.looked = text, token, now
 
 
 @contextmanager
-def _reached() -> Iterator[None]:
+def _unavailable_on_error() -> Iterator[None]:
     try:
         yield
     except DistError as error:

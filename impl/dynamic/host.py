@@ -8,8 +8,8 @@ from base64 import b64decode, b64encode
 from datetime import timedelta
 
 from rallypoint.impl.core.addresses import is_this_host
-from rallypoint.impl.core.retry import PAUSE
-from rallypoint.impl.dynamic.wire import read
+from rallypoint.impl.core.retry import RETRY_PAUSE_S
+from rallypoint.impl.dynamic.wire import load_state
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
 from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
@@ -18,7 +18,7 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError
 NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
 
 
-class Host:
+class TcpStoreBackend:
     """The state of a run in the TCPStore at an endpoint. With ``is_host`` this process serves it if nobody else does.
 
     The state, and so the heartbeats, have a connection of their own: ``rounds`` is for who waits for keys.
@@ -60,8 +60,8 @@ class Host:
         except ValueError as error:
             raise RendezvousStateError(f"the key {self._key} holds no state: name another --rdzv-id") from error
 
-    def greet(self) -> None:
-        """If something listens there, it is a store. Raises Unavailable."""
+    def check_endpoint(self) -> None:
+        """Raises Unavailable if something listens at the endpoint that is not a TCPStore."""
         try:
             self._state.num_keys()
             self.rounds.num_keys()
@@ -70,12 +70,12 @@ class Host:
         except DistNetworkError:
             pass  # the host may come later
 
-    def outwait(self, seconds: float) -> None:
-        """A job that has ended is the one before, whose host is about to end, too: give it the time."""
+    def wait_for_previous_job(self, seconds: float) -> None:
+        """Wait while the store holds a closed run. That is the previous job, whose host is about to exit."""
         deadline = time.monotonic() + seconds
         with contextlib.suppress(DistNetworkError):
-            while time.monotonic() < deadline and (found := self.get_state()) and read(found[0]).closed:
-                time.sleep(PAUSE)
+            while time.monotonic() < deadline and (found := self.get_state()) and load_state(found[0]).closed:
+                time.sleep(RETRY_PAUSE_S)
 
     def _serve(self) -> None:
         if self._server is None and self.may_host() and (server := serve(self._state.port)) is not None:

@@ -9,11 +9,11 @@ from datetime import timedelta
 from typing import Any
 
 from rallypoint.impl.core.errors import AbortCheck
-from rallypoint.impl.core.retry import PAUSE, rest
+from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
 from torch.distributed import DistError, DistNetworkError, DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-LOOK = 0.5
+ABORT_CHECK_INTERVAL_S = 0.5
 
 
 class RoundStore(PrefixStore):
@@ -22,7 +22,7 @@ class RoundStore(PrefixStore):
     ``rank`` and ``world`` are accepted for callers of earlier releases, and not used.
     """
 
-    in_vain = AbortCheck()
+    should_abort = AbortCheck()
 
     def __init__(self, prefix: str, store: Store, rank: int = 0, world: int = 1) -> None:
         super().__init__(prefix, store)
@@ -62,7 +62,7 @@ class RoundStore(PrefixStore):
     def clone(self) -> RoundStore:
         """Return a store on the same keys that another thread can wait on."""
         clone = RoundStore(self.prefix, self._store.clone())
-        clone.in_vain = self.in_vain
+        clone.should_abort = self.should_abort
         return clone
 
     def wait(self, keys: Iterable[str], timeout: timedelta | None = None) -> None:
@@ -72,14 +72,14 @@ class RoundStore(PrefixStore):
         while True:
             left = max(0.0, deadline - time.monotonic())
             try:
-                self._store.wait(names, timedelta(seconds=min(LOOK, left)))
+                self._store.wait(names, timedelta(seconds=min(ABORT_CHECK_INTERVAL_S, left)))
                 return
             except DistError as error:
-                if left <= LOOK:
+                if left <= ABORT_CHECK_INTERVAL_S:
                     raise
                 if isinstance(error, DistNetworkError):
-                    rest(PAUSE, deadline)
-            if self.in_vain() and not self._store.check(names):
+                    sleep_within(RETRY_PAUSE_S, deadline)
+            if self.should_abort() and not self._store.check(names):
                 raise DistStoreError(f"the round ended while this node waited for {', '.join(names[:3])}")
 
     def delete_written_keys(self) -> None:

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
-from rallypoint.impl.core.retry import PAUSE
-from rallypoint.impl.dynamic.client import LONGEST, StateClient, StoreLocation, job_key, round_key
+from rallypoint.impl.core.retry import RETRY_PAUSE_S
+from rallypoint.impl.dynamic.client import MAX_POLL_INTERVAL_S, StateClient, StoreLocation, job_key, round_key
 from rallypoint.impl.dynamic.kv import RoundStore
 from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
-from rallypoint.impl.dynamic.wire import OURS, name_of, node_of
+from rallypoint.impl.dynamic.wire import FIRST_RALLYPOINT_ID, name_of, node_of
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
@@ -35,15 +35,17 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 
 logger = logging.getLogger(__name__)
 
-SPARE = (
+STANDBY_WARNING = (
     "run %r has all its nodes: this one is a spare, until one of them is lost. "
     "If it belongs to another job, give that an --rdzv-id of its own"
 )
-LINGER = 5 * LONGEST  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
+STORE_LINGER_S = (
+    5 * MAX_POLL_INTERVAL_S
+)  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
 
 
 class Driver(ProtocolDriver[Rules, Worker]):
-    """The course of a node, and what it owes the others as a member.
+    """Drives a node of this protocol, including the duties that it has as a member.
 
     While it meets, it sends its heartbeats by itself. Then the process's keeper does, while the agent asks nothing.
     """
@@ -54,20 +56,20 @@ class Driver(ProtocolDriver[Rules, Worker]):
         super().__init__(register, rules, machine, machine.fresh(register.node))
 
     def renew(self, lease: machine.Lease, deadline: float) -> bool:
-        """For the keeper: see ``leases.Renewing``."""
-        self.tended()
+        """Evict expired nodes and send a heartbeat, for the ``LeaseKeeper``."""
+        self.evict_expired_nodes()
         return super().renew(lease, deadline)
 
-    def tended(self) -> View:
-        """The shared state, not older than a second, after this member has done what it owes the others."""
-        view = self.client.recent()
+    def evict_expired_nodes(self) -> View:
+        """Remove lost nodes from the state, and return a view that is at most a second old."""
+        view = self.client.recent_view()
         if (tends := machine.upkeep(self.rules, self.worker, view)) is not None:
             self.client.perform(tends, time.monotonic())
-            view = self.client.recent()
+            view = self.client.recent_view()
         return view
 
     def withdraw(self) -> None:
-        """The state is to name this node no more, so that nobody waits until it counts as lost."""
+        """Remove this node from the state, so that nobody waits for its heartbeat to expire."""
         self.resign()
         if node_of(self.client.node).pid != os.getpid():  # a fork's parent stays
             return
@@ -78,21 +80,21 @@ class Driver(ProtocolDriver[Rules, Worker]):
                 reply = self.client.perform(machine.want(self.rules, worker), deadline)
                 worker = worker if reply is None else machine.step(self.rules, worker, reply)
 
-    def _interrupted(self, worker: Worker) -> Worker | None:
+    def _apply_local_event(self, worker: Worker) -> Worker | None:
         if worker.pc == "publish" and not worker.address:
             assert self.agent_store is not None
             return machine.addressed(worker, self.agent_store.address())
         return None
 
-    def _moved(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
+    def _enter_state(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
         self.worker = worker
-        self._keep(machine.leases(self.rules, worker) if worker.pc == machine.MEMBER else ())
+        self._hold_leases(machine.leases(self.rules, worker) if worker.pc == machine.MEMBER else ())
         on_step(worker)
         return worker
 
 
 class DynamicRendezvous(Rendezvous[Worker]):
-    """``register`` makes the access of a node to its run at ``place``."""
+    """The dynamic rendezvous of a run at ``place``. ``register`` creates the client for a node's name."""
 
     _driver: Driver
 
@@ -113,43 +115,47 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self._place = place
         self._register = register
         self._address = local_addr or socket.gethostname()
-        self._answer = close_timeout
+        self._request_timeout = close_timeout
         self._round_stores: list[RoundStore] = []
-        self._start()
+        self._create_identity()
 
-    def _start(self) -> None:
+    def _create_identity(self) -> None:
         """Create a new identity and its drivers. A restarted container has the same host name and process id."""
         self._pid = os.getpid()
-        self.node = name_of(_NodeDesc(self._address, self._pid, OURS + secrets.randbits(48)))
+        self.node = name_of(_NodeDesc(self._address, self._pid, FIRST_RALLYPOINT_ID + secrets.randbits(48)))
         register = self._register(self.node)
         self._driver = Driver(register, self.rules)
-        self._asking = Driver(register, self.rules)
-        self.trace = trace.started(self.rules, TRACE_FORMAT, self._run_id)
+        self._side_driver = Driver(register, self.rules)
+        self.trace = trace.open_trace(self.rules, TRACE_FORMAT, self._run_id)
         if self.trace is not None:
-            self.trace.records(self._driver, self._asking)
+            self.trace.attach(self._driver, self._side_driver)
         self._ending = weakref.finalize(self, self._driver.withdraw)
 
-    def _attempt(self) -> Worker:
-        """A spare waits without a limit, as long as the store answers."""
+    def _attempt_join(self) -> Worker:
+        """Try to join. A standby waits without a limit, as long as the store answers."""
         if self._pid != os.getpid() or not self._ending.alive:
             store = self._driver.agent_store
-            self._start()
+            self._create_identity()
             self._driver.agent_store = store
-        while (ended := self._enter(self.node)).pc == "timed_out" and self._is_spare and not self._has_own_timeout:
+        while (
+            (ended := self._run_machine(self.node)).pc == "timed_out"
+            and self._waits_as_standby
+            and not self._has_own_timeout
+        ):
             self._deadline = self._driver.client.looked + self._timeout
             if time.monotonic() >= self._deadline:
                 break
         return ended
 
-    def _note(self, worker: Worker) -> None:
-        if not self._is_spare and self._is_standby(worker):
-            logger.warning(SPARE, self._run_id)
-        super()._note(worker)
+    def _on_step(self, worker: Worker) -> None:
+        if not self._waits_as_standby and self._is_standby(worker):
+            logger.warning(STANDBY_WARNING, self._run_id)
+        super()._on_step(worker)
 
     def _is_standby(self, worker: Worker) -> bool:
         return worker.pc == "wait" and worker.seen is not None and self.node in worker.seen.document.spares
 
-    def _timed_out(self, message: str) -> RendezvousError:
+    def _timeout_error(self, message: str) -> RendezvousError:
         if away := self._driver.cut_off:
             return RendezvousConnectionError(f"{message}: {away}; {self._place.todo}")
         todo = "all nodes need the same --rdzv-id, --rdzv-endpoint and --nnodes"
@@ -180,40 +186,42 @@ class DynamicRendezvous(Rendezvous[Worker]):
         return PrefixStore(job_key(self._run_id), self._place.rounds)
 
     def living_nodes(self) -> frozenset[str]:
-        with self._errors():
-            document, lost = self._driver.client.look()
+        with self._translated_errors():
+            document, lost = self._driver.client.read_view()
         return frozenset(document.beating) - set(lost)
 
     def expire(self, node_id: str) -> None:
-        with self._errors():
+        with self._translated_errors():
             self._driver.client.expire(node_id)
-            self._driver.tended()
+            self._driver.evict_expired_nodes()
 
-    def standing(self) -> MembershipStatus:
+    def membership_status(self) -> MembershipStatus:
         driver = self._driver
-        with self._errors():
-            view = driver.tended()
+        with self._translated_errors():
+            view = driver.evict_expired_nodes()
             driver.worker = machine.notice(self.rules, driver.worker, view)
-            standing = machine.standing(self.rules, driver.worker, view)
+            status = machine.membership_status(self.rules, driver.worker, view)
             if self.trace is not None:
-                told = Told(standing.waiting, view)
-                self.trace.heard(Poll(driver.worker.version, bool(driver.worker.then)), told, driver.client.last_index)
-            return standing
+                told = Told(status.waiting, view)
+                self.trace.record_poll(
+                    Poll(driver.worker.version, bool(driver.worker.then)), told, driver.client.last_index
+                )
+            return status
 
     def is_closed(self) -> bool:
-        with self._errors():
-            return self._driver.client.recent().document.closed
+        with self._translated_errors():
+            return self._driver.client.recent_view().document.closed
 
-    def waits_in_vain(self) -> bool:
-        with self._errors():
-            return machine.waits_in_vain(self.rules, self._driver.worker, self._driver.tended())
+    def should_abort_wait(self) -> bool:
+        with self._translated_errors():
+            return machine.should_abort_wait(self.rules, self._driver.worker, self._driver.evict_expired_nodes())
 
-    def _closer(self, outcome: str) -> Worker:
+    def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(self._worker, outcome)
 
     def host_until_unused(self) -> None:
         self.leave()
-        self._keep_store(closed=False, seconds=math.inf)
+        self._keep_hosting(closed=False, seconds=math.inf)
 
     def leave(self) -> None:
         if self._pid == os.getpid():
@@ -222,15 +230,15 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def close(self) -> None:
         if self._pid == os.getpid():
             self.leave()
-            self._keep_store(closed=True, seconds=LINGER)
+            self._keep_hosting(closed=True, seconds=STORE_LINGER_S)
             self._place.stop_hosting()
 
-    def _keep_store(self, *, closed: bool, seconds: float) -> None:
-        """While the run is closed, or open, and has living nodes."""
+    def _keep_hosting(self, *, closed: bool, seconds: float) -> None:
+        """Block while other nodes live and the run stays closed, or open."""
         deadline = time.monotonic() + seconds
         with contextlib.suppress(Unavailable, RendezvousError):
             while self._place.is_kept_here() and time.monotonic() < deadline:
-                now, lost = self._driver.client.look(anew=True)
+                now, lost = self._driver.client.read_view(anew=True)
                 if now.closed != closed or set(now.beating) <= set(lost):
                     break
-                time.sleep(PAUSE)
+                time.sleep(RETRY_PAUSE_S)

@@ -40,7 +40,7 @@ def _short_steps() -> re.Pattern[bytes]:
 _SHORT_STEPS = _short_steps()  # ten times as fast as a walk by pickletools
 
 
-class _Reader(pickle.Unpickler):
+class _RestrictedUnpickler(pickle.Unpickler):
     """Knows three immutable classes, and a stand-in for each of PyTorch's that lives as long as the reader."""
 
     def __init__(self, state: bytes) -> None:
@@ -58,8 +58,8 @@ class _Reader(pickle.Unpickler):
             raise pickle.UnpicklingError(f"it asks for {module}.{name}, which no rendezvous state holds")
         return known
 
-    def real(self, value: Any, depth: int = 0) -> Any:
-        """The value with PyTorch's classes in the place of the stand-ins."""
+    def rebuild(self, value: Any, depth: int = 0) -> Any:
+        """Return the value with PyTorch's classes in place of the stand-ins."""
         if type(value) is self.node:
             if value not in self._nodes:
                 self._nodes[value] = _node(vars(value))
@@ -67,9 +67,9 @@ class _Reader(pickle.Unpickler):
         if type(value) in (dict, set) and depth >= MAX_STATE_DEPTH:
             raise ValueError(f"it is nested more than {MAX_STATE_DEPTH} levels deep")
         if type(value) is dict:
-            return {self.real(key, depth + 1): self.real(item, depth + 1) for key, item in value.items()}
+            return {self.rebuild(key, depth + 1): self.rebuild(item, depth + 1) for key, item in value.items()}
         if type(value) is set:
-            return {self.real(item, depth + 1) for item in value}
+            return {self.rebuild(item, depth + 1) for item in value}
         if value is None or type(value) in (bool, int, str, datetime):
             return value
         raise ValueError(f"it holds a {type(value).__name__}")
@@ -82,8 +82,8 @@ def _node(fields: dict[str, Any]) -> _NodeDesc:
     return _NodeDesc(**fields)
 
 
-def checked_state(state: bytes) -> _RendezvousState:
-    """The state in this pickle. Raises RendezvousStateError for anything else."""
+def unpickle_state(state: bytes) -> _RendezvousState:
+    """Return the state in this pickle. Raises RendezvousStateError for anything else."""
     try:
         if len(state) > MAX_STATE_BYTES:
             raise ValueError(f"it has {len(state)} bytes, and the limit is {MAX_STATE_BYTES}")
@@ -91,14 +91,14 @@ def checked_state(state: bytes) -> _RendezvousState:
         for step, _, _ in steps:
             if "PUT" in step.name:
                 raise ValueError("it numbers its values by itself, for which pickle may reserve gigabytes")
-        reader = _Reader(state)
+        reader = _RestrictedUnpickler(state)
         found = reader.load()
         if type(found) is not reader.state:
             raise ValueError("it is no rendezvous state")
         fresh = _RendezvousState()
         if unknown := vars(found).keys() - vars(fresh).keys():
             raise ValueError(f"it has the unknown field {min(unknown)!r}; give all nodes the same torch and rallypoint")
-        fields = reader.real(vars(found))
+        fields = reader.rebuild(vars(found))
         for name, default in vars(fresh).items():
             kinds = (type(None), datetime) if default is None else (type(default),)
             if type(fields.get(name)) not in kinds:

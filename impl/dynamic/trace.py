@@ -2,11 +2,13 @@
 
 from typing import Any, NamedTuple
 
-from rallypoint.impl.core.trace import Format
+from rallypoint.impl.core.trace import TraceFormat
 from rallypoint.model.dynamic import store, worker
 
-TRACE_FORMAT = Format(6, worker, (store.Await,))
-LIFE = 10**9  # the index of a dynamic rendezvous: LIFE * (when its state was first written, in ms) + changes since
+TRACE_FORMAT = TraceFormat(6, worker, (store.Await,))
+INDEXES_PER_STATE = (
+    10**9
+)  # the index of a dynamic rendezvous: INDEXES_PER_STATE * (when its state was first written, in ms) + changes since
 
 
 class Poll(NamedTuple):

@@ -1,9 +1,10 @@
-"""PyTorch's pickled rendezvous state <-> the model's document.
+"""Translates between PyTorch's pickled rendezvous state and the model's document.
 
 May live here: names, times and marks, as they are written. Must not live here: who writes what when.
 
 A node is ``ADDRESS_PID_NUMBER`` in the model, with ``/plain`` behind it if it runs PyTorch's handler: ours have numbers
-from OURS on. *Marks* are what only ours know: nodes without a heartbeat, which PyTorch's handler carries along unread.
+from FIRST_RALLYPOINT_ID on. *Marks* are what only ours know: nodes without a heartbeat, which PyTorch's handler carries
+along unread.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ import time
 from copy import copy
 from datetime import datetime, timedelta, timezone
 
-from rallypoint.impl.dynamic.safe_pickle import checked_state
-from rallypoint.impl.dynamic.trace import LIFE
+from rallypoint.impl.dynamic.safe_pickle import unpickle_state
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic.document import NOTHING, PLAIN, Document
 from rallypoint.model.job import FAILED, SUCCEEDED
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
-OURS = 1_000_000
+FIRST_RALLYPOINT_ID = 1_000_000
 SIZE = "rallypoint/size"  # with the size of a round in the place of the process, and its number
 BOUNDS = "rallypoint/nnodes"  # with the lowest and the highest number of nodes
 INDEX = "rallypoint/index"  # counts the changes of the document: it orders the records of all nodes
@@ -27,7 +28,7 @@ OUTCOMES = {_NodeDesc(outcome, 0, 0): outcome for outcome in (SUCCEEDED, FAILED)
 
 
 def name_of(node: _NodeDesc) -> str:
-    return f"{node.addr}_{node.pid}_{node.local_id}" + ("" if node.local_id >= OURS else PLAIN)
+    return f"{node.addr}_{node.pid}_{node.local_id}" + ("" if node.local_id >= FIRST_RALLYPOINT_ID else PLAIN)
 
 
 def node_of(name: str) -> _NodeDesc:
@@ -62,7 +63,7 @@ def document_of(state: _RendezvousState) -> Document:
 
 
 def bounds_of(state: _RendezvousState) -> tuple[int, int] | None:
-    """The --nnodes of those that take part; None: nobody has said."""
+    """Return the --nnodes of the run, or None if no node has written them."""
     return next(((node.pid, node.local_id) for node in state.redundancy_list if node.addr == BOUNDS), None)
 
 
@@ -71,7 +72,7 @@ def index_of(state: _RendezvousState) -> int:
 
 
 def state_of(document: Document, before: _RendezvousState, me: str, last_call: float) -> _RendezvousState:
-    """The state to write in the place of ``before``, with a new heartbeat of ``me``. ``last_call`` in seconds."""
+    """Return the state that replaces ``before``, with a new heartbeat of ``me``. ``last_call`` is in seconds."""
     now, state = datetime.now(timezone.utc), _RendezvousState()
     state.round, state.complete, state.closed = document.round, document.complete, document.closed
     if document.last_call:
@@ -86,7 +87,9 @@ def state_of(document: Document, before: _RendezvousState, me: str, last_call: f
     state.wait_list = {entry(name)[0] for name in document.waiting}
     state.redundancy_list = {entry(name)[0] for name in document.spares}
     state.last_heartbeats = dict(map(entry, document.beating))
-    state.redundancy_list.add(_NodeDesc(INDEX, (index_of(before) or time.time_ns() // 10**6 * LIFE) + 1, 0))
+    state.redundancy_list.add(
+        _NodeDesc(INDEX, (index_of(before) or time.time_ns() // 10**6 * INDEXES_PER_STATE) + 1, 0)
+    )
     if document.bounds:
         state.redundancy_list.add(_NodeDesc(BOUNDS, *document.bounds))
     if document.size:
@@ -98,19 +101,19 @@ def state_of(document: Document, before: _RendezvousState, me: str, last_call: f
     return state
 
 
-def beaten(state: _RendezvousState, me: str) -> _RendezvousState:
-    """The state with a new heartbeat of ``me``, and nothing else changed."""
+def with_heartbeat(state: _RendezvousState, me: str) -> _RendezvousState:
+    """Return the state with a new heartbeat of ``me``."""
     after = copy(state)
     after.last_heartbeats = {**state.last_heartbeats, node_of(me): datetime.now(timezone.utc)}
     return after
 
 
-def read(text: bytes | None) -> _RendezvousState:
-    """The state in a pickle, which is not trusted; None: there is none yet. Raises RendezvousStateError."""
-    return _RendezvousState() if text is None else checked_state(text)
+def load_state(text: bytes | None) -> _RendezvousState:
+    """Return the state in an untrusted pickle, or an empty one for None. Raises RendezvousStateError."""
+    return _RendezvousState() if text is None else unpickle_state(text)
 
 
-def written(state: _RendezvousState) -> bytes:
+def dump_state(state: _RendezvousState) -> bytes:
     return pickle.dumps(state)
 
 

@@ -13,17 +13,17 @@ from collections.abc import Callable
 from posixpath import commonpath
 from typing import TypeAlias
 
-from rallypoint.impl.core.retry import rest
+from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal, joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.standing import Lease
 
 Observer: TypeAlias = Callable[[model.Request, model.Reply, int], None]
 
-REST = 0.05  # seconds before a watch that was cut off is set up again
+REWATCH_PAUSE_S = 0.05  # seconds before a watch that was cut off is set up again
 FIRST, PATIENCE = 0.5, 1.0  # seconds for which an Await watches its key alone, at first and at last
-MUSTER = 0.0005  # seconds to wait for each other key that may come
-FACTS = 4  # values that are remembered
+BATCH_WAIT_S = 0.0005  # seconds to wait for each other key that may come
+MAX_REMEMBERED_VALUES = 4  # values that are remembered
 
 
 class EtcdV2:
@@ -51,7 +51,7 @@ class EtcdV2:
         self.http.check(self.root, deadline)
 
     def perform(self, request: model.Request, deadline: float) -> model.Reply | None:
-        """One attempt, to be over by ``deadline`` (monotonic seconds). None: an Await whose condition never held.
+        """Try a request once, by a monotonic ``deadline``. Return None for an Await whose condition never held.
 
         An Await reads and watches for as long as the deadline allows; everything else is one request.
         Raises EtcdUnavailable if there was no usable reply, UnusableError if there cannot be one.
@@ -60,14 +60,14 @@ class EtcdV2:
             return self._await(request, deadline)
         answer = self._send(request, deadline)
         if isinstance(answer, Refusal):
-            return self._refused(request, answer, deadline)
+            return self._refusal_with_value(request, answer, deadline)
         if isinstance(request, model.List):
             children = answer.node.children if answer.node.is_dir else (answer.node,)
-            keys = tuple(sorted(self._short(node.key) for node in children))
-            return self._seen(request, model.Listing(keys), answer.index)
+            keys = tuple(sorted(self._relative_key(node.key) for node in children))
+            return self._note_index(request, model.Listing(keys), answer.index)
         if isinstance(request, model.Get):
-            return self._seen(request, model.Done(answer.node.value, answer.node.created), answer.index)
-        return self._seen(request, model.Done(answer.node.value), answer.node.modified)
+            return self._note_index(request, model.Done(answer.node.value, answer.node.created), answer.index)
+        return self._note_index(request, model.Done(answer.node.value), answer.node.modified)
 
     def renew(self, lease: Lease, deadline: float) -> bool:
         """Keep a leased key alive. False: it is gone. Raises as ``perform``."""
@@ -76,8 +76,8 @@ class EtcdV2:
             request = model.Cas(lease.key, lease.guard, lease.guard, lease.ttl)
         return not isinstance(self.perform(request, deadline), model.Failed) or lease.guard is not None
 
-    def _refused(self, request: model.Request, refusal: Refusal, deadline: float) -> model.Reply:
-        """With what the key holds instead: etcd says "[what it was compared with != what it is]"."""
+    def _refusal_with_value(self, request: model.Request, refusal: Refusal, deadline: float) -> model.Reply:
+        """Return the refusal with the key's actual value, which etcd quotes in its message."""
         value, index = None, refusal.index
         if refusal.code == model.COMPARE_FAILED and isinstance(request, model.Cas | model.Cad):
             head = f"[{request.prev} != "
@@ -85,18 +85,18 @@ class EtcdV2:
                 value = refusal.cause[len(head) : -1]
             else:
                 value, index = self._read(request.key, deadline)
-        return self._seen(request, model.Failed(refusal.code, index, value), index)
+        return self._note_index(request, model.Failed(refusal.code, index, value), index)
 
-    def _seen(self, request: model.Request, reply: model.Reply, index: int) -> model.Reply:
+    def _note_index(self, request: model.Request, reply: model.Reply, index: int) -> model.Reply:
         self._local.index = index
         if isinstance(reply, model.Done | model.Snapshot | model.Failed) and not isinstance(request, model.Put):
-            self._facts = (*self._facts[1 - FACTS :], (request.key, reply.value, index))
+            self._facts = (*self._facts[1 - MAX_REMEMBERED_VALUES :], (request.key, reply.value, index))
         if self._observer is not None:
             self._observer(request, reply, index)
         return reply
 
     def _send(self, request: model.Request, deadline: float) -> Answer | Refusal:
-        key = self._long(request.key)
+        key = self._absolute_key(request.key)
         match request:
             case model.Create(value=value, ttl=ttl):
                 return self.http.call("PUT", key, {"value": value, "prevExist": "false", **_ttl(ttl)}, deadline)
@@ -123,22 +123,22 @@ class EtcdV2:
 
     def _await(self, request: model.Await, deadline: float) -> model.Reply | None:
         """Watches the key alone, and looks at the others in between; who waits for others to come watches them, too."""
-        since, patience, slowest = self._since(request), FIRST, PATIENCE
+        since, patience, slowest = self._known_index(request), FIRST, PATIENCE
         while time.monotonic() < deadline:
             try:
                 if since is not None and request.crowd is None and request.until is None:
                     end = min(deadline, time.monotonic() + (patience if request.alive else self.http.attempt_timeout))
-                    event = self.http.watch(self._long(request.key), since + 1, end, recursive=False)
-                    if (change := self._change(request, event)) is not None:
+                    event = self.http.watch(self._absolute_key(request.key), since + 1, end, recursive=False)
+                    if (change := self._watch_next_value(request, event)) is not None:
                         return change
                     since, patience = (None, patience) if event is not None else (since, min(2 * patience, slowest))
                     if since is not None and not request.alive:
                         continue
                 began = time.monotonic()
-                reply, index, since = self._look(request, since, deadline)
+                reply, index, since = self._read_snapshot(request, since, deadline)
                 slowest = max(slowest, 2 * (time.monotonic() - began))  # no watch may end before its reply
                 if reply.value != request.seen or reply.missing or reply.found or reply.crowd:
-                    return self._seen(request, reply, index)
+                    return self._note_index(request, reply, index)
                 if request.crowd is not None or request.until is not None:
                     self._watch(request, since + 1, deadline)
                     since = None
@@ -148,24 +148,26 @@ class EtcdV2:
                     raise
         return None
 
-    def _since(self, request: model.Await) -> int | None:
-        """An index of etcd's at which the key is known to have held what was seen; None: a look must tell."""
+    def _known_index(self, request: model.Await) -> int | None:
+        """Return an index at which the key is known to have held the seen value, or None."""
         known = [index for key, value, index in self._facts if (key, value) == (request.key, request.seen)]
         return known[-1] if known else None
 
-    def _change(self, request: model.Await, event: Answer | Refusal | None) -> model.Reply | None:
-        """The key's next value, as the watch tells it. None: it tells nothing, or something else must be looked at.
+    def _watch_next_value(self, request: model.Await, event: Answer | Refusal | None) -> model.Reply | None:
+        """Return the key's next value from a watch, or None if a read is needed.
 
         To be told is as good as to look at that instant, if this thread has asked nothing since then.
         """
-        if not isinstance(event, Answer) or event.node.key != self._long(request.key):
+        if not isinstance(event, Answer) or event.node.key != self._absolute_key(request.key):
             return None
         if event.node.value == request.seen or event.node.modified <= self.last_index:
             return None
-        return self._seen(request, model.Snapshot(event.node.value, ()), event.node.modified)
+        return self._note_index(request, model.Snapshot(event.node.value, ()), event.node.modified)
 
-    def _look(self, request: model.Await, since: int | None, deadline: float) -> tuple[model.Snapshot, int, int]:
-        """All that the wait is about, at one instant; etcd's index then, and one at which the key held its value.
+    def _read_snapshot(
+        self, request: model.Await, since: int | None, deadline: float
+    ) -> tuple[model.Snapshot, int, int]:
+        """Read all that the wait is about. Also return etcd's index, and one at which the key held its value.
 
         ``since``: as ``_since`` says. A keep-alive that is gone never comes back.
         """
@@ -174,7 +176,7 @@ class EtcdV2:
         crowd: tuple[str, ...] = ()
         found, listed = False, index
         if value == request.seen and (request.alive or request.crowd is not None):
-            missing, crowd, listed = self._others(request, deadline)
+            missing, crowd, listed = self._check_other_keys(request, deadline)
         if request.until is not None:
             there, listed = self._read(request.until, deadline)
             found = there is not None
@@ -186,8 +188,8 @@ class EtcdV2:
             missing, crowd = (), ()
         return model.Snapshot(value, missing, found, crowd), listed, index
 
-    def _others(self, request: model.Await, deadline: float) -> tuple[tuple[str, ...], tuple[str, ...], int]:
-        """Which of the keys that must be there are gone, else the crowd, and etcd's index then.
+    def _check_other_keys(self, request: model.Await, deadline: float) -> tuple[tuple[str, ...], tuple[str, ...], int]:
+        """Return the required keys that are gone, or else the awaited crowd, and etcd's index.
 
         If there is a crowd, but others may come, they are given a moment: all of them cost one write.
         """
@@ -203,7 +205,7 @@ class EtcdV2:
             if len(crowd) >= request.crowd.most or len(crowd) == before:
                 return (), crowd, index
             before = len(crowd)
-            _rest((request.crowd.most - before) * MUSTER, deadline)
+            _rest((request.crowd.most - before) * BATCH_WAIT_S, deadline)
 
     def _keys(self, request: model.Await, deadline: float) -> tuple[dict[str, str | None], int]:
         """The keys next to those that an Await is about, with their values, and etcd's index."""
@@ -212,50 +214,50 @@ class EtcdV2:
         found: dict[str, str | None] = {}
         index = 0
         for place in sorted(places):
-            answer = self.http.call("GET", self._long(place), {}, deadline)
+            answer = self.http.call("GET", self._absolute_key(place), {}, deadline)
             index = answer.index
             if isinstance(answer, Answer):
                 nodes = (answer.node, *answer.node.children)
-                found.update((self._short(node.key), node.value) for node in nodes)
+                found.update((self._relative_key(node.key), node.value) for node in nodes)
         return found, index
 
     def _read(self, key: str, deadline: float) -> tuple[str | None, int]:
         """The key's value (None: absent), and etcd's index."""
-        answer = self.http.call("GET", self._long(key), {}, deadline)
+        answer = self.http.call("GET", self._absolute_key(key), {}, deadline)
         return (None if isinstance(answer, Refusal) else answer.node.value), answer.index
 
     def _watch(self, request: model.Await, index: int, deadline: float) -> None:
-        """Until something that matters may have changed: an event on our keys, a cut, a time-out, lost history."""
-        wanted = [self._long(name) for name in (request.key, *request.alive, request.until) if name is not None]
-        come = None if request.crowd is None else self._long(request.crowd.prefix)
+        """Block until something relevant may have changed, the watch is cut, or the time is up."""
+        wanted = [self._absolute_key(name) for name in (request.key, *request.alive, request.until) if name is not None]
+        come = None if request.crowd is None else self._absolute_key(request.crowd.prefix)
         place = commonpath([name.rpartition("/")[0] for name in (*wanted, come) if name is not None])
         slice_end = min(deadline, time.monotonic() + self.http.attempt_timeout)
         while time.monotonic() < slice_end:
             event = self.http.watch(place, index, slice_end, recursive=True)
             if event is None:
-                _rest(REST, slice_end)
+                _rest(REWATCH_PAUSE_S, slice_end)
                 return
-            if isinstance(event, Refusal) or _concerns(event.node, wanted):
+            if isinstance(event, Refusal) or _event_affects(event.node, wanted):
                 return
             if come is not None and request.crowd is not None and event.node.key.startswith(come):
-                _rest(request.crowd.most * MUSTER, slice_end)
+                _rest(request.crowd.most * BATCH_WAIT_S, slice_end)
                 return
             index = event.node.modified + 1
 
-    def _long(self, key: str) -> str:
+    def _absolute_key(self, key: str) -> str:
         return joined_key(self.root, key)
 
-    def _short(self, key: str) -> str:
+    def _relative_key(self, key: str) -> str:
         return key[len(self.root) :]
 
 
-def _concerns(node: Node, keys: list[str]) -> bool:
-    """The event is about one of the keys, or about a directory above it (which is deleted with all that it holds)."""
+def _event_affects(node: Node, keys: list[str]) -> bool:
+    """Is the event about one of the keys, or about a directory above it?"""
     return any(key == node.key or key.startswith(node.key + "/") for key in keys)
 
 
 def _rest(seconds: float, deadline: float) -> None:
-    rest(min(seconds, REST), deadline)
+    sleep_within(min(seconds, REWATCH_PAUSE_S), deadline)
 
 
 def _crowd(crowd: model.Crowd, keys: dict[str, str | None]) -> tuple[str, ...]:

@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, rest
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
 from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, EtcdUnavailable, Refusal
-from rallypoint.impl.transport.etcd_keyspace import persist
+from rallypoint.impl.transport.etcd_keyspace import retry_with_backoff
 from rallypoint.model.etcd.store import NOT_FOUND
 
-QUIET = 0.5  # seconds without an event after which an absent key is taken to have no further history
+HISTORY_WAIT_S = 0.5  # seconds without an event after which an absent key is taken to have no further history
 
 
 class HistoryLostError(Exception):
@@ -31,7 +31,7 @@ class Outcome:
     unsure: bool
 
 
-def insist(
+def retry_until_answered(
     http: EtcdHttp,
     method: str,
     key: str,
@@ -49,7 +49,7 @@ def insist(
     def attempt(unsure: bool) -> Outcome:
         return Outcome((settled() if unsure else None) or http.call(method, key, params, deadline), unsure)
 
-    return persist(attempt, deadline, writes=method != "GET")
+    return retry_with_backoff(attempt, deadline, writes=method != "GET")
 
 
 def write_once(
@@ -69,24 +69,24 @@ def write_once(
         def created() -> Answer | None:
             return find_value(http, key, value, index, deadline)
 
-        outcome = insist(http, "PUT", key, {**params, "prevExist": "false"}, deadline, settled=created)
+        outcome = retry_until_answered(http, "PUT", key, {**params, "prevExist": "false"}, deadline, settled=created)
         return outcome.reply if isinstance(outcome.reply, Answer) or not outcome.unsure else created() or outcome.reply
-    outcome = insist(http, "PUT", key, {**params, "prevIndex": str(modified)}, deadline)
+    outcome = retry_until_answered(http, "PUT", key, {**params, "prevIndex": str(modified)}, deadline)
     if isinstance(outcome.reply, Answer) or not outcome.unsure:
         return outcome.reply
-    return _successor(http, key, value, modified, deadline) or outcome.reply
+    return _find_own_swap(http, key, value, modified, deadline) or outcome.reply
 
 
-def _successor(http: EtcdHttp, key: str, value: str, modified: int, deadline: float) -> Answer | None:
-    """The event that changed the key after index ``modified``, if it wrote this value: the swap that we asked for.
+def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline: float) -> Answer | None:
+    """Return the event that changed the key after index ``modified``, if it wrote this value.
 
     Where the history is gone, the value that the key holds now must do.
     """
     try:
-        first = next(events(http, key, modified, deadline), None)
+        first = next(key_history(http, key, modified, deadline), None)
         return first if first is not None and first.node.value == value else None
     except HistoryLostError:
-        now = insist(http, "GET", key, {}, deadline).reply
+        now = retry_until_answered(http, "GET", key, {}, deadline).reply
         if isinstance(now, Answer) and now.node.value == value:
             return now
         raise
@@ -94,10 +94,10 @@ def _successor(http: EtcdHttp, key: str, value: str, modified: int, deadline: fl
 
 def find_value(http: EtcdHttp, key: str, value: str, since: int, deadline: float) -> Answer | None:
     """When the key was given this value after index ``since``: what it holds now, or the event. Raises as above."""
-    now = insist(http, "GET", key, {}, deadline).reply
+    now = retry_until_answered(http, "GET", key, {}, deadline).reply
     if isinstance(now, Answer) and now.node.modified > since and now.node.value == value:
         return now
-    return next((event for event in events(http, key, since, deadline) if event.node.value == value), None)
+    return next((event for event in key_history(http, key, since, deadline) if event.node.value == value), None)
 
 
 def delete_once(http: EtcdHttp, key: str, modified: int, deadline: float) -> bool:
@@ -105,18 +105,18 @@ def delete_once(http: EtcdHttp, key: str, modified: int, deadline: float) -> boo
 
     If the reply is lost, a deletion of the same state by somebody else in that moment counts as this one.
     """
-    outcome = insist(http, "DELETE", key, {"prevIndex": str(modified)}, deadline)
+    outcome = retry_until_answered(http, "DELETE", key, {"prevIndex": str(modified)}, deadline)
     if isinstance(outcome.reply, Answer):
         return True
     if not outcome.unsure:
         return False
-    first = next(events(http, key, modified, deadline), None)
+    first = next(key_history(http, key, modified, deadline), None)
     return first is not None and first.action == "compareAndDelete"
 
 
-def events(http: EtcdHttp, key: str, since: int, deadline: float) -> Iterator[Answer]:
-    """What happened to one key after index ``since`` and up to now, in order. Raises as ``write_once``."""
-    now = insist(http, "GET", key, {}, deadline).reply
+def key_history(http: EtcdHttp, key: str, since: int, deadline: float) -> Iterator[Answer]:
+    """Yield the events of one key after index ``since``, in order. Raises as ``write_once`` does."""
+    now = retry_until_answered(http, "GET", key, {}, deadline).reply
     last = now.node.modified if isinstance(now, Answer) else None
     index = since + 1
     while last is None or index <= last:
@@ -129,12 +129,12 @@ def events(http: EtcdHttp, key: str, since: int, deadline: float) -> Iterator[An
 
 def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool) -> Answer | None:
     """The first event from ``index`` on. Unless it is known to exist, None after a while without one."""
-    end = deadline if exists else min(deadline, time.monotonic() + QUIET)
+    end = deadline if exists else min(deadline, time.monotonic() + HISTORY_WAIT_S)
     while time.monotonic() < end:
         try:
             event = http.watch(key, index, end, recursive=False)
         except EtcdUnavailable:
-            rest(PAUSES[0], end)
+            sleep_within(BACKOFF_PAUSES_S[0], end)
             continue
         if isinstance(event, Answer):
             if f"{key}/".startswith(f"{event.node.key}/"):
@@ -148,5 +148,5 @@ def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: boo
 
 
 def is_absent(reply: Answer | Refusal) -> bool:
-    """The key is not there."""
+    """Does the reply say that the key does not exist?"""
     return isinstance(reply, Refusal) and reply.code == NOT_FOUND

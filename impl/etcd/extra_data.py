@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from rallypoint.impl.core.driver import ProtocolDriver
-from rallypoint.impl.core.retry import answered
+from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.model.etcd import store as etcd
 from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
 
@@ -22,7 +22,7 @@ def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, d
     Raises RendezvousStateError if the node holds something else, EtcdUnavailable at the deadline.
     """
     while True:
-        reply = driver.once(etcd.Get(node), deadline)
+        reply = driver.request(etcd.Get(node), deadline)
         if reply == etcd.Done(None):
             raise RendezvousStateError(f"extra data: {node} is a directory")
         text = reply.value if isinstance(reply, etcd.Done) else None
@@ -31,7 +31,7 @@ def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, d
             return
         new = json.dumps({**data, key: value})
         write = etcd.Create(node, new) if text is None else etcd.Cas(node, text, new)
-        if isinstance(driver.once(write, deadline), etcd.Done):
+        if isinstance(driver.request(write, deadline), etcd.Done):
             return
 
 
@@ -39,7 +39,7 @@ def await_key(driver: ProtocolDriver[Any, Any], node: str, key: str, deadline: f
     """The value under ``key`` once it is there (L-T). Raises as ``publish``, and RendezvousTimeoutError."""
     text = None
     while True:
-        reply = answered(partial(driver.client.perform, etcd.Await(node, text), deadline), deadline)
+        reply = retry_while_unavailable(partial(driver.client.perform, etcd.Await(node, text), deadline), deadline)
         if not isinstance(reply, etcd.Snapshot):
             raise RendezvousTimeoutError(f"extra data {key!r} was not published in time")
         text = reply.value

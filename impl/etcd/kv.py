@@ -20,10 +20,16 @@ import time
 from base64 import b64decode, b64encode, urlsafe_b64encode
 from collections.abc import Callable, Iterator
 
-from rallypoint.impl.core.retry import PAUSES, rest
-from rallypoint.impl.etcd.exactly_once import HistoryLostError, delete_once, find_value, insist, write_once
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, sleep_within
+from rallypoint.impl.etcd.exactly_once import (
+    HistoryLostError,
+    delete_once,
+    find_value,
+    retry_until_answered,
+    write_once,
+)
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal
-from rallypoint.impl.transport.etcd_keyspace import Slot, Space
+from rallypoint.impl.transport.etcd_keyspace import KeySpace, Slot
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_DIRECTORY, NOT_A_FILE, NOT_FOUND
 
@@ -39,8 +45,8 @@ class UnreadableError(Exception):
     """A value under the prefix is not base64."""
 
 
-class KeyValue(Space[EtcdHttp]):
-    """Over the v2 API."""
+class KeyValue(KeySpace[EtcdHttp]):
+    """A key space on etcd's v2 API."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
         """The possible names of a key; the first one is always possible."""
@@ -52,10 +58,10 @@ class KeyValue(Space[EtcdHttp]):
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
         """One linearizable read of this key alone (two if it has two possible names)."""
-        first = insist(self.http, "GET", names[0], {}, deadline).reply
+        first = retry_until_answered(self.http, "GET", names[0], {}, deadline).reply
         if _is_file(first) or len(names) == 1:
             return _slot(names, names[0], first, first.index)
-        second = insist(self.http, "GET", names[1], {}, deadline).reply
+        second = retry_until_answered(self.http, "GET", names[1], {}, deadline).reply
         blocked = isinstance(second, Answer) if not _is_file(second) else False
         if blocked or (isinstance(second, Refusal) and second.code == NOT_A_DIRECTORY):
             return _slot(names, names[0], first, first.index)
@@ -65,7 +71,7 @@ class KeyValue(Space[EtcdHttp]):
         """Write whatever is there. After a lost reply it does not overwrite what others wrote on top of it."""
         text = b64encode(value).decode()
         name = names[0] if len(names) == 1 else self.read(names, deadline).name
-        since = self.http.index or insist(self.http, "GET", name, {}, deadline).reply.index
+        since = self.http.index or retry_until_answered(self.http, "GET", name, {}, deadline).reply.index
 
         def settled() -> Answer | None:
             try:
@@ -73,7 +79,7 @@ class KeyValue(Space[EtcdHttp]):
             except HistoryLostError:
                 return None  # written once more: a plain write promises no more than to be there at the end
 
-        reply = insist(self.http, "PUT", name, {"value": text}, deadline, settled=settled).reply
+        reply = retry_until_answered(self.http, "PUT", name, {"value": text}, deadline, settled=settled).reply
         if isinstance(reply, Refusal):
             _check_refusal(reply, name, len(text))
             self.put(names, value, deadline)
@@ -96,7 +102,7 @@ class KeyValue(Space[EtcdHttp]):
             try:
                 event = self.http.watch(slot.name if alone else self.root, index, deadline, recursive=not alone)
             except EtcdUnavailable:
-                rest(PAUSES[0], deadline)
+                sleep_within(BACKOFF_PAUSES_S[0], deadline)
                 return
             if alone or not isinstance(event, Answer) or event.node.key in slot.names:
                 return
@@ -113,7 +119,7 @@ class KeyValue(Space[EtcdHttp]):
                 delete_once(self.http, node.key, node.modified, deadline)
 
     def _all(self, deadline: float) -> Iterator[tuple[bytes, Node]]:
-        reply = insist(self.http, "GET", self.root, {"recursive": "true"}, deadline).reply
+        reply = retry_until_answered(self.http, "GET", self.root, {"recursive": "true"}, deadline).reply
         for node in _files(reply.node) if isinstance(reply, Answer) else ():
             key = _key_of(node.key[len(self.root) + 1 :])
             if key is not None:

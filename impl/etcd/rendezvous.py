@@ -17,11 +17,11 @@ import torch.distributed as dist
 from rallypoint.impl.core import errors, trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
 from rallypoint.impl.core.errors import SupersededError
-from rallypoint.impl.core.identity import members_record, new_identity
-from rallypoint.impl.core.options import time_to_live
+from rallypoint.impl.core.identity import encode_members, new_identity
+from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezvous_errors
-from rallypoint.impl.core.retry import rest
+from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
@@ -46,11 +46,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-BOOTSTRAP_SLICE = 1.0  # seconds between two looks at the version while rank 0's address is awaited
+ADDRESS_POLL_INTERVAL_S = 1.0  # seconds between two looks at the version while rank 0's address is awaited
 
 
 class Driver(ProtocolDriver[Rules, Worker]):
-    """The course of a participant, at the pace of compare-and-swaps."""
+    """Drives a node of this protocol, including the duties that it has as a member."""
 
     client: EtcdV2
 
@@ -58,9 +58,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
         super().__init__(client, rules, machine, Worker(""))
         self._refusals = 0
 
-    def abandon(self) -> None:
-        """Give up all leases: the process ends, so nobody is to wait for a TTL."""
-        self.forked()
+    def revoke_leases(self) -> None:
+        """Revoke the node's leases because its process ends, so that nobody waits for them to expire."""
+        self.reset_after_fork()
         keys = [lease.key for lease in self._tickets if lease.guard is None]
         self.release()
         for key in keys:
@@ -71,14 +71,14 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _count_joined(self, worker: Worker) -> int:
         return 0 if worker.seen is None else docs.size(docs.parse(worker.seen))
 
-    def _interrupted(self, worker: Worker) -> Worker | None:
+    def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.agent_store is not None and machine.lacks_address(worker):
             return machine.addressed(worker, self.agent_store.address())
         return None
 
     def _perform(self, worker: Worker, until: float) -> requests.Reply | None:
         if self._refusals and isinstance(machine.want(self.rules, worker), requests.Cas | requests.Cad):
-            self._pace(until)
+            self._back_off(until)
         reply: requests.Reply | None = super()._perform(worker, until)
         if reply == requests.Failed(requests.COMPARE_FAILED):
             self._refusals = min(self._refusals + 1, 8)
@@ -86,9 +86,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
             self._refusals = 0
         return reply
 
-    def _pace(self, until: float) -> None:
-        """After refused compare-and-swaps, wait a little longer each time before the next: others are at it, too."""
-        rest(random.uniform(0, 0.002 * 2**self._refusals), until)
+    def _back_off(self, until: float) -> None:
+        """Wait a little longer after each refused compare-and-swap, because other nodes are writing, too."""
+        sleep_within(random.uniform(0, 0.002 * 2**self._refusals), until)
 
 
 class EtcdRendezvous(Rendezvous[Worker]):
@@ -116,34 +116,34 @@ class EtcdRendezvous(Rendezvous[Worker]):
     ) -> None:
         name: Any = str(run_id) if type(run_id) is int else run_id  # as PyTorch's class takes it
         super().__init__(name, timeout, last_call_timeout)
-        ttls = {name: time_to_live(name, seconds) for name, seconds in (ttls or {}).items()}
+        ttls = {name: parse_ttl(name, seconds) for name, seconds in (ttls or {}).items()}
         self.client = client
         self._directory = directory_of(prefix, name)
         self.rules = Rules(num_min_workers, num_max_workers, root=self._directory + "/rdzv", **ttls)
         with rendezvous_errors("cannot use etcd"):
             self._http = client if isinstance(client, EtcdHttp) else EtcdHttp.of_client(client)
-        self.trace = trace.started(self.rules, TRACE_FORMAT)
+        self.trace = trace.open_trace(self.rules, TRACE_FORMAT)
         self._driver = Driver(EtcdV2(self._http, ""), self.rules)
-        self._asking = Driver(self._driver.client, self.rules)
+        self._side_driver = Driver(self._driver.client, self.rules)
         if self.trace is not None:
-            self.trace.records(self._driver, self._asking)
+            self.trace.attach(self._driver, self._side_driver)
         self._endpoint = self._http.access.endpoints[0]
         self._seen: str | None = None
         self._cut_off = False  # etcd did not answer the last look for rank 0's address
-        weakref.finalize(self, self._driver.abandon)
-        with contextlib.ExitStack() as unfinished, self._errors():
+        weakref.finalize(self, self._driver.revoke_leases)
+        with contextlib.ExitStack() as unfinished, self._translated_errors():
             unfinished.callback(self._http.close)
-            self._text(time.monotonic() + self._answer)
+            self._read_document(time.monotonic() + self._request_timeout)
             unfinished.pop_all()
 
-    def _attempt(self) -> Worker:
-        ended = self._enter(new_identity())
+    def _attempt_join(self) -> Worker:
+        ended = self._run_machine(new_identity())
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
         return ended
 
-    def _note(self, worker: Worker) -> None:
+    def _on_step(self, worker: Worker) -> None:
         self._seen = worker.seen or self._seen
-        super()._note(worker)
+        super()._on_step(worker)
 
     def _is_standby(self, worker: Worker) -> bool:
         is_queued = worker.lease == machine.waiter_key(self.rules, worker)
@@ -154,64 +154,66 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     def living_nodes(self) -> frozenset[str]:
         deadline = time.monotonic() + POLL_TIMEOUT_S
-        with self._errors():
-            own = self._asking.once(requests.List(machine.directory(self.rules, self.round_number)), deadline)
-        keys = (*(own.keys if isinstance(own, requests.Listing) else ()), *self._look(deadline)[2])
+        with self._translated_errors():
+            own = self._side_driver.request(requests.List(machine.directory(self.rules, self.round_number)), deadline)
+        keys = (*(own.keys if isinstance(own, requests.Listing) else ()), *self._read_round(deadline)[2])
         names = (key.rpartition("/")[2].partition("_") for key in keys)
         return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
 
     def expire(self, node_id: str) -> None:
         key = machine.keep_alive(self.rules, replace(self._worker, id=node_id))
-        with self._errors():  # In a trace this is an expiry, not a request of this node.
+        with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
             self._http.call("DELETE", key, {}, time.monotonic() + POLL_TIMEOUT_S)
 
-    def standing(self) -> MembershipStatus:
-        text, document, keys = self._look(time.monotonic() + POLL_TIMEOUT_S)
+    def membership_status(self) -> MembershipStatus:
+        text, document, keys = self._read_round(time.monotonic() + POLL_TIMEOUT_S)
         self._driver.worker = machine.notice(self.rules, self._worker, text)
         if self._worker.pc in (machine.MEMBER, "closed"):
-            return machine.standing(self.rules, self._worker, text, keys)
+            return machine.membership_status(self.rules, self._worker, text, keys)
         final = document is not None and document.status == docs.FINAL
         return MembershipStatus(machine.waiting(self.rules, document, keys) if document and final else 0, False, "")
 
-    def _look(self, deadline: float) -> tuple[str | None, docs.Document | None, tuple[str, ...]]:
-        """The document's text, the document, and what is in the directory of its version."""
-        with self._errors():
-            text = self._text(deadline)
+    def _read_round(self, deadline: float) -> tuple[str | None, docs.Document | None, tuple[str, ...]]:
+        """Return the document's text, the document, and the keys in its round's directory."""
+        with self._translated_errors():
+            text = self._read_document(deadline)
             document = None if text is None else docs.parse(text)
             if document is None or document.version is None:
                 return text, document, ()
-            listing = self._asking.once(requests.List(machine.directory(self.rules, document.version)), deadline)
+            listing = self._side_driver.request(
+                requests.List(machine.directory(self.rules, document.version)), deadline
+            )
             return text, document, listing.keys if isinstance(listing, requests.Listing) else ()
 
-    def _text(self, deadline: float) -> str | None:
-        reply = self._asking.once(requests.Get(machine.active(self.rules)), deadline)
+    def _read_document(self, deadline: float) -> str | None:
+        reply = self._side_driver.request(requests.Get(machine.active(self.rules)), deadline)
         if reply == requests.Done(None):
             raise BrokenDocumentError("not a rendezvous document: a directory is in its place")
         return reply.value if isinstance(reply, requests.Done) else None
 
     def is_closed(self) -> bool:
-        with self._errors():
-            text = self._text(time.monotonic() + POLL_TIMEOUT_S)
+        with self._translated_errors():
+            text = self._read_document(time.monotonic() + POLL_TIMEOUT_S)
             closed = text is not None and docs.parse(text).status == docs.CLOSED
             if closed:
                 self._driver.worker = machine.notice(self.rules, self._worker, text)
             return closed
 
-    def waits_in_vain(self) -> bool:
-        with self._errors():
-            return machine.waits_in_vain(self._worker, self._text(time.monotonic() + POLL_TIMEOUT_S))
+    def should_abort_wait(self) -> bool:
+        with self._translated_errors():
+            return machine.should_abort_wait(self._worker, self._read_document(time.monotonic() + POLL_TIMEOUT_S))
 
-    def _closer(self, outcome: str) -> Worker:
+    def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(Worker(new_identity(), version=self._worker.version), outcome)
 
     def leave(self) -> None:
         worker = self._driver.resign()
-        if (lease := worker.lease or self._begun(worker)) is not None:
-            self._give_up(lease, requests.Delete(lease))
+        if (lease := worker.lease or self._pending_lease_key(worker)) is not None:
+            self._revoke_lease(lease, requests.Delete(lease))
         self._http.close()
 
-    def _begun(self, worker: Worker) -> str | None:
-        """The key of its own that a worker was creating when it was interrupted: etcd may have it already."""
+    def _pending_lease_key(self, worker: Worker) -> str | None:
+        """Return the key that the node was creating when it was interrupted. etcd may have it already."""
         if not worker.id or worker.pc in machine.ENDED:
             return None
         request = machine.want(self.rules, worker)
@@ -225,8 +227,10 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
         Raises RendezvousConnectionError, RendezvousStateError.
         """
-        with self._errors():
-            extra_data.publish(self._asking, self._extra(rdzv_version), key, value, time.monotonic() + self._timeout)
+        with self._translated_errors():
+            extra_data.publish(
+                self._side_driver, self._extra_data_key(rdzv_version), key, value, time.monotonic() + self._timeout
+            )
 
     def load_extra_data(self, rdzv_version: str | int, key: str, timeout: timedelta | float | None = None) -> str:
         """The value under ``key``, waiting for it at most ``timeout`` (default: the rendezvous timeout; L-T).
@@ -235,20 +239,22 @@ class EtcdRendezvous(Rendezvous[Worker]):
         """
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         limit = self._timeout if seconds is None else seconds
-        with self._errors():
-            return extra_data.await_key(self._asking, self._extra(rdzv_version), key, time.monotonic() + limit)
+        with self._translated_errors():
+            return extra_data.await_key(
+                self._side_driver, self._extra_data_key(rdzv_version), key, time.monotonic() + limit
+            )
 
     def record_members(self, rdzv_version: str | int) -> None:
-        """Leave word of who met, which outlives their leases: ``rallypoint status`` finds the missing by it.
+        """Record the round's members, so that ``rallypoint status`` can name those that go missing.
 
         Once, and without a repetition: nothing depends on it.
         """
         owners = dict(docs.parse(self._seen).owners or ()) if self._seen is not None else {}
-        create = {"value": members_record(owners), "prevExist": "false"}
+        create = {"value": encode_members(owners), "prevExist": "false"}
         with contextlib.suppress(EtcdUnavailable, UnusableError):
-            self._http.call("PUT", self._extra(rdzv_version), create, time.monotonic() + LEAVE_TIMEOUT_S)
+            self._http.call("PUT", self._extra_data_key(rdzv_version), create, time.monotonic() + LEAVE_TIMEOUT_S)
 
-    def _extra(self, rdzv_version: str | int) -> str:
+    def _extra_data_key(self, rdzv_version: str | int) -> str:
         return f"{machine.directory(self.rules, int(rdzv_version))}/extra_data"
 
     def bootstrap(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
@@ -274,13 +280,13 @@ class EtcdRendezvous(Rendezvous[Worker]):
         with self._exchanging(version, store):
             while True:
                 left = max(0.0, self._deadline - time.monotonic())
-                store.set_timeout(timedelta(seconds=min(left, BOOTSTRAP_SLICE)))
+                store.set_timeout(timedelta(seconds=min(left, ADDRESS_POLL_INTERVAL_S)))
                 try:
                     return RendezvousStoreInfo.build(rank, store, local_addr=None)
                 except LookupError:
                     if time.monotonic() >= self._deadline:
                         raise
-                    self._look_after(version)
+                    self._check_round_alive(version)
 
     @contextmanager
     def _exchanging(self, version: str, store: EtcdStore) -> Iterator[None]:
@@ -298,10 +304,10 @@ class EtcdRendezvous(Rendezvous[Worker]):
         finally:
             store.set_timeout(usual)
 
-    def _look_after(self, version: str) -> None:
-        """Between two looks for rank 0's address: is the version still worth waiting for?"""
+    def _check_round_alive(self, version: str) -> None:
+        """Raise if the round has ended while this node waits for the address of rank 0."""
         try:
-            text, document, keys = self._look(min(time.monotonic() + POLL_TIMEOUT_S, self._deadline))
+            text, document, keys = self._read_round(min(time.monotonic() + POLL_TIMEOUT_S, self._deadline))
         except RendezvousConnectionError as error:
             if not self._cut_off:
                 logger.warning("%s; still waiting for the address of rank 0", error)
@@ -313,6 +319,6 @@ class EtcdRendezvous(Rendezvous[Worker]):
         after = machine.step(self.rules, waiting, requests.Snapshot(text, missing))
         if after.pc == "closed":
             self.leave()
-            raise errors.closed(self._run_id, after.outcome)
+            raise errors.closed_run_error(self._run_id, after.outcome)
         if after.pc != "await_address":
-            raise SupersededError(machine.standing(self.rules, self._worker, text, keys).reason)
+            raise SupersededError(machine.membership_status(self.rules, self._worker, text, keys).reason)

@@ -7,8 +7,8 @@ An ``Await`` costs no request once there is a watch: the watch's events are appl
 answers. Whatever cuts the watch (a lost connection, a compaction, a member of the cluster without a leader) leads to a
 new watch and a new read, so no history is ever needed. So does any request that fails: the watch of an etcd that hangs
 just tells nothing, and it is the renewals of the lease that find out. A watch can also go silent alone, for ever and
-without an end, behind a proxy that has forgotten it: one that has told nothing for ``QUIET`` seconds is checked by a
-request that costs the same however many keys there are.
+without an end, behind a proxy that has forgotten it: one that has told nothing for ``WATCH_CHECK_INTERVAL_S`` seconds
+is checked by a request that costs the same however many keys there are.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any
 
-from rallypoint.impl.core.retry import rest
+from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.transport.connections import OK, Stream
 from rallypoint.impl.transport.etcd3_http import (
     NOT_FOUND,
@@ -33,16 +33,20 @@ from rallypoint.impl.transport.etcd3_http import (
     Found,
     Refusal,
     as_base64,
-    read,
-    refused,
+    parse_reply,
+    refusal_error,
 )
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
 from rallypoint.model.etcd3 import store as model
 from rallypoint.model.etcd3.worker import Lease
 
-GLANCE = 1.0  # seconds that an Await waits for news: its worker looks now and then whether the lease is still there
-REST = 0.05  # seconds before a watch that was cut off is set up again
-QUIET = 10.0  # seconds without a word from a watch after which etcd is asked whether it has missed anything
+MAX_AWAIT_S = (
+    1.0  # seconds that an Await waits for news: its worker looks now and then whether the lease is still there
+)
+REWATCH_PAUSE_S = 0.05  # seconds before a watch that was cut off is set up again
+WATCH_CHECK_INTERVAL_S = (
+    10.0  # seconds without a word from a watch after which etcd is asked whether it has missed anything
+)
 
 
 class EtcdV3:
@@ -56,7 +60,7 @@ class EtcdV3:
         self.http = http
         self.granted = 0
         self._local = threading.local()
-        self._disown()
+        self._reset()
 
     @property
     def last_index(self) -> int:
@@ -64,28 +68,28 @@ class EtcdV3:
         index: int = getattr(self._local, "index", 0)
         return index
 
-    def _disown(self) -> None:
+    def _reset(self) -> None:
         self._pid = os.getpid()
         self._lock = threading.RLock()
-        self._mirror: Mirror | None = None
+        self._mirror: WatchCache | None = None
 
-    def _disown_in_fork(self) -> None:
+    def _reset_after_fork(self) -> None:
         """The watch is the parent's; the fork's copy of its connection is closed with the last reference."""
         if self._pid != os.getpid():
-            self._disown()
+            self._reset()
 
     def close(self) -> None:
         """End the watch and all idle connections. The object stays usable."""
-        self._disown_in_fork()
-        self.distrust()
+        self._reset_after_fork()
+        self.drop_watch()
         self.http.close()
 
     def perform(self, request: model.Request, deadline: float) -> model.Reply | None:
-        """One attempt, to be over by ``deadline`` (monotonic seconds). None: an Await that saw no difference so far.
+        """Try a request once, by a monotonic ``deadline``. Return None for an Await that has seen no change.
 
         Raises EtcdUnavailable if there was no usable reply, UnusableError if there cannot be one.
         """
-        self._disown_in_fork()
+        self._reset_after_fork()
         match request:
             case model.Await():
                 return self._await(request, deadline)
@@ -100,7 +104,7 @@ class EtcdV3:
         answer = self.http.call("/lease/keepalive", {"ID": lease_id(lease.name)}, deadline)
         if isinstance(answer, Refusal):
             if answer.code != NOT_FOUND:
-                raise refused(answer, self.http.endpoint)
+                raise refusal_error(answer, self.http.endpoint)
             return False
         return answer.ttl > 0
 
@@ -108,57 +112,57 @@ class EtcdV3:
         """A lease that is already there when it is granted, or gone when it is revoked, is as wanted."""
         answer = self.http.call(f"/lease/{what}", fields, deadline)
         if isinstance(answer, Refusal) and answer.code not in (PRECONDITION, NOT_FOUND):
-            raise refused(answer, self.http.endpoint)
+            raise refusal_error(answer, self.http.endpoint)
         if isinstance(answer, Refusal):
-            return self._seen(model.Done(), 0)
+            return self._note_revision(model.Done(), 0)
         self.granted = answer.ttl or self.granted
-        return self._seen(model.Done(), answer.revision)
+        return self._note_revision(model.Done(), answer.revision)
 
     def _transact(self, request: model.Txn, deadline: float) -> model.Reply:
         with self._lock if request.read is not None else contextlib.nullcontext():
             if self._mirror is not None and request.read not in (None, self._mirror.prefix):
-                self.distrust()  # a watch of more than that would lag behind this read, and answer the next wait
+                self.drop_watch()  # a watch of more than that would lag behind this read, and answer the next wait
             # The watch that comes next is there before the read, so it need not begin in the past: etcd looks after
             # those that do ten times a second only.
-            mirror = None if request.read is None else self._watching(request.read, deadline)
+            mirror = None if request.read is None else self._ensure_watch(request.read, deadline)
             answer = self.http.call("/kv/txn", _transaction(request), deadline)
             if isinstance(answer, Refusal):
                 if answer.code != NOT_FOUND:
-                    raise refused(answer, self.http.endpoint)
-                return self._seen(model.NoLease(), 0)
+                    raise refusal_error(answer, self.http.endpoint)
+                return self._note_revision(model.NoLease(), 0)
             if mirror is None:
-                return self._seen(model.Done(answer.held), answer.revision)
+                return self._note_revision(model.Done(answer.held), answer.revision)
             found = answer.parts[-1].found
             mirror.load(found, answer.revision)
-            return self._seen(model.Done(answer.held, view_of(found)), answer.revision)
+            return self._note_revision(model.Done(answer.held, view_of(found)), answer.revision)
 
     def _await(self, request: model.Await, deadline: float) -> model.Reply | None:
         with self._lock:
-            mirror = self._watching(request.prefix, deadline)
-            until = min(deadline, time.monotonic() + GLANCE)
+            mirror = self._ensure_watch(request.prefix, deadline)
+            until = min(deadline, time.monotonic() + MAX_AWAIT_S)
             while True:
                 if request.seen is None or not mirror.loaded:
                     self._load(mirror, deadline)
                 view = mirror.view(request.prefix)
                 if view != request.seen:
-                    return self._seen(model.Done(view=view), mirror.revision)
+                    return self._note_revision(model.Done(view=view), mirror.revision)
                 if time.monotonic() >= min(until, mirror.sure_until):
                     return None
-                if not mirror.follow(min(until, mirror.sure_until)):
+                if not mirror.apply_events(min(until, mirror.sure_until)):
                     self._mirror = None
-                    rest(REST, deadline)
-                    mirror = self._watching(request.prefix, deadline)
+                    sleep_within(REWATCH_PAUSE_S, deadline)
+                    mirror = self._ensure_watch(request.prefix, deadline)
 
     def view(self, prefix: str, deadline: float) -> model.View:
-        """What is below the prefix now; costs no request while a watch tells it. Raises as ``perform``."""
-        self._disown_in_fork()
+        """Return the keys below the prefix. This costs no request while a watch is running."""
+        self._reset_after_fork()
         if not self._lock.acquire(blocking=False):  # another thread waits for a change
             return view_of(self._read(prefix, deadline).found)
         try:
-            mirror = self._watching(prefix, deadline)
-            if not mirror.follow(0):
+            mirror = self._ensure_watch(prefix, deadline)
+            if not mirror.apply_events(0):
                 self._mirror = None
-                mirror = self._watching(prefix, deadline)
+                mirror = self._ensure_watch(prefix, deadline)
             if not mirror.loaded:
                 self._load(mirror, deadline)
             return mirror.view(prefix)
@@ -169,58 +173,58 @@ class EtcdV3:
         """Read the names of the keys below the prefix, without a watch. Raises as ``perform``."""
         return [node_of(found).key for found in self._read(prefix, deadline, keys_only=True).found]
 
-    def distrust(self) -> None:
-        """The connection was lost for a while, and nobody knows what the watch has missed: begin a new one."""
+    def drop_watch(self) -> None:
+        """End the watch, which may have missed events. The next request starts a new one."""
         with self._lock:
             if self._mirror is not None:
                 self._mirror.close()
                 self._mirror = None
 
-    def _load(self, mirror: Mirror, deadline: float) -> None:
+    def _load(self, mirror: WatchCache, deadline: float) -> None:
         answer = self._read(mirror.prefix, deadline)
         mirror.load(answer.found, answer.revision)
 
     def _read(self, prefix: str, deadline: float, **options: Any) -> Answer:
         """The keys below the prefix."""
-        answer = self.http.call("/kv/range", {**below(prefix), **options}, deadline)
+        answer = self.http.call("/kv/range", {**prefix_range(prefix), **options}, deadline)
         if isinstance(answer, Refusal):
-            raise refused(answer, self.http.endpoint)
+            raise refusal_error(answer, self.http.endpoint)
         return answer
 
-    def _watching(self, prefix: str, deadline: float) -> Mirror:
-        """The mirror, if it tells of this prefix; else a new one, with a watch and as yet without content."""
+    def _ensure_watch(self, prefix: str, deadline: float) -> WatchCache:
+        """Return the cache of this prefix, or a new and empty one with a running watch."""
         turn = self.http.turn
         mirror = self._mirror
         if (
             mirror is not None
             and mirror.turn == turn
             and prefix.startswith(mirror.prefix)
-            and self._tells_all(mirror, deadline)
+            and self._is_watch_current(mirror, deadline)
         ):
             return mirror
-        self.distrust()
-        stream = self.http.stream("/watch", {"create_request": below(prefix)}, deadline)
+        self.drop_watch()
+        stream = self.http.stream("/watch", {"create_request": prefix_range(prefix)}, deadline)
         if isinstance(stream, Refusal):
-            raise refused(stream, self.http.endpoint)
-        self._mirror = Mirror(prefix, stream, self.http.endpoint, turn)
+            raise refusal_error(stream, self.http.endpoint)
+        self._mirror = WatchCache(prefix, stream, self.http.endpoint, turn)
         return self._mirror
 
-    def _tells_all(self, mirror: Mirror, deadline: float) -> bool:
-        """A watch that has been quiet for long has missed nothing: nothing was written since, and no key is gone."""
-        if time.monotonic() >= mirror.sure_until and not mirror.follow(0):
+    def _is_watch_current(self, mirror: WatchCache, deadline: float) -> bool:
+        """Check that a watch which has been quiet for long has missed no write and no deletion."""
+        if time.monotonic() >= mirror.sure_until and not mirror.apply_events(0):
             return False
         if time.monotonic() < mirror.sure_until:
             return True
         since = self._read(mirror.prefix, deadline, min_mod_revision=mirror.revision + 1, keys_only=True)
         return not since.found and mirror.confirm(since.count)
 
-    def _seen(self, reply: model.Reply, revision: int) -> model.Reply:
+    def _note_revision(self, reply: model.Reply, revision: int) -> model.Reply:
         self._local.index = revision
         return reply
 
 
-class Mirror:
-    """What is below a prefix: as it was read, and then as a watch tells it. ``revision``: of the last change.
+class WatchCache:
+    """The keys below a prefix, read once and then updated by a watch. ``revision`` is that of the last change.
 
     ``turn``: that of the endpoints when the watch began. ``sure_until``: when its silence begins to be doubtful.
     """
@@ -237,7 +241,7 @@ class Mirror:
         self._heard()
 
     def _heard(self) -> None:
-        self.sure_until = time.monotonic() + QUIET
+        self.sure_until = time.monotonic() + WATCH_CHECK_INTERVAL_S
 
     def close(self) -> None:
         self._stream.close()
@@ -250,7 +254,7 @@ class Mirror:
         self._heard()
 
     def confirm(self, count: int) -> bool:
-        """Etcd has as many keys as are known here, and none of them is newer."""
+        """Return whether etcd has as many keys as this cache, and if so trust the watch again."""
         if count == len(self._nodes):
             self._heard()
         return count == len(self._nodes)
@@ -258,10 +262,10 @@ class Mirror:
     def view(self, prefix: str) -> model.View:
         return tuple(self._nodes[key] for key in sorted(self._nodes) if key.startswith(prefix))
 
-    def follow(self, deadline: float) -> bool:
-        """Take what the watch has told, waiting for it until the deadline. False: it has ended."""
+    def apply_events(self, deadline: float) -> bool:
+        """Apply the watch's events, waiting for some until the deadline. Return False if it has ended."""
         try:
-            messages = [read(OK, line, self._where) for line in self._stream.lines(deadline)]
+            messages = [parse_reply(OK, line, self._where) for line in self._stream.lines(deadline)]
         except (OSError, EtcdUnavailable):
             messages = [Refusal(0, "cut off")]
         if messages:
@@ -289,8 +293,8 @@ def lease_id(name: str) -> int:
     return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") >> 1 or 1
 
 
-def below(prefix: str) -> dict[str, str]:
-    """The range of all keys that begin with the prefix, which ends in an ASCII character."""
+def prefix_range(prefix: str) -> dict[str, str]:
+    """Return the range of all keys that begin with the prefix, which must end in an ASCII character."""
     return {"key": as_base64(prefix), "range_end": as_base64(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
 
 
@@ -311,7 +315,7 @@ def view_of(found: Iterable[Found]) -> model.View:
 
 
 def _transaction(request: model.Txn) -> Fields:
-    read = [] if request.read is None else [{"request_range": below(request.read)}]
+    read = [] if request.read is None else [{"request_range": prefix_range(request.read)}]
     return {
         "compare": [_compare(compare) for compare in request.compare],
         "success": [*map(_write, request.then), *read],
@@ -327,10 +331,10 @@ def _compare(compare: model.Compare) -> Fields:
 def _write(write: model.Write) -> Fields:
     if isinstance(write, model.Delete):
         return {"request_delete_range": {"key": as_base64(write.key)}}
-    return {"request_put": put(write)}
+    return {"request_put": put_fields(write)}
 
 
-def put(write: model.Put) -> Fields:
-    """One key to write."""
+def put_fields(write: model.Put) -> Fields:
+    """Return the fields of a request that writes one key."""
     lease = 0 if write.lease is None else lease_id(write.lease)
     return {"key": as_base64(write.key), "value": as_base64(write.value), "lease": lease}

@@ -1,4 +1,4 @@
-"""A key-value space under one prefix of etcd's v3 API, with the methods of ``etcd_kv.KeyValue``.
+"""A key-value space under one prefix of etcd's v3 API, with the methods of ``etcd.kv.KeyValue``.
 
 Must not live here: torch. Keys and values are bytes in v3, so there is no encoding: ``PREFIX/k/KEY`` holds a value and
 ``PREFIX/q/KEY`` a queue.
@@ -17,11 +17,11 @@ import time
 from base64 import b64encode
 from typing import Protocol
 
-from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, rest
-from rallypoint.impl.etcd3.client import below
-from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refused
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
+from rallypoint.impl.etcd3.client import prefix_range
+from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refusal_error
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
-from rallypoint.impl.transport.etcd_keyspace import Slot, Space, persist
+from rallypoint.impl.transport.etcd_keyspace import KeySpace, Slot, retry_with_backoff
 
 
 class Lifetime(Protocol):
@@ -32,8 +32,8 @@ class Lifetime(Protocol):
     def ensure(self, deadline: float) -> None: ...
 
 
-class KeyValue3(Space[Etcd3Http]):
-    """Over the v3 API. ``lifetime`` None: the keys stay."""
+class KeyValue3(KeySpace[Etcd3Http]):
+    """A key space on etcd's v3 API. Without a ``lifetime``, its keys never expire."""
 
     def __init__(self, http: Etcd3Http, prefix: str, lifetime: Lifetime | None = None) -> None:
         super().__init__(http, prefix)
@@ -51,7 +51,7 @@ class KeyValue3(Space[Etcd3Http]):
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
         """One linearizable read."""
-        answer, _ = self._insist("/kv/range", {"key": as_base64(names[0])}, deadline)
+        answer, _ = self._retry_until_answered("/kv/range", {"key": as_base64(names[0])}, deadline)
         value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
         return Slot(names, names[0], value, modified, answer.revision)
 
@@ -74,7 +74,7 @@ class KeyValue3(Space[Etcd3Http]):
             # tells what has happened before.
             stream = self.http.stream("/watch", where, deadline)
             if isinstance(stream, Refusal):
-                raise refused(stream, slot.name)
+                raise refusal_error(stream, slot.name)
             try:
                 if self.read(slot.names, deadline).modified == slot.modified:
                     stream.lines(deadline)  # that it has begun
@@ -82,22 +82,22 @@ class KeyValue3(Space[Etcd3Http]):
             finally:
                 stream.close()
         except (EtcdUnavailable, OSError, OutOfTimeError):
-            rest(PAUSES[0], deadline)
+            sleep_within(BACKOFF_PAUSES_S[0], deadline)
 
     def keys(self, deadline: float) -> list[bytes]:
         """All keys, in no particular order; queues are not keys."""
         first = f"{self.root}/k/"
-        answer, _ = self._insist("/kv/range", {**below(first), "keys_only": True}, deadline)
+        answer, _ = self._retry_until_answered("/kv/range", {**prefix_range(first), "keys_only": True}, deadline)
         return [found.key[len(first.encode()) :] for found in answer.found]
 
-    def _writing(self, name: str, value: bytes | None) -> Fields:
+    def _write_operation(self, name: str, value: bytes | None) -> Fields:
         if value is None:
             return {"request_delete_range": {"key": as_base64(name)}}
         lease = 0 if self.lifetime is None else self.lifetime.number
         return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
 
     def _write(self, name: str, value: bytes | None, conditions: list[Fields], deadline: float) -> bool:
-        """It took effect, once. After an error nobody knows what the mark holds, and it is not used again."""
+        """Write exactly once, and return whether the conditions held. After an error the mark is not used again."""
         idle = self._marks.setdefault(os.getpid(), [])
         try:
             mark, before = idle.pop()
@@ -105,15 +105,15 @@ class KeyValue3(Space[Etcd3Http]):
             mark, before = f"{self.root}/w/{secrets.token_hex(8)}", 0
         fields = {
             "compare": [_unchanged(mark, before), *conditions],
-            "success": [self._writing(name, value), self._writing(mark, b"")],
+            "success": [self._write_operation(name, value), self._write_operation(mark, b"")],
             "failure": [{"request_range": {"key": as_base64(mark)}}],
         }
-        answer, unsure = self._insist("/kv/txn", fields, deadline)
+        answer, unsure = self._retry_until_answered("/kv/txn", fields, deadline)
         written = answer.revision if answer.held else next((one.modified for one in answer.parts[0].found), 0)
         idle.append((mark, written))
         return answer.held or (unsure and written > before)
 
-    def _insist(self, path: str, fields: Fields, deadline: float) -> tuple[Answer, bool]:
+    def _retry_until_answered(self, path: str, fields: Fields, deadline: float) -> tuple[Answer, bool]:
         """Repeat a request until etcd answers it; the answer, and whether an earlier attempt may have been carried out.
 
         Raises OutOfTimeError at the deadline, or UnusableError.
@@ -122,11 +122,11 @@ class KeyValue3(Space[Etcd3Http]):
         def attempt(unsure: bool) -> tuple[Answer, bool]:
             while isinstance(answer := self.http.call(path, fields, deadline), Refusal):
                 if answer.code != NOT_FOUND or self.lifetime is None:
-                    raise refused(answer, self.root)
+                    raise refusal_error(answer, self.root)
                 self.lifetime.ensure(deadline)
             return answer, unsure
 
-        return persist(attempt, deadline, writes=path == "/kv/txn")
+        return retry_with_backoff(attempt, deadline, writes=path == "/kv/txn")
 
 
 def _text(key: bytes) -> str:

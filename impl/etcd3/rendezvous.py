@@ -11,13 +11,13 @@ from typing import Any
 
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
-from rallypoint.impl.core.identity import members_record, new_identity
+from rallypoint.impl.core.identity import encode_members, new_identity
 from rallypoint.impl.core.leases import KEEPER
-from rallypoint.impl.core.options import time_to_live
+from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
-from rallypoint.impl.core.retry import answered
-from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put
+from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put_fields
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
@@ -32,11 +32,11 @@ from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
 from torch.distributed.elastic.rendezvous import RendezvousStoreInfo
 
-STORE_TTL = 600.0  # seconds that a store outlives the last of its writers
+STORE_TTL_S = 600.0  # seconds that a store outlives the last of its writers
 
 
 class Driver(ProtocolDriver[Rules, Worker]):
-    """The course of a participant, and what it owes the others as a member."""
+    """Drives a node of this protocol, including the duties that it has as a member."""
 
     client: EtcdV3
 
@@ -44,7 +44,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         super().__init__(client, rules, machine, Worker(""))
 
     def renew(self, lease: machine.Lease, deadline: float) -> bool:
-        """Also what a member owes the others: its agent may ask nothing for long, as in torch's exit barrier."""
+        """Renew the lease and do a member's duties, because its agent may not poll for a long time."""
         alive = super().renew(lease, deadline)
         if alive and self.worker.pc == machine.MEMBER:
             with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
@@ -54,12 +54,12 @@ class Driver(ProtocolDriver[Rules, Worker]):
         return alive
 
     def lease_lost(self) -> bool:
-        """Etcd has said that the lease is gone."""
+        """Return whether etcd has said that the node's lease is gone."""
         return any(KEEPER.lost(ticket) for ticket in self._tickets.values())
 
-    def abandon(self) -> None:
-        """Give up the lease: the process ends, so nobody is to wait for a TTL."""
-        self.forked()
+    def revoke_leases(self) -> None:
+        """Revoke the node's leases because its process ends, so that nobody waits for them to expire."""
+        self.reset_after_fork()
         names = [lease.name for lease in self._tickets]
         self.release()
         for name in names:
@@ -67,13 +67,13 @@ class Driver(ProtocolDriver[Rules, Worker]):
                 self.client.perform(requests.Revoke(name), time.monotonic() + WITHDRAWAL_GRACE_S)
         self.client.close()
 
-    def _longest_lease(self) -> float:
-        return max(super()._longest_lease(), self.client.granted)
+    def _max_lease_ttl(self) -> float:
+        return max(super()._max_lease_ttl(), self.client.granted)
 
     def _count_joined(self, worker: Worker) -> int:
         return len(machine.candidates(self.rules, worker.seen or (), worker.id))
 
-    def _interrupted(self, worker: Worker) -> Worker | None:
+    def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.lease_lost() and (after := machine.lease_lost(self.rules, worker)) != worker:
             return after
         if worker.pc == "finalise" and not worker.address:
@@ -88,7 +88,7 @@ class StoreLease:
     Nothing stays for ever, and who comes late to the last barrier still finds it.
     """
 
-    def __init__(self, client: EtcdV3, name: str, ttl: float = STORE_TTL) -> None:
+    def __init__(self, client: EtcdV3, name: str, ttl: float = STORE_TTL_S) -> None:
         self._client = client
         self.name = name
         self._lease = machine.Lease(name, ttl)
@@ -116,7 +116,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     """With the arguments of ``EtcdRendezvous``; of ``ttls`` it has ``keep_alive_ttl`` and ``closed_ttl``."""
 
     _driver: Driver
-    _asking: Driver
+    _side_driver: Driver
 
     def __init__(
         self,
@@ -131,30 +131,32 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         ttls: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(run_id, timeout, last_call_timeout)
-        ttls = {name: time_to_live(name, seconds) for name, seconds in (ttls or {}).items()}
+        ttls = {name: parse_ttl(name, seconds) for name, seconds in (ttls or {}).items()}
         self._directory = directory_of(prefix, run_id)
         self.rules = Rules(num_min_workers, num_max_workers, root=self._directory + "/rdzv3", **ttls)
         self._http = http
-        self.trace = trace.started(self.rules, TRACE_FORMAT)
+        self.trace = trace.open_trace(self.rules, TRACE_FORMAT)
         self._client = EtcdV3(http)
         self._driver = Driver(self._client, self.rules)
-        self._asking = Driver(EtcdV3(http), self.rules)
+        self._side_driver = Driver(EtcdV3(http), self.rules)
         if self.trace is not None:
-            self.trace.records(self._driver, self._asking)
+            self.trace.attach(self._driver, self._side_driver)
         self._endpoint = http.access.endpoints[0]
         self._store_lease: StoreLease | None = None
         # It is renewed every third of its TTL, so the job's keys outlast the mark of the closed run.
-        self._job_lease = StoreLease(EtcdV3(http), f"{self._directory}/job3", max(STORE_TTL, 2 * self.rules.closed_ttl))
+        self._job_lease = StoreLease(
+            EtcdV3(http), f"{self._directory}/job3", max(STORE_TTL_S, 2 * self.rules.closed_ttl)
+        )
         weakref.finalize(self, self._job_lease.release)
-        weakref.finalize(self, self._driver.abandon)
-        with self._errors():
-            deadline = time.monotonic() + self._answer
-            answered(lambda: http.check(machine.version_key(self.rules), deadline), deadline)
+        weakref.finalize(self, self._driver.revoke_leases)
+        with self._translated_errors():
+            deadline = time.monotonic() + self._request_timeout
+            retry_while_unavailable(lambda: http.check(machine.version_key(self.rules), deadline), deadline)
 
-    def _attempt(self) -> Worker:
+    def _attempt_join(self) -> Worker:
         if self._driver.agent_store is None:
-            self.publish_by(None)
-        ended = self._enter(new_identity())
+            self.prepare_worker_store(None)
+        ended = self._run_machine(new_identity())
         if self.policy is not None and ended.pc == machine.MEMBER:
             self._job_lease.hold()
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
@@ -166,7 +168,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         name = f"{self._directory}/kv3/{int(rdzv_version)}"
         if self._store_lease is not None:
             self._store_lease.release()
-        self._store_lease = StoreLease(self._asking.client, name)
+        self._store_lease = StoreLease(self._side_driver.client, name)
         weakref.finalize(self, self._store_lease.release)  # a run that is forgotten is left
         return EtcdStore(KeyValue3(self._http, name, self._store_lease), name)
 
@@ -187,31 +189,31 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
     def living_nodes(self) -> frozenset[str]:
         prefix = machine.worker_key(self.rules, "")
-        with self._errors():
+        with self._translated_errors():
             keys = self._client.list_keys(prefix, time.monotonic() + POLL_TIMEOUT_S)
         return frozenset(key.removeprefix(prefix) for key in keys)
 
     def expire(self, node_id: str) -> None:
-        with self._errors():  # In a trace this is an expiry, not a request of this node.
+        with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
             EtcdV3(self._http).perform(requests.Revoke(node_id), time.monotonic() + POLL_TIMEOUT_S)
 
-    def standing(self) -> MembershipStatus:
+    def membership_status(self) -> MembershipStatus:
         deadline = time.monotonic() + POLL_TIMEOUT_S
-        with self._errors():
+        with self._translated_errors():
             if self._driver.lease_lost():
-                self._client.distrust()
+                self._client.drop_watch()
             view = self._client.view(machine.horizon(self.rules, self._worker), deadline)
             if (tends := machine.upkeep(self.rules, self._worker, view)) is not None:
-                self._asking.once(tends, deadline)
+                self._side_driver.request(tends, deadline)
             below = tuple(node for node in view if node.key.startswith(machine.run(self.rules)))
             self._driver.worker = machine.notice(self.rules, self._worker, below)
             if self._worker.pc in (machine.MEMBER, "closed"):
-                return machine.standing(self.rules, self._worker, below)
+                return machine.membership_status(self.rules, self._worker, below)
             found = machine.document(self.rules, below)
             return MembershipStatus(found[1].waiting if found else 0, False, "")
 
     def _record_members(self) -> None:
-        """Leave word of who met: ``rallypoint status`` finds the missing by it. It lasts as long as the store.
+        """Record the round's members, so that ``rallypoint status`` can name those that go missing.
 
         Once, and without a repetition: nothing depends on it.
         """
@@ -222,29 +224,29 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
                 return
             self._store_lease.ensure(deadline)
             key, members = f"{self._directory}/met3/{self._worker.version}", dict(enumerate(found[1].members))
-            record = requests.Put(key, members_record(members), self._store_lease.name)
-            self._http.call("/kv/put", put(record), deadline)
+            record = requests.Put(key, encode_members(members), self._store_lease.name)
+            self._http.call("/kv/put", put_fields(record), deadline)
 
     def is_closed(self) -> bool:
-        with self._errors():
+        with self._translated_errors():
             view = self._client.view(machine.run(self.rules), time.monotonic() + POLL_TIMEOUT_S)
             if closed := machine.is_closed(self.rules, view):
                 self._driver.worker = machine.notice(self.rules, self._worker, view)
             return closed
 
-    def waits_in_vain(self) -> bool:
-        with self._errors():
+    def should_abort_wait(self) -> bool:
+        with self._translated_errors():
             view = self._client.view(machine.run(self.rules), time.monotonic() + POLL_TIMEOUT_S)
-            return machine.waits_in_vain(self.rules, self._worker, view)
+            return machine.should_abort_wait(self.rules, self._worker, view)
 
-    def _closer(self, outcome: str) -> Worker:
+    def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(Worker(new_identity(), version=self._worker.version), outcome)
 
     def close_run(self, outcome: str) -> bool:
         try:
             return super().close_run(outcome)
         finally:
-            self._asking.client.distrust()  # one look needs no watch
+            self._side_driver.client.drop_watch()  # one look needs no watch
 
     def leave(self) -> None:
         lease = self._driver.resign().lease
@@ -252,5 +254,5 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         if self._store_lease is not None:
             self._store_lease.release()
         if lease is not None:
-            self._give_up(lease, requests.Revoke(lease))
+            self._revoke_lease(lease, requests.Revoke(lease))
         self._client.close()

@@ -1,6 +1,6 @@
 """The trace format of this protocol (``spec/TRACE_FORMAT.md``)."""
 
-from rallypoint.impl.core.trace import Format
+from rallypoint.impl.core.trace import TraceFormat
 from rallypoint.model.etcd3 import worker
 
-TRACE_FORMAT = Format(2, worker)
+TRACE_FORMAT = TraceFormat(2, worker)

@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING
 
 from rallypoint.impl.etcd_server import EtcdServer, EtcdStartTimeout, etcd_command, find_free_port
-from rallypoint.impl.server.process import Supervised, page
+from rallypoint.impl.server.process import SupervisedProcess, fetch_page
 from rallypoint.impl.transport.etcd_http import bracketed
 from rallypoint.model.errors import UnusableError
 
@@ -81,7 +81,7 @@ class EtcdCluster:
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
             for number, (host, port) in enumerate(self.endpoints):
-                if b"\netcd_server_is_leader 1\n" in page(host, port, "/metrics", 1):
+                if b"\netcd_server_is_leader 1\n" in fetch_page(host, port, "/metrics", 1):
                     return number
             time.sleep(0.05)
         raise EtcdStartTimeout("the cluster has no leader", str(self.endpoints), "keep a majority of members running")
@@ -98,7 +98,7 @@ class EtcdCluster:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _process(self, number: int) -> Supervised:
+    def _process(self, number: int) -> SupervisedProcess:
         if (process := self._members[number]._process) is None:
             raise UnusableError("this member does not run", f"member {number}", "start the cluster first")
         return process

@@ -17,23 +17,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from rallypoint.impl.transport.connections import Connections
+from rallypoint.impl.transport.connections import ConnectionPool
 from rallypoint.impl.transport.etcd_http import bracketed
 from rallypoint.model.errors import UnusableError
 
-PATIENCE = 5.0  # seconds between SIGTERM and SIGKILL
+KILL_TIMEOUT_S = 5.0  # seconds between SIGTERM and SIGKILL
 REAPER = str(Path(__file__).with_name("reaper.py"))
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class ProcessExit:
     """How a program ended: ``code`` as subprocess gives it (None: it never ran), the end of its output."""
 
     code: int | None
     tail: str
 
 
-class Supervised:
+class SupervisedProcess:
     """A running program that does not outlive this process, however this process ends.
 
     In a fork of its creator ``kill``, ``release`` and ``close`` do nothing, and ``ended`` tells what was known before.
@@ -54,7 +54,7 @@ class Supervised:
         cwd: Path | None = None,
     ) -> None:
         keep_tail = stderr is None or stderr == subprocess.DEVNULL
-        patience = 0.0 if directory else PATIENCE  # nothing to save when the data goes too
+        patience = 0.0 if directory else KILL_TIMEOUT_S  # nothing to save when the data goes too
         head = [sys.executable, "-I", "-S", REAPER, str(os.getpid()), str(patience), directory]
         with contextlib.ExitStack() as reserved:
             self._reaper = subprocess.Popen(
@@ -75,26 +75,26 @@ class Supervised:
         self._creator = os.getpid()
         self._directory = directory
         self._lock = threading.Lock()
-        self._end: End | None = None
+        self._end: ProcessExit | None = None
         self.pid: int | None = None
-        self._hear(PATIENCE)
+        self._read_report(KILL_TIMEOUT_S)
 
-    def ended(self, timeout: float = 0.0) -> End | None:
+    def ended(self, timeout: float = 0.0) -> ProcessExit | None:
         """How it ended, waiting at most ``timeout`` seconds; None while it runs."""
         if self.in_fork():
             return self._end  # what the reaper reports is for the creator to read
         deadline = time.monotonic() + timeout
         with self._lock:
-            while self._end is None and self._hear(deadline - time.monotonic()):
+            while self._end is None and self._read_report(deadline - time.monotonic()):
                 pass
             return self._end
 
     def kill(self) -> None:
-        """SIGKILL, and wait for its end (at most PATIENCE seconds). The directory stays."""
+        """SIGKILL, and wait for its end (at most KILL_TIMEOUT_S seconds). The directory stays."""
         if self.in_fork():
             return
-        self._order(b"K")
-        self.ended(PATIENCE)
+        self._send_command(b"K")
+        self.ended(KILL_TIMEOUT_S)
 
     def release(self) -> None:
         """End it, and leave the directory to a successor."""
@@ -102,7 +102,7 @@ class Supervised:
             self._finish(b"R")
 
     def close(self) -> None:
-        """End it and remove the directory; bounded by twice PATIENCE. A second call does nothing."""
+        """End it and remove the directory; bounded by twice KILL_TIMEOUT_S. A second call does nothing."""
         if self.in_fork():
             return
         self._finish(b"Q")
@@ -113,14 +113,14 @@ class Supervised:
         """This process is a fork of the one that started the program."""
         return os.getpid() != self._creator
 
-    def _order(self, order: bytes) -> None:
+    def _send_command(self, order: bytes) -> None:
         with contextlib.suppress(OSError, ValueError):  # the reaper has ended; the pipe is closed
             self._orders.write(order)
 
     def _finish(self, order: bytes) -> None:
-        self._order(order)
+        self._send_command(order)
         try:
-            self._reaper.wait(2 * PATIENCE)
+            self._reaper.wait(2 * KILL_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._reaper.kill()  # its program dies with it
             self._reaper.wait()
@@ -128,17 +128,17 @@ class Supervised:
         self._orders.close()
         self._reports.close()
 
-    def _hear(self, seconds: float) -> bool:
+    def _read_report(self, seconds: float) -> bool:
         """Take the reaper's next report, which it writes at once. False: there is none in time."""
         if self._reports.closed or not select.select([self._reports], [], [], max(0.0, seconds))[0]:
             return False
         line = self._reports.readline()
         if not line.endswith(b"\n"):
-            self._end = End(None, "the process that supervised it was ended")
+            self._end = ProcessExit(None, "the process that supervised it was ended")
         elif "pid" in (report := json.loads(line)):
             self.pid = report["pid"]
         else:
-            self._end = End(**report)
+            self._end = ProcessExit(**report)
         return True
 
 
@@ -153,7 +153,7 @@ def _reserved(ports: Iterable[tuple[str, int]]) -> Iterator[socket.socket]:
         yield sock
 
 
-def await_ready(process: Supervised, host: str, port: int, deadline: float) -> bool:
+def await_ready(process: SupervisedProcess, host: str, port: int, deadline: float) -> bool:
     """Wait until the etcd answers that it is healthy (it has a leader). False: the deadline came first.
 
     Raises UnusableError, with etcd's own last words, if it ends before.
@@ -169,29 +169,29 @@ def await_ready(process: Supervised, host: str, port: int, deadline: float) -> b
 
 def is_healthy(host: str, port: int, timeout: float) -> bool:
     """Does an etcd answer on this (plain HTTP) address, and does it know a leader?"""
-    return b'"true"' in page(host, port, "/health", timeout)
+    return b'"true"' in fetch_page(host, port, "/health", timeout)
 
 
-def page(host: str, port: int, path: str, timeout: float) -> bytes:
-    """What a server shows there; nothing if it does not answer."""
-    with contextlib.suppress(OSError), contextlib.closing(Connections(host, port, None)) as server:
+def fetch_page(host: str, port: int, path: str, timeout: float) -> bytes:
+    """Return the body of a page, or nothing if the server does not answer."""
+    with contextlib.suppress(OSError), contextlib.closing(ConnectionPool(host, port, None)) as server:
         return server.ask("GET", path, {}, b"", time.monotonic() + timeout).content
     return b""
 
 
-def start_failure(end: End, where: str) -> UnusableError:
+def start_failure(end: ProcessExit, where: str) -> UnusableError:
     """Why an etcd ended instead of serving, in one line."""
     if "address already in use" in end.tail:
         return UnusableError("port in use", where, "stop the program that listens there, or let another port be chosen")
     if end.code is None:
         return UnusableError("etcd cannot be run", where, end.tail)
-    said = _last_words(end.tail)
+    said = _failure_line(end.tail)
     return UnusableError(
         f"etcd ended with exit code {end.code}", where, f"it said: {said[-300:]}" if said else "it said nothing"
     )
 
 
-def _last_words(output: str) -> str:
+def _failure_line(output: str) -> str:
     """The line that tells why: before the usage, or the last message of the log, which has stack traces, too."""
     lines = [line for line in output.partition("\nUsage:")[0].splitlines() if line.strip()]
     for line in reversed(lines):

@@ -27,8 +27,8 @@ import signal
 import subprocess
 import sys
 
-TAIL = 16_000  # bytes; less than a pipe holds, so that reporting it never blocks
-LOOK_AROUND = 500  # ms between two looks at whether the creator still lives
+OUTPUT_TAIL_BYTES = 16_000  # bytes; less than a pipe holds, so that reporting it never blocks
+CREATOR_POLL_INTERVAL_MS = 500  # ms between two looks at whether the creator still lives
 PR_SET_PDEATHSIG = 1
 
 
@@ -65,7 +65,7 @@ class Program:
         ended = self.process.poll() is not None
         for pipe in select.select(self.pipes, [], [], 0)[0]:
             data = os.read(pipe, 65536)
-            self.tail = (self.tail + data)[-TAIL:]
+            self.tail = (self.tail + data)[-OUTPUT_TAIL_BYTES:]
             if not data:
                 self.pipes.remove(pipe)
         if ended and not self.reported:
@@ -99,7 +99,7 @@ def _wake_on_signals() -> int:
 def _supervise(program: Program, creator: int, wake: int) -> bool:
     """Until told to end. True: the directory stays."""
     while os.getppid() == creator:
-        readable = select.select([0, wake, *program.pipes], [], [], LOOK_AROUND / 1000)[0]
+        readable = select.select([0, wake, *program.pipes], [], [], CREATOR_POLL_INTERVAL_MS / 1000)[0]
         if wake in readable and set(os.read(wake, 64)) - {signal.SIGCHLD}:
             return False
         program.look()

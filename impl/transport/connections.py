@@ -21,9 +21,11 @@ from typing import NamedTuple, TypeAlias
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
 from rallypoint.impl.core.addresses import connect
 
-IDLE = 4  # connections that are kept for the next requests
-PIECE = 1 << 16  # bytes
-SETTINGS = b"\x04" + bytes(5)  # what HTTP/2 begins with, after the frame's length: its type, flags and stream
+MAX_IDLE_CONNECTIONS = 4  # connections that are kept for the next requests
+RECEIVE_BYTES = 1 << 16  # bytes
+HTTP2_SETTINGS_FRAME = b"\x04" + bytes(
+    5
+)  # what HTTP/2 begins with, after the frame's length: its type, flags and stream
 OK = 200
 MAX_REPLY_BYTES = 256 << 20
 
@@ -42,16 +44,16 @@ class NotConnectedError(OSError):
     """There was no connection, so nothing was sent."""
 
 
-class SilentError(ConnectionError):
-    """The connection was closed without a word."""
+class ClosedWithoutReplyError(ConnectionError):
+    """The server has closed the connection without a reply."""
 
 
 class Http2Error(ConnectionError):
     """The server speaks HTTP/2 only, as for gRPC."""
 
 
-class Connections:
-    """To one address; ``tls`` None: plain. Safe for several threads, and in a fork of its process.
+class ConnectionPool:
+    """HTTP connections to one address, with TLS if ``tls`` is given. It is safe for threads and forks.
 
     All methods raise OSError (NotConnectedError if nothing was sent; SilentError; Http2Error; TimeoutError).
     """
@@ -79,7 +81,7 @@ class Connections:
         on_head: Callable[[Headers], None] | None = None,
     ) -> Reply:
         """One request and its reply. ``on_head`` gets the reply's headers before there is content; it may raise."""
-        line = self._take(deadline)
+        line = self._acquire(deadline)
         try:
             incoming = _ask(line, self._request(method, path, headers, body, "1.1"), deadline)
             if on_head is not None:
@@ -88,7 +90,7 @@ class Connections:
         except BaseException:
             line.close()
             raise
-        if incoming.stays_open and len(self._idle) < IDLE:
+        if incoming.stays_open and len(self._idle) < MAX_IDLE_CONNECTIONS:
             self._idle.append((os.getpid(), line))
         else:
             line.close()
@@ -114,7 +116,7 @@ class Connections:
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
         return f"{method} {path} HTTP/{version}\r\n{lines}\r\n".encode("latin-1") + body
 
-    def _take(self, deadline: float) -> socket.socket:
+    def _acquire(self, deadline: float) -> socket.socket:
         """An idle connection that the server has not closed, or a new one."""
         with suppress(IndexError):  # there is none, or another thread has taken the last
             while True:
@@ -126,13 +128,13 @@ class Connections:
 
     def _connect(self, deadline: float) -> socket.socket:
         try:
-            line = connect(*self._address, _left(deadline))
+            line = connect(*self._address, _seconds_left(deadline))
         except OSError as error:
             raise NotConnectedError(str(error)) from error
         try:
             if self._tls is None:
                 return line
-            line.settimeout(_left(deadline))
+            line.settimeout(_seconds_left(deadline))
             return self._tls.wrap_socket(line, server_hostname=self._address[0])
         except BaseException:
             line.close()
@@ -170,7 +172,7 @@ class Stream:
         self._line.settimeout(0)
         pieces = [self._rest]
         try:
-            while piece := self._line.recv(PIECE):
+            while piece := self._line.recv(RECEIVE_BYTES):
                 pieces.append(piece)
             self._ended = True
         except (BlockingIOError, ssl.SSLWantReadError):
@@ -178,7 +180,7 @@ class Stream:
         self._rest = b"".join(pieces)
 
 
-class _Incoming:
+class _ReplyReader:
     """One reply while it arrives, each part by the deadline. The parser calls the methods ``on_...``."""
 
     def __init__(self, line: socket.socket, deadline: float) -> None:
@@ -222,8 +224,8 @@ class _Incoming:
         return Reply(self.status, self.headers, bytes(self._content))
 
     def _receive(self) -> None:
-        self._line.settimeout(_left(self._deadline))
-        if piece := self._line.recv(PIECE):
+        self._line.settimeout(_seconds_left(self._deadline))
+        if piece := self._line.recv(RECEIVE_BYTES):
             self._received += len(piece)
             if self._received > MAX_REPLY_BYTES:
                 raise ConnectionError(f"the reply is longer than the limit of {MAX_REPLY_BYTES} bytes")
@@ -232,7 +234,7 @@ class _Incoming:
             except (HttpParserError, HttpParserUpgrade) as error:
                 if isinstance(error, HttpParserCallbackError) and error.__context__ is not None:
                     raise error.__context__ from None  # Ctrl-C or another signal, which came while our methods ran
-                if piece[3:9] == SETTINGS:
+                if piece[3:9] == HTTP2_SETTINGS_FRAME:
                     raise Http2Error("the reply is one of HTTP/2") from error
                 raise ConnectionError(f"no HTTP reply: {error}") from error
         elif self._has_head and not {"content-length", "transfer-encoding"} & self.headers.keys():
@@ -240,7 +242,7 @@ class _Incoming:
         elif self.headers:
             raise ConnectionError("the reply is cut off")
         else:
-            raise SilentError("the connection was closed without a reply")
+            raise ClosedWithoutReplyError("the connection was closed without a reply")
 
 
 def _readable(line: socket.socket, seconds: float) -> bool:
@@ -250,16 +252,16 @@ def _readable(line: socket.socket, seconds: float) -> bool:
     return bool(poll.poll(1000 * seconds))
 
 
-def _ask(line: socket.socket, request: bytes, deadline: float) -> _Incoming:
+def _ask(line: socket.socket, request: bytes, deadline: float) -> _ReplyReader:
     """The reply, as soon as its head is there."""
-    line.settimeout(_left(deadline))
+    line.settimeout(_seconds_left(deadline))
     # Who refuses a request need not read all of it: the reply says why.
     with suppress(BrokenPipeError, ConnectionResetError):
         line.sendall(request)
-    return _Incoming(line, deadline)
+    return _ReplyReader(line, deadline)
 
 
-def _left(deadline: float) -> float:
+def _seconds_left(deadline: float) -> float:
     seconds = deadline - time.monotonic()
     if seconds <= 0:
         raise TimeoutError("no reply in time")

@@ -113,7 +113,7 @@ class Etcd3Http(Endpoints):
         return answer
 
     def stream(self, path: str, fields: Fields, deadline: float) -> Stream | Refusal:
-        """As ``call``, for a request that is answered line by line (``read`` takes one)."""
+        """As ``call``, for a request that is answered line by line (``parse_reply`` takes one)."""
         answer = self._attempt(path, fields, deadline, goes_on=True)
         assert not isinstance(answer, Answer)
         return answer
@@ -154,7 +154,7 @@ class Etcd3Http(Endpoints):
                 reply = connections.ask("POST", f"/v3{path}", headers, body, end)
             if isinstance(reply, Stream):
                 return reply
-            answer = read(reply.status, reply.content, where)
+            answer = parse_reply(reply.status, reply.content, where)
             if isinstance(answer, Answer) and len(answer.parts) != len(fields.get(_BRANCHES[answer.held], ())):
                 raise EtcdUnavailable(f"the reply of {where} is not to this request", maybe_applied=True)
         if isinstance(answer, Refusal) and answer.code == TOO_LARGE:
@@ -166,16 +166,16 @@ def as_base64(text: str) -> str:
     return b64encode(text.encode("utf-8", "surrogateescape")).decode()
 
 
-def refused(refusal: Refusal, where: str) -> UnusableError:
-    """The error for a refusal that the request does not provide for."""
+def refusal_error(refusal: Refusal, where: str) -> UnusableError:
+    """Return the error for a refusal that the caller does not expect."""
     todo = "see the documentation of that etcd"
     if refusal.code == TOO_LARGE:
         todo = "keep values below etcd's --max-request-bytes, 1572864 unless it is set"
     return UnusableError(f"etcd refuses: {refusal.reason}", where, todo)
 
 
-def read(status: int, content: bytes, where: str) -> Answer | Refusal:
-    """What a reply means, or a line of one that goes on.
+def parse_reply(status: int, content: bytes, where: str) -> Answer | Refusal:
+    """Parse a reply, or one line of a streamed reply.
 
     Raises EtcdUnavailable or UnusableError if it is not about the request.
     """

@@ -1,4 +1,4 @@
-"""How to get into etcd, from torchrun's options, under the names of either of upstream's two etcd backends."""
+"""The endpoints and credentials of etcd, from options under the names of either of PyTorch's etcd backends."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rallypoint.impl.transport.etcd3_http import NO_V3, Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable, endpoints_of
+from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable, parse_endpoints
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def access_to(endpoint: str, protocol: str, config: Mapping[str, Any]) -> Access
 
     Raises ValueError for an endpoint that is none, and for a password that cannot be told.
     """
-    endpoints = endpoints_of(endpoint or "localhost")
+    endpoints = parse_endpoints(endpoint or "localhost")
     for host, _ in endpoints:
         if not re.fullmatch(r"[\w.:-]+", host):
             raise ValueError(f"not a host: {host!r}")
@@ -44,7 +44,7 @@ def access_to(endpoint: str, protocol: str, config: Mapping[str, Any]) -> Access
     )
 
 
-def is_open(http: EtcdHttp, key: str, deadline: float) -> bool:
+def is_v2_unprotected(http: EtcdHttp, key: str, deadline: float) -> bool:
     """Does the v2 API let in everybody, though v3 asks for a user? Each has users of its own; etcdctl makes v3's."""
     nobody = replace(http.access, username=None, password=None)
     timeout = http.attempt_timeout
@@ -68,7 +68,7 @@ def is_open(http: EtcdHttp, key: str, deadline: float) -> bool:
 def check_password(http: EtcdHttp, key: str) -> None:
     """Have the v3 API check the user's password where the v2 API checks none. Raises UnusableError if it is wrong."""
     deadline = time.monotonic() + 2 * http.attempt_timeout
-    if http.access.username is not None and is_open(http, key, deadline):
+    if http.access.username is not None and is_v2_unprotected(http, key, deadline):
         with contextlib.closing(Etcd3Http(http.access)) as http3, contextlib.suppress(EtcdUnavailable):
             http3.log_in(deadline)
 

@@ -25,21 +25,21 @@ from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
 from rallypoint.impl.transport.connections import (
-    Connections,
+    ClosedWithoutReplyError,
+    ConnectionPool,
     Headers,
     Http2Error,
     NotConnectedError,
     Reply,
-    SilentError,
 )
 from rallypoint.model.errors import Unavailable, UnusableError
 
 ATTEMPT_TIMEOUT = 5.0  # seconds for one request
-SLOWEST = 500_000  # bytes of a large request that etcd may take in a second
+MIN_BYTES_PER_SECOND = 500_000  # bytes of a large request that etcd may take in a second
 READ_TIMEOUT = 60.0  # seconds for one operation, as python-etcd and upstream have it
 INDEX_CLEARED = 401  # error code: the index is older than the 1000 events that etcd keeps
 REFUSED = frozenset({100, 101, 102, 104, 105, 107, 108, *range(200, 211), INDEX_CLEARED})
-LONGEST_NAME = 1000  # bytes in one segment of a key
+MAX_SEGMENT_BYTES = 1000  # bytes in one segment of a key
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 HTTP_PORT = "name the port of etcd's --listen-client-http-urls"
 NO_V2 = "start etcd with --enable-v2 (3.5 or older), or use the backend rallypoint-etcd3"
@@ -115,8 +115,8 @@ class Endpoints:
             raise ValueError("time-outs must be positive")
         self.access = access
         self.attempt_timeout = attempt_timeout
-        tls = tls_of(access)
-        self._connections = [Connections(host, port, tls) for host, port in access.endpoints]
+        tls = create_tls_context(access)
+        self._connections = [ConnectionPool(host, port, tls) for host, port in access.endpoints]
         self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
         self.turn = 0
 
@@ -142,10 +142,10 @@ class Endpoints:
         remaining = deadline - time.monotonic()
         if remaining <= 0:
             raise EtcdUnavailable("the deadline has passed", maybe_applied=False)
-        return min(remaining, self.attempt_timeout + size / SLOWEST)
+        return min(remaining, self.attempt_timeout + size / MIN_BYTES_PER_SECOND)
 
     @contextlib.contextmanager
-    def _exchanging(self) -> Iterator[tuple[Connections, str]]:
+    def _exchanging(self) -> Iterator[tuple[ConnectionPool, str]]:
         """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
         turn = self.turn
         where = self._names[turn % len(self._names)]
@@ -157,7 +157,7 @@ class Endpoints:
             if not isinstance(error, OSError):
                 raise
             connections.close()  # a proxy that has forgotten this one without a word has forgotten the idle ones, too
-            raise trouble(error, where) from error
+            raise translate_network_error(error, where) from error
 
 
 class EtcdHttp(Endpoints):
@@ -212,7 +212,7 @@ class EtcdHttp(Endpoints):
         """
         self.first(lambda: self.call("GET", key, {}, deadline))
 
-    def offered(self, key: str, deadline: float) -> bool:
+    def offers_v2(self, key: str, deadline: float) -> bool:
         """Does an endpoint offer the v2 API? One is enough, also if it refuses us.
 
         Raises EtcdUnavailable if none can be reached.
@@ -297,15 +297,17 @@ def key_segment(name: str) -> str:
 
     Names without ``/ ? # %`` stand for themselves, as upstream writes them; in others these characters become ``%XX``
     (defects B-E, B-G). Raises ValueError for "", for text that has no UTF-8 form, and for a segment of more than
-    ``LONGEST_NAME`` bytes.
+    ``MAX_SEGMENT_BYTES`` bytes.
     """
     if not name:
         raise ValueError("a name must not be empty")
     escaped = "/?#%." if set(name) == {"."} else "/?#%"
     segment = "".join(f"%{ord(letter):02X}" if letter in escaped else letter for letter in name)
     size = len(segment.encode())
-    if size > LONGEST_NAME:
-        raise ValueError(f"{name[:40]!r}... is too long a name: {size} bytes in an etcd key, at most {LONGEST_NAME}")
+    if size > MAX_SEGMENT_BYTES:
+        raise ValueError(
+            f"{name[:40]!r}... is too long a name: {size} bytes in an etcd key, at most {MAX_SEGMENT_BYTES}"
+        )
     return segment
 
 
@@ -339,7 +341,7 @@ def check_files(access: Access) -> None:
             raise UnusableError("cannot read a certificate file", path, "check the path and its rights")
 
 
-def tls_of(access: Access) -> ssl.SSLContext | None:
+def create_tls_context(access: Access) -> ssl.SSLContext | None:
     if access.protocol == "http":
         return None
     check_files(access)
@@ -418,14 +420,14 @@ def _read_refusal(reply: Reply, where: str) -> Refusal:
     raise EtcdUnavailable(f"etcd at {where} says: {message} ({cause.strip()[:200]})", maybe_applied=True)
 
 
-def trouble(error: Exception, where: str) -> EtcdUnavailable | UnusableError:
-    """What a failed exchange means to the caller."""
+def translate_network_error(error: Exception, where: str) -> EtcdUnavailable | UnusableError:
+    """Return the error that a failed exchange means to the caller."""
     if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return UnusableError("no trusted TLS connection", where, f"check protocol and certificates ({error})")
     if isinstance(error, Http2Error):
         return UnusableError("this port of etcd serves gRPC only", where, HTTP_PORT)
     secure = where.startswith("https:")
-    if isinstance(error, SilentError):
+    if isinstance(error, ClosedWithoutReplyError):
         hint = (
             f"; if that is always so: {f'is it for gRPC only? Then {HTTP_PORT}' if secure else 'does it want https?'}"
         )
@@ -437,7 +439,7 @@ def trouble(error: Exception, where: str) -> EtcdUnavailable | UnusableError:
     )
 
 
-def endpoints_of(text: str, default_port: int = 2379) -> tuple[tuple[str, int], ...]:
+def parse_endpoints(text: str, default_port: int = 2379) -> tuple[tuple[str, int], ...]:
     """("host", port) pairs of ``HOST[:PORT],...``; IPv6 addresses in brackets, or bare without a port.
 
     Raises ValueError for anything else, without what may be a password: ``USER:PASSWORD@HOST`` with a mistyped @.

@@ -9,21 +9,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from rallypoint.impl.core.retry import PAUSES, OutOfTimeError, rest
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable, checked_key, joined_key
 
 _T = TypeVar("_T")
 _Http = TypeVar("_Http")
 
 
-def persist(attempt: Callable[[bool], _T], deadline: float, *, writes: bool) -> _T:
-    """As ``answered``; each attempt is told whether an earlier one may have been carried out. Raises OutOfTimeError."""
-    unsure, pauses = False, iter(PAUSES)
+def retry_with_backoff(attempt: Callable[[bool], _T], deadline: float, *, writes: bool) -> _T:
+    """Repeat an attempt, and tell it whether an earlier one may have taken effect. Raises OutOfTimeError."""
+    unsure, pauses = False, iter(BACKOFF_PAUSES_S)
     while True:
         try:
             return attempt(unsure)
         except EtcdUnavailable as error:
-            unsure, pause = unsure or error.maybe_applied, next(pauses, PAUSES[-1])
+            unsure, pause = unsure or error.maybe_applied, next(pauses, BACKOFF_PAUSES_S[-1])
             if time.monotonic() + pause >= deadline:
                 raise OutOfTimeError(error.reason + "; it may have taken effect" * (unsure and writes)) from error
             time.sleep(pause)
@@ -40,7 +40,7 @@ class Slot:
     index: int
 
 
-class Space(ABC, Generic[_Http]):
+class KeySpace(ABC, Generic[_Http]):
     """The space below ``prefix``. Deadlines are monotonic seconds; safe for several threads, and in a fork.
 
     All methods raise OutOfTimeError when etcd gave no definite reply in time, UnusableError when there cannot be one.
@@ -74,7 +74,7 @@ class Space(ABC, Generic[_Http]):
                 return slot.value
             if self._swap(slot, new, deadline):
                 return new
-            rest(random.uniform(0, pause), deadline)
+            sleep_within(random.uniform(0, pause), deadline)
             pause = min(0.1, 2 * pause)
 
     def remove(self, names: tuple[str, ...], deadline: float) -> bool:

@@ -28,9 +28,9 @@ from torch.distributed.distributed_c10d import Store
 
 Text: TypeAlias = str | bytes
 
-HELLO = 0x3C85F7CE
-ANSWER = 5.0  # seconds for one answer, but for a key that is awaited
-LONGEST = 64 << 20  # A value can outgrow MAX_VALUE_BYTES by ``append``.
+VALIDATION_MAGIC = 0x3C85F7CE
+REPLY_TIMEOUT_S = 5.0  # seconds for one answer, but for a key that is awaited
+MAX_REPLY_BYTES = 64 << 20  # A value can outgrow MAX_VALUE_BYTES by ``append``.
 MAX_VALUE_BYTES = 8 << 20  # The server drops the connection for a longer value or key.
 MAX_KEY_BYTES = 8 << 10
 ABSENT = b"\x00absent"  # stands for "no such key"; nobody stores it
@@ -61,35 +61,35 @@ class NotAStoreError(DistNetworkError):
     """Something answers at the endpoint that is not a TCPStore."""
 
 
-def _text(value: Text, limit: int = MAX_VALUE_BYTES) -> bytes:
+def _encode_value(value: Text, limit: int = MAX_VALUE_BYTES) -> bytes:
     raw = value.encode() if isinstance(value, str) else bytes(value)
     if len(raw) > limit:
         raise DistStoreError(f"a key or value of {len(raw)} bytes is too long: TCPStore takes {limit} at most")
     return struct.pack("=Q", len(raw)) + raw
 
 
-def _key(key: Text) -> bytes:
-    return _text(b"/" + (key.encode() if isinstance(key, str) else bytes(key)), MAX_KEY_BYTES)
+def _encode_key(key: Text) -> bytes:
+    return _encode_value(b"/" + (key.encode() if isinstance(key, str) else bytes(key)), MAX_KEY_BYTES)
 
 
-def _keys(keys: Iterable[Text]) -> bytes:
-    wanted = [_key(key) for key in keys]
+def _encode_keys(keys: Iterable[Text]) -> bytes:
+    wanted = [_encode_key(key) for key in keys]
     return struct.pack("=Q", len(wanted)) + b"".join(wanted)
 
 
-class _Line:
+class _Connection:
     """One connection. ``deadline``, in monotonic seconds, ends whatever it does. Raises OSError, NotAStoreError."""
 
     def __init__(self, host: str, port: int, timeout: float) -> None:
         self._name = f"{host}:{port}"
         self._socket = connect(host, port, timeout)
         if hasattr(socket, "TCP_USER_TIMEOUT"):  # A busy server's kernel still acknowledges. A lost one does not.
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(2000 * ANSWER))
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(2000 * REPLY_TIMEOUT_S))
         self.close = self._socket.close
         self.deadline = time.monotonic() + timeout
         self.late_since: float | None = None
         self._greeted = False
-        self.send(Query.VALIDATE, struct.pack("=I", HELLO) + PING)
+        self.send(Query.VALIDATE, struct.pack("=I", VALIDATION_MAGIC) + PING)
 
     def is_usable(self, query: Query, patience: float) -> bool:
         """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds.
@@ -108,7 +108,7 @@ class _Line:
             try:
                 self.pong()
             except ConnectionError as error:
-                raise self._foreign() from error
+                raise self._not_a_store_error() from error
             self._greeted = True
         elif self.late_since is not None:
             marker, tail = os.urandom(4), b""
@@ -118,7 +118,7 @@ class _Line:
         self.late_since = None
 
     def send(self, query: Query, body: bytes) -> None:
-        self._socket.settimeout(self._left())
+        self._socket.settimeout(self._seconds_left())
         try:
             self._socket.sendall(struct.pack("=B", query) + body)
         except TimeoutError as error:  # Unlike after a late reply, the connection cannot be used again.
@@ -130,14 +130,14 @@ class _Line:
 
     def text(self) -> bytes:
         length = self.receive("=Q")
-        if length > LONGEST:
-            raise self._foreign()
+        if length > MAX_REPLY_BYTES:
+            raise self._not_a_store_error()
         return self._receive(length)
 
     def pong(self) -> None:
         """Wait until the store has carried out what was sent before a PING."""
         if self.receive("=I") != ECHO:
-            raise self._foreign()
+            raise self._not_a_store_error()
 
     def _receive(self, length: int) -> bytes:
         parts = []
@@ -147,15 +147,15 @@ class _Line:
         return b"".join(parts)
 
     def _receive_some(self, limit: int) -> bytes:
-        self._socket.settimeout(self._left())
+        self._socket.settimeout(self._seconds_left())
         if not (part := self._socket.recv(limit)):
             raise ConnectionError("the connection was closed")
         return part
 
-    def _left(self) -> float:
+    def _seconds_left(self) -> float:
         return max(0.001, self.deadline - time.monotonic())
 
-    def _foreign(self) -> NotAStoreError:
+    def _not_a_store_error(self) -> NotAStoreError:
         return NotAStoreError(f"what listens at {self._name} does not answer as c10d's TCPStore does")
 
 
@@ -176,12 +176,12 @@ class TcpStore(Store):
         self.port = port
         self.set_timeout(timeout)
         self._lock = threading.Lock()
-        self._line: _Line | None = None
+        self._line: _Connection | None = None
         self._pid = os.getpid()
 
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
-        with self._asking(Query.SET, _key(key) + _text(value) + PING) as line:
+        with self._request(Query.SET, _encode_key(key) + _encode_value(value) + PING) as line:
             line.pong()
 
     def get(self, key: Text) -> bytes:
@@ -202,28 +202,30 @@ class TcpStore(Store):
 
         Returns what the key holds then; if it is absent, ``expected_value``.
         """
-        with self._asking(Query.COMPARE_SET, _key(key) + _text(expected_value) + _text(desired_value)) as line:
+        with self._request(
+            Query.COMPARE_SET, _encode_key(key) + _encode_value(expected_value) + _encode_value(desired_value)
+        ) as line:
             return line.text()
 
     def add(self, key: Text, amount: int) -> int:
         """Add to the decimal number that the key holds (0 if absent) and return the sum."""
-        with self._asking(Query.ADD, _key(key) + struct.pack("=q", amount)) as line:
+        with self._request(Query.ADD, _encode_key(key) + struct.pack("=q", amount)) as line:
             return line.receive("=q")
 
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
-        with self._asking(Query.APPEND, _key(key) + _text(value) + PING) as line:
+        with self._request(Query.APPEND, _encode_key(key) + _encode_value(value) + PING) as line:
             line.pong()
 
     def check(self, keys: Iterable[Text]) -> bool:
         """Are all keys there now?"""
-        with self._asking(Query.CHECK, _keys(keys)) as line:
+        with self._request(Query.CHECK, _encode_keys(keys)) as line:
             return line.receive("=B") == 0
 
     def wait(self, keys: Iterable[Text], timeout: timedelta | None = None) -> None:
         """Wait until all keys are there."""
         wanted, seconds = list(keys), (self.timeout if timeout is None else timeout).total_seconds()
-        with self._asking(Query.WAIT, _keys(wanted)) as line:
+        with self._request(Query.WAIT, _encode_keys(wanted)) as line:
             allowed, line.deadline = line.deadline, time.monotonic() + seconds
             try:
                 come = line.receive("=B") == 0
@@ -237,16 +239,16 @@ class TcpStore(Store):
 
     def delete_key(self, key: Text) -> bool:
         """Delete the key. True if it was there."""
-        with self._asking(Query.DELETE_KEY, _key(key)) as line:
+        with self._request(Query.DELETE_KEY, _encode_key(key)) as line:
             return line.receive("=q") == 1
 
     def num_keys(self) -> int:
-        with self._asking(Query.GETNUMKEYS, b"") as line:
+        with self._request(Query.GETNUMKEYS, b"") as line:
             return line.receive("=q")
 
     def list_keys(self) -> list[str]:
         """The names of all keys. The store of an older torch does not know this request, and ends the connection."""
-        with self._asking(Query.LIST_KEYS, b"") as line:
+        with self._request(Query.LIST_KEYS, b"") as line:
             return [line.text().decode(errors="replace").removeprefix("/") for _ in range(line.receive("=q"))]
 
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
@@ -276,7 +278,7 @@ class TcpStore(Store):
         self._line = None
 
     @contextmanager
-    def _asking(self, query: Query, body: bytes) -> Iterator[_Line]:
+    def _request(self, query: Query, body: bytes) -> Iterator[_Connection]:
         """Send a request, whose reply is to be read inside the block.
 
         A late reply does not end the connection: the server looks up the name of every new client and serves nobody
@@ -286,11 +288,11 @@ class TcpStore(Store):
             self._pid, self._lock = os.getpid(), threading.Lock()
             self.close()
         with self._lock:
-            timeout = min(ANSWER, self.timeout.total_seconds())
+            timeout = min(REPLY_TIMEOUT_S, self.timeout.total_seconds())
             try:
                 if self._line is None or not self._line.is_usable(query, self.timeout.total_seconds()):
                     self.close()
-                    self._line = _Line(self.host, self.port, timeout)
+                    self._line = _Connection(self.host, self.port, timeout)
                 self._line.deadline = time.monotonic() + timeout
                 self._line.catch_up()
                 self._line.send(query, body)
@@ -308,7 +310,7 @@ class TcpStore(Store):
 
 
 def serve(port: int) -> TCPStore | None:
-    """A store that lasts as long as the object; None: the port is taken, on this machine by another agent perhaps."""
+    """Start a store that lasts as long as the returned object. Return None if the port is taken."""
     try:
         return TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False, multi_tenant=True)
     except DistError as error:

@@ -44,10 +44,12 @@ NOTHING = Document()
 
 
 def is_plain(node: str) -> bool:
+    """Does this node run PyTorch's handler?"""
     return node.endswith(PLAIN)
 
 
 def inside(document: Document) -> tuple[str, ...]:
+    """Return the names of the participants."""
     return tuple(node for node, _ in document.participants)
 
 
@@ -93,7 +95,7 @@ def joined(document: Document, node: str, low: int, high: int) -> Document:
 
 
 def completed(document: Document, size: int) -> Document:
-    """Ranks follow the names."""
+    """Complete the round, with ranks in the order of the names."""
     ranks = tuple((node, rank) for rank, node in enumerate(inside(document)))
     return document._replace(complete=True, last_call=False, participants=ranks, size=size)
 

@@ -200,7 +200,7 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 # --- members ------------------------------------------------------------------------------------------------------
 
 
-def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
+def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """Only who waits calls a member back to meet again, room or not."""
     return MembershipStatus(len(_sanitized(rules, view).waiting), False, "")
 

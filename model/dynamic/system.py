@@ -22,6 +22,7 @@ from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.model.relation import Event, Move, Step, held_keys, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]
+__all__ += ["environment", "initial", "leased", "moves", "remember"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,8 +148,8 @@ def full_view(store: Store, worker: Worker) -> View:
 
 def _of_member(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
     view, member = full_view(store, worker), replace(worker, pc=MEMBER)
-    in_vain = its is machine and (bool(store.away) or machine.waits_in_vain(rules, member, view))
-    yield from agent.moves(its, rules, store, worker, in_vain)
+    should_abort = its is machine and (bool(store.away) or machine.should_abort_wait(rules, member, view))
+    yield from agent.moves(its, rules, store, worker, should_abort)
     if store.away:
         return
     if its is machine and (noticed := machine.notice(rules, worker, view)) != worker:
@@ -191,7 +192,7 @@ def reason(config: Config, worker: Worker) -> str:
 
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
-    standing = machine_of(worker.id).standing(rules_of(config, worker), worker, full_view(state.store, worker))
+    standing = machine_of(worker.id).membership_status(rules_of(config, worker), worker, full_view(state.store, worker))
     return bool(standing.waiting > 0)
 
 

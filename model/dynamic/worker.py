@@ -2,7 +2,7 @@
 
 May live here: every decision of a node of ours. Must not live here: performing anything, clocks, faults, or what
 PyTorch's own handler decides (``pytorch.py``). Driven as the machines of the other protocols are: ``want`` and
-``step``, one function per event, ``leases``, ``standing``, ``reason``.
+``step``, one function per event, ``leases``, ``membership_status``, ``reason``.
 
 A node decides by what is there, never by what has happened: a refused or repeated write leads to another look, no more.
 
@@ -119,7 +119,7 @@ class Rules:
         return replace(worker, then="wait")
 
     def spares(self, now: Document) -> int:
-        """For how many others a round's members meet again: only if there is room."""
+        """Return for how many waiting nodes the members join again. That is none if the round is full."""
         return len(now.waiting) if len(now.participants) < self.max_workers else 0
 
     def all_expected(self, worker: Worker, now: Document) -> bool:
@@ -128,20 +128,20 @@ class Rules:
         return bool(worker.expected) and not asking and set(worker.expected) <= set(docs.inside(now))
 
     def leave(self, worker: Worker) -> Worker:
-        """Who gives up closes nothing."""
+        """A node that times out leaves without closing the run."""
         return worker
 
 
 # --- decisions ----------------------------------------------------------------------------------------------------
 
 
-def _tidied(rules: Rules, worker: Worker, view: View) -> Document:
-    """The shared state without the lost: whoever writes next removes them. A node never takes itself for lost."""
+def _without_lost(rules: Rules, worker: Worker, view: View) -> Document:
+    """Return the state without the lost nodes. A node never counts itself as lost."""
     return docs.without(view.document, set(view.lost) - {worker.id}, rules.min_workers)
 
 
-def _entered(rules: Rules, worker: Worker, now: Document) -> Document:
-    """The state that names the worker: it takes part, or waits to be let in, or waits behind a full round."""
+def _with_node(rules: Rules, worker: Worker, now: Document) -> Document:
+    """Return the state that names this node as a participant, as waiting, or as a standby."""
     if worker.id in docs.inside(now):
         return now
     if worker.id not in now.beating:
@@ -160,9 +160,9 @@ def _closed(worker: Worker, now: Document) -> Worker:
     return Worker(worker.id, "closed", outcome=now.outcome)
 
 
-def _seek(rules: Rules, worker: Worker, view: View) -> Worker:
-    """Decide by a view, on the way into a round."""
-    now, me = _tidied(rules, worker, view), worker.id
+def _decide_join_step(rules: Rules, worker: Worker, view: View) -> Worker:
+    """Decide the next step into a round from this view."""
+    now, me = _without_lost(rules, worker, view), worker.id
     if now.closed:
         return _closed(worker, now)
     if not rules.bounds_agreed(worker, now):
@@ -176,46 +176,45 @@ def _seek(rules: Rules, worker: Worker, view: View) -> Worker:
     left = worker.version if now.complete else None
     here = Worker(me, "wait", view, left, expected=expected, address=worker.address)
     if now.complete and me in inside:
-        return replace(here, pc="leave", expected=_known(me, (*expected, *inside)))
-    if _entered(rules, here, now) != view.document:
+        return replace(here, pc="leave", expected=_expected_nodes(me, (*expected, *inside)))
+    if _with_node(rules, here, now) != view.document:
         return replace(here, pc="enter")
     enough = not now.complete and len(inside) >= rules.min_workers
     return replace(here, pc="complete") if enough and rules.all_expected(here, now) else here
 
 
-def _known(me: str, members: tuple[str, ...]) -> tuple[str, ...]:
-    """Whom a node of a complete round expects in the next one, beyond those that ask for it. Nodes of ours ask as they
-    leave; plain ones are away for a moment."""
+def _expected_nodes(me: str, members: tuple[str, ...]) -> tuple[str, ...]:
+    """Return whom to expect in the next round. Our nodes ask as they leave, but PyTorch's are away briefly."""
     return (me, *sorted(set(filter(docs.is_plain, members))))
 
 
-def _meet_again(rules: Rules, worker: Worker) -> Worker:
-    """On the way into the next round."""
-    expected, address = _known(worker.id, worker.roster), rules.address_per_round(worker)
+def _rejoin(rules: Rules, worker: Worker) -> Worker:
+    """Return the state of a node on its way into the next round."""
+    expected, address = _expected_nodes(worker.id, worker.roster), rules.address_per_round(worker)
     return Worker(worker.id, version=worker.version, expected=expected, address=address)
 
 
 # --- one function per reply -------------------------------------------------------------------------------------
 
 
-def _look(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """What is there now, whether the worker has written it or not."""
+def _on_view(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Decide by the state as it is now, whether this node's write has succeeded or not."""
     assert isinstance(reply, View)
-    return _seek(rules, worker, reply)
+    return _decide_join_step(rules, worker, reply)
 
 
-def _confirm(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_written(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc="find")
 
 
-def _agree(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Rank 0 has gathered all, or one of the others has found the address: but only in a round that is whole."""
+def _on_round_keys(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Go on once the confirmations or the address are there, but only if the round is still whole."""
     assert isinstance(reply, Found)
-    now = _tidied(rules, worker, reply.view)
+    now = _without_lost(rules, worker, reply.view)
     if now.closed:
         return _closed(worker, now)
     if rules.watch(worker, now):
-        return _seek(rules, _meet_again(rules, worker), reply.view)
+        return _decide_join_step(rules, _rejoin(rules, worker), reply.view)
     if reply.value is None:
         return replace(worker, seen=reply.view)
     if worker.pc == "gather":
@@ -223,17 +222,17 @@ def _agree(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc=MEMBER, seen=None, address=reply.value)
 
 
-def _withdraw(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_withdraw_reply(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     assert isinstance(reply, View)
     if docs.without(reply.document, (worker.id,), rules.min_workers) == reply.document:
         return Worker(worker.id, worker.then, outcome=worker.outcome)
     return replace(worker, seen=reply)
 
 
-def _close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_close_reply(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """A run is closed once, but for a failure. A member has no say in a job that goes on without it."""
     assert isinstance(reply, View)
-    now = _tidied(rules, worker, reply)
+    now = _without_lost(rules, worker, reply)
     if now.closed and (worker.outcome != FAILED or now.outcome == FAILED):
         return _closed(worker, now)
     others = {*docs.inside(now), *now.waiting, *now.spares} - {worker.id}
@@ -251,25 +250,25 @@ def _swap(worker: Worker, after: Document) -> Request:
     return Swap(worker.seen.document, after)
 
 
-def _now(rules: Rules, worker: Worker) -> Document:
+def _seen_document(rules: Rules, worker: Worker) -> Document:
     assert worker.seen is not None
-    return _tidied(rules, worker, worker.seen)
+    return _without_lost(rules, worker, worker.seen)
 
 
 def _want_leave(rules: Rules, worker: Worker) -> Request:
     """Out of a round, and on the way into the next one in the same write: others can count on this node."""
-    left = docs.without(_now(rules, worker), (worker.id,), rules.min_workers)
-    return _swap(worker, _entered(rules, worker, left))
+    left = docs.without(_seen_document(rules, worker), (worker.id,), rules.min_workers)
+    return _swap(worker, _with_node(rules, worker, left))
 
 
 def _want_withdraw(rules: Rules, worker: Worker) -> Request:
     if worker.seen is None:
         return Await()
-    return _swap(worker, docs.without(_now(rules, worker), (worker.id,), rules.min_workers))
+    return _swap(worker, docs.without(_seen_document(rules, worker), (worker.id,), rules.min_workers))
 
 
 def _want_close(rules: Rules, worker: Worker) -> Request:
-    return Await() if worker.seen is None else _swap(worker, docs.closed(_now(rules, worker), worker.outcome))
+    return Await() if worker.seen is None else _swap(worker, docs.closed(_seen_document(rules, worker), worker.outcome))
 
 
 def _want_gather(rules: Rules, worker: Worker) -> Request:
@@ -297,17 +296,23 @@ class Row(NamedTuple):
 
 
 TABLE: dict[str, Row] = {
-    "wait": Row("Wait", lambda r, w: Await(w.seen), _look, "waiting"),
-    "foreign": Row("AwaitOthers", lambda r, w: Await(w.seen), _look, "waiting whether the other nodes are alive"),
-    "enter": Row("Enter", lambda r, w: _swap(w, _entered(r, w, _now(r, w))), _look, "asking to take part"),
-    "leave": Row("Leave", _want_leave, _look, "leaving a round"),
-    "complete": Row("Complete", lambda r, w: _swap(w, _completed(_now(r, w))), _look, "completing the round"),
-    "confirm": Row("Confirm", lambda r, w: Confirm(w.version or 0, w.rank or 0), _confirm, "confirming the round"),
-    "gather": Row("Gather", _want_gather, _agree, "waiting until all members have seen the round"),
-    "publish": Row("Publish", lambda r, w: Publish(w.version or 0, w.address), _confirm, "giving the round an address"),
-    "find": Row("Find", _want_find, _agree, "waiting for the address of rank 0"),
-    "withdraw": Row("Withdraw", _want_withdraw, _withdraw, "leaving the run"),
-    "close": Row("Close", _want_close, _close, "closing the run"),
+    "wait": Row("Wait", lambda r, w: Await(w.seen), _on_view, "waiting"),
+    "foreign": Row("AwaitOthers", lambda r, w: Await(w.seen), _on_view, "waiting whether the other nodes are alive"),
+    "enter": Row(
+        "Enter", lambda r, w: _swap(w, _with_node(r, w, _seen_document(r, w))), _on_view, "asking to take part"
+    ),
+    "leave": Row("Leave", _want_leave, _on_view, "leaving a round"),
+    "complete": Row(
+        "Complete", lambda r, w: _swap(w, _completed(_seen_document(r, w))), _on_view, "completing the round"
+    ),
+    "confirm": Row("Confirm", lambda r, w: Confirm(w.version or 0, w.rank or 0), _on_written, "confirming the round"),
+    "gather": Row("Gather", _want_gather, _on_round_keys, "waiting until all members have seen the round"),
+    "publish": Row(
+        "Publish", lambda r, w: Publish(w.version or 0, w.address), _on_written, "giving the round an address"
+    ),
+    "find": Row("Find", _want_find, _on_round_keys, "waiting for the address of rank 0"),
+    "withdraw": Row("Withdraw", _want_withdraw, _on_withdraw_reply, "leaving the run"),
+    "close": Row("Close", _want_close, _on_close_reply, "closing the run"),
 }
 """The worker's table: state of the machine -> request, reaction, description."""
 
@@ -323,12 +328,12 @@ def is_leaving(worker: Worker) -> bool:
 
 
 def want(rules: Rules, worker: Worker) -> Request:
-    """The next request. The worker must not have ended."""
+    """Return the node's next request. The machine must not have ended."""
     return TABLE[worker.pc].want(rules, worker)
 
 
 def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """The worker after the reply to ``want``."""
+    """Return the node's state after the reply to ``want``."""
     return TABLE[worker.pc].react(rules, worker, reply)
 
 
@@ -336,12 +341,12 @@ def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def fresh(new_id: str) -> Worker:
-    """A worker that has done nothing yet."""
+    """Return the state of a node that has done nothing yet."""
     return Worker(new_id)
 
 
 def addressed(worker: Worker, address: str) -> Worker:
-    """Rank 0 has an address ("host:port") for the workers' store; to be said before it publishes, if it has none."""
+    """Give rank 0 the address ("host:port") of the workers' store, which it then publishes."""
     return replace(worker, address=address)
 
 
@@ -354,7 +359,7 @@ def owns_last_call(rules: Rules, worker: Worker) -> bool:
 
 
 def last_call_over(worker: Worker) -> Worker:
-    """The last call's time is up (only for its owners)."""
+    """End the last call. This is only for a node that ``owns_last_call``."""
     return replace(worker, pc="complete")
 
 
@@ -364,14 +369,14 @@ def awaits_others(worker: Worker) -> bool:
 
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
-    """They have had time enough (only for who waits for that)."""
+    """Give up, because the nodes that ``awaits_others`` waits for have outlived a TTL."""
     if worker.pc == "foreign":
         return replace(worker, pc="mismatch")
     return Worker(worker.id, "withdraw", worker.seen, then="mismatch")
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """The time for the whole rendezvous is up: leave no trace, then give up (at once if that takes too long, too)."""
+    """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
     if worker.pc == "withdraw":
         return Worker(worker.id, worker.then, outcome=worker.outcome)
     if worker.pc == "foreign":
@@ -380,12 +385,12 @@ def deadline(rules: Rules, worker: Worker) -> Worker:
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
-    """Its agent called next_rendezvous (again). A member leaves its round for the next one; it keeps its name."""
-    return _meet_again(rules, worker) if worker.pc == MEMBER and worker.id == new_id else fresh(new_id)
+    """Return the state in which a node starts to join the next round."""
+    return _rejoin(rules, worker) if worker.pc == MEMBER and worker.id == new_id else fresh(new_id)
 
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
-    """With an ``outcome`` a member decides about its job."""
+    """Start to close the run. An ``outcome`` counts only if the job does not go on without this member."""
     roster = worker.roster if outcome else ()
     return Worker(worker.id, "close", version=worker.version, roster=roster, outcome=outcome)
 
@@ -398,17 +403,17 @@ def crash(worker: Worker) -> Worker:
 
 
 def notice(rules: Rules, worker: Worker, view: View) -> Worker:
-    """A member has looked. Once it has seen the run closed, nothing calls it back to meet again, but a failed job."""
+    """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
     return replace(worker, pc="closed") if worker.pc == MEMBER and _may_finish(worker, view.document) else worker
 
 
 def _may_finish(worker: Worker, now: Document) -> bool:
-    """The run is closed, and this member's job is what it was closed for."""
+    """Was the run closed for this member's own job, so that it may finish its work?"""
     mine = now.round == worker.version and worker.id in docs.inside(now)
     return now.closed and now.outcome != FAILED and mine
 
 
-def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
+def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """What a member learns from the shared state: ``waiting`` > 0 tells its agent to meet again.
 
     Nobody is lost before it is written there (``upkeep``): a node that was only paused must learn it, too.
@@ -421,28 +426,27 @@ def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     if worker.pc == "closed" or _may_finish(worker, now):
         return MembershipStatus(0, False, "")
     if now.closed or rules.tell_loss(worker, now):
-        return MembershipStatus(1, True, _loss(worker, now))
+        return MembershipStatus(1, True, _describe_loss(worker, now))
     waiting = rules.spares(now)
     return MembershipStatus(waiting, False, f"{waiting} nodes wait to be let in" if waiting else "")
 
 
-def _loss(worker: Worker, now: Document) -> str:
+def _describe_loss(worker: Worker, now: Document) -> str:
     if now.round != worker.version or not now.complete:
         return f"round {worker.version} is over"
     gone = [node for node in worker.roster if node not in docs.inside(now)]
     return f"round {worker.version} has lost {', '.join(gone[:3])}{' and others' * (len(gone) > 3)}"
 
 
-def waits_in_vain(rules: Rules, worker: Worker, view: View) -> bool:
-    """What this member's agent waits for in the store of its round will not come."""
+def should_abort_wait(rules: Rules, worker: Worker, view: View) -> bool:
+    """Return whether this member waits for peers that will not come, because its round is over."""
     now = view.document
     return worker.then == "wait" or (not _may_finish(worker, now) if now.closed else rules.watch(worker, now))
 
 
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
-    """What a member owes the others as soon as it knows: the lost are removed, and who waits behind a full round is a
-    spare (plain members would meet again and again for it)."""
-    now = _tidied(rules, worker, view)
+    """Return the write that removes lost nodes, and makes those who wait behind a full round standbys."""
+    now = _without_lost(rules, worker, view)
     if worker.pc != MEMBER or now.closed:
         return None
     if now.complete and not rules.spares(now):
@@ -468,7 +472,7 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
 
 
 def reason(rules: Rules, worker: Worker) -> str:
-    """What the worker waits for, for logs, errors and status pages."""
+    """Say what the node waits for, for logs, errors and status pages."""
     if worker.pc in ("foreign", "mismatch") and worker.seen is not None:
         low, high = worker.seen.document.bounds
         return (

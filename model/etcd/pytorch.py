@@ -387,7 +387,7 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     return (*own, Lease(active(rules), rules.joinable_ttl, worker.seen)) if owns_last_call(rules, worker) else own
 
 
-def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
+def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
     """It counts who waits behind whatever version is current, room or not, and is told nothing else (L-W, R63)."""
     document = read(text)
     if worker.pc == "closed" or document is None or document.status != FINAL:

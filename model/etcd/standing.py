@@ -48,7 +48,7 @@ def held(rules: Rules, worker: Worker) -> str | None:
     return worker.lease
 
 
-def standing(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
+def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
     """A member's view of its version, from the document and the keys of its version's directory.
 
     ``waiting`` > 0 tells the agent to call next_rendezvous again. A member whose version is gone or superseded, or has

@@ -25,6 +25,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]
+__all__ += ["environment", "initial", "leased", "moves", "remember"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +174,7 @@ def keys_of(config: Config, state: State, version: int | None) -> tuple[str, ...
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
     text, keys = state.store.value(machine.active(config.rules)), keys_of(config, state, worker.version)
-    return machine.standing(rules_of(config, worker), worker, text, keys).waiting > 0
+    return machine.membership_status(rules_of(config, worker), worker, text, keys).waiting > 0
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:

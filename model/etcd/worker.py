@@ -38,7 +38,7 @@ from rallypoint.model.etcd.participant import (
     watched_keys,
 )
 from rallypoint.model.etcd.rules import HARDENING, Rules, active, counter, directory, upstream
-from rallypoint.model.etcd.standing import Lease, has_room, held, leases, standing, waiting
+from rallypoint.model.etcd.standing import Lease, has_room, held, leases, membership_status, waiting
 from rallypoint.model.etcd.store import (
     COMPARE_FAILED,
     Await,
@@ -61,7 +61,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
 __all__ += ["ENDED", "HARDENING", "MEMBER", "Lease", "Rules", "Worker", "active", "counter", "directory", "upstream"]
 __all__ += ["address", "bounds", "introduce", "keep_alive", "owns_last_call", "waiter_key"]
-__all__ += ["MembershipStatus", "has_room", "held", "leases", "standing", "waiting"]
+__all__ += ["MembershipStatus", "has_room", "held", "leases", "membership_status", "waiting"]
 
 
 # --- level-triggered: what to do about a document, whatever led here -------------------------------------------
@@ -404,12 +404,12 @@ def table(rules: Rules) -> Mapping[str, Row]:
 
 
 def want(rules: Rules, worker: Worker) -> Request:
-    """The next request. The worker must not have ended."""
+    """Return the node's next request. The machine must not have ended."""
     return table(rules)[worker.pc].want(rules, worker)
 
 
 def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """The worker after the reply to ``want``."""
+    """Return the node's state after the reply to ``want``."""
     return table(rules)[worker.pc].react(rules, worker, reply)
 
 
@@ -417,7 +417,7 @@ def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def last_call_over(worker: Worker) -> Worker:
-    """The last call's time is up (only for its owner)."""
+    """End the last call. This is only for a node that ``owns_last_call``."""
     return at(worker, "freeze", seen=worker.seen, version=worker.version, rank=worker.rank)
 
 
@@ -427,22 +427,22 @@ def awaits_others(worker: Worker) -> bool:
 
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
-    """They are alive (only for who waits for that)."""
+    """Give up, because the nodes that ``awaits_others`` waits for have outlived a TTL."""
     return at(worker, "mismatch", seen=worker.seen, version=worker.version)
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """The time for the whole rendezvous is up: leave no trace, then give up (at once if that takes too long, too)."""
+    """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
     return Worker(worker.id, "timed_out") if worker.pc == "withdraw" else _leaving(worker, "withdraw", "timed_out")
 
 
 def fresh(rules: Rules, new_id: str) -> Worker:
-    """A worker that has done nothing yet."""
+    """Return the state of a node that has done nothing yet."""
     return Worker(new_id, "read")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
-    """A member starts over (its agent called next_rendezvous again), under a new id.
+    """Return the state in which a node starts to join the next round.
 
     In a mixed version it only stops to renew its keep-alive: until that has run out, PyTorch's members can count it
     among the waiting; once it is gone, nothing ever tells them (L-W).
@@ -457,7 +457,7 @@ def lacks_address(worker: Worker) -> bool:
 
 
 def addressed(worker: Worker, address: str) -> Worker:
-    """Rank 0 has an address ("host:port") for the workers' store: all get it with the final document."""
+    """Give rank 0 the address ("host:port") of the workers' store, which it then publishes."""
     return replace(worker, address=address)
 
 
@@ -467,27 +467,25 @@ def publishes_in_store(worker: Worker) -> bool:
 
 
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
-    """As what it may end the job when its attempt is over. Only a member decides: who gives up closes nothing."""
+    """Return the outcomes with which this node may close the run. Only a member has any."""
     return (SUCCEEDED, FAILED) if worker.pc == MEMBER else ()
 
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
-    """With an ``outcome`` a member decides about its job: not if that goes on in a version without it."""
+    """Start to close the run. An ``outcome`` counts only if the job does not go on without this member."""
     return at(worker, "close_read", version=worker.version if outcome else None, outcome=outcome)
 
 
 def notice(rules: Rules, worker: Worker, text: str | None) -> Worker:
-    """A member has looked at the document. Once it has seen its version closed, nothing calls it back to meet again,
-    also when the closed mark has run out; but for a job that has failed there is nothing to finish."""
+    """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
     document = read(text)
     if worker.pc != MEMBER or document is None or document.outcome == FAILED:
         return worker
     return at(worker, "closed", version=worker.version) if is_expected(worker, document, CLOSED) else worker
 
 
-def waits_in_vain(worker: Worker, text: str | None) -> bool:
-    """A member that has finished its work waits for the others of its version, but they are not to finish it: the job
-    has failed, or goes on or has ended in another version."""
+def should_abort_wait(worker: Worker, text: str | None) -> bool:
+    """Return whether this member waits for peers that will not come, because its round is over."""
     document = read(text)
     if document is None or document.status not in (FINAL, CLOSED):
         return False
@@ -512,7 +510,7 @@ def _wrong_bounds(rules: Rules, document: Document) -> str:
 
 
 def reason(rules: Rules, worker: Worker) -> str:
-    """What the worker waits for, for logs, errors and status pages."""
+    """Say what the node waits for, for logs, errors and status pages."""
     if worker.pc in ("foreign", "mismatch"):
         return _wrong_bounds(rules, docs.parse(seen_text(worker)))
     if worker.pc == "wait" and (document := read(worker.seen)) and is_foreign(rules, document):

@@ -1,4 +1,4 @@
-"""What a member learns when it looks, what it owes the others, and which lease is kept alive for it."""
+"""The status of a member, its duties towards the other nodes, and its lease."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ def may_finish(worker: Worker, closed: Mark | None) -> bool:
     return closed is not None and closed.outcome != FAILED and closed.version in ("", str(worker.version))
 
 
-def waits_in_vain(rules: Rules, worker: Worker, view: View) -> bool:
-    """As ``worker.waits_in_vain``."""
+def should_abort_wait(rules: Rules, worker: Worker, view: View) -> bool:
+    """Return whether this member waits for peers that will not come, because its round is over."""
     closed, found = mark(rules, view), document(rules, view)
     if closed is not None:
         return not may_finish(worker, closed)
     return found is not None and found[1].status == FINAL and number(rules, found[0]) != worker.version
 
 
-def standing(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
+def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """What a member learns from what is below ``run/``: ``waiting`` > 0 tells its agent to meet again."""
     closed = mark(rules, view)
     if closed is not None and closed.outcome == FAILED:
@@ -70,7 +70,7 @@ def _over(worker: Worker) -> MembershipStatus:
 
 
 def horizon(rules: Rules, worker: Worker) -> str:
-    """The prefix of what a member looks at: rank 0 looks after all others."""
+    """Return the prefix that a member watches. Only rank 0 watches the other nodes' keys."""
     return everything(rules) if worker.rank == 0 else run(rules)
 
 

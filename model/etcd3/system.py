@@ -23,6 +23,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]
+__all__ += ["environment", "initial", "leased", "moves", "remember"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +185,7 @@ def reason(config: Config, worker: Worker) -> str:
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
     rules = rules_of(config, worker)
-    return machine.standing(rules, worker, state.store.keys.below(machine.run(rules))).waiting > 0
+    return machine.membership_status(rules, worker, state.store.keys.below(machine.run(rules))).waiting > 0
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:

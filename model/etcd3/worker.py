@@ -1,7 +1,8 @@
 """One participant of a rendezvous on etcd v3 as a machine: which request it wants next, what a reply makes of it.
 
 May live here: every decision of a participant. Must not live here: performing anything, clocks, faults. Driven as
-``model/etcd/worker.py`` is: ``want`` and ``step``, one function per event, ``leases``, ``standing``, ``reason``.
+``model/etcd/worker.py`` is: ``want`` and ``step``, one function per event, ``leases``, ``membership_status``,
+``reason``.
 
 Keys below ``rules.root``; each is held by the lease of who wrote it, so that the dead leave nothing behind:
 
@@ -54,28 +55,33 @@ from rallypoint.model.etcd3.rules import (
     version_key,
     worker_key,
 )
-from rallypoint.model.etcd3.standing import Lease, horizon, leases, may_finish, standing, upkeep, waits_in_vain
-from rallypoint.model.etcd3.store import (
-    Await,
-    Compacted,
-    Done,
-    Grant,
-    NoLease,
-    Reply,
-    Request,
-    View,
+from rallypoint.model.etcd3.standing import (
+    Lease,
+    horizon,
+    leases,
+    may_finish,
+    membership_status,
+    should_abort_wait,
+    upkeep,
 )
-from rallypoint.model.etcd3.wants import (
-    CLOSED,
-    closing_lease,
-)
+from rallypoint.model.etcd3.store import Await, Compacted, Done, Grant, NoLease, Reply, Request, View
+from rallypoint.model.etcd3.wants import CLOSED, closing_lease
 from rallypoint.model.job import FAILED, SUCCEEDED
 
 # What the drivers call, and the names of the files beside this one that they need.
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
 __all__ += ["SWITCHES", "Rules", "closed_key", "confirmed_key", "everything", "run", "version_key", "worker_key"]
 __all__ += ["BETWEEN", "CLOSING", "ENDED", "MEMBER", "Worker", "candidates", "document", "is_closed", "mark", "number"]
-__all__ += ["CLOSED", "Lease", "horizon", "leases", "owns_last_call", "standing", "upkeep", "waits_in_vain"]
+__all__ += [
+    "CLOSED",
+    "Lease",
+    "horizon",
+    "leases",
+    "membership_status",
+    "owns_last_call",
+    "should_abort_wait",
+    "upkeep",
+]
 
 
 # --- decisions --------------------------------------------------------------------------------------------------
@@ -130,32 +136,32 @@ def _lead(rules: Rules, worker: Worker, view: View) -> Worker:
 # --- one function per reply -------------------------------------------------------------------------------------
 
 
-def _grant(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_granted(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _at(replace(worker, lease=worker.id), "join")
 
 
-def _join(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_joined(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     assert isinstance(reply, Done)
     return _dispatch(rules, worker, reply.view)
 
 
-def _wait(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_change(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if isinstance(reply, Compacted):
         return replace(worker, seen=None)
     assert isinstance(reply, Done)
     return (_lead if worker.pc in ("gather", "look") else _dispatch)(rules, worker, reply.view)
 
 
-def _confirm(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_confirmed(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc="wait")
 
 
-def _written(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Whether it was carried out or refused, by itself or by its own repetition: what is there now tells."""
+def _on_written(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Read again, because only the keys tell whether the write has taken effect."""
     return replace(worker, pc="look")
 
 
-def _left(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_left(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc=worker.then, then="", lease=None)
 
 
@@ -194,17 +200,19 @@ class Row(NamedTuple):
 
 
 TABLE: dict[str, Row] = {
-    "grant": Row("Grant", lambda r, w: Grant(w.id, r.keep_alive_ttl), _grant, "getting a lease"),
-    "join": Row("Join", wants.join, _join, "asking to take part"),
-    "wait": Row("Wait", lambda r, w: Await(run(r), w.seen), _wait, "waiting for the leader"),
-    "foreign": Row("AwaitOthers", lambda r, w: Await(run(r), w.seen), _wait, "waiting whether the leader is alive"),
-    "confirm": Row("Confirm", wants.confirm, _confirm, "confirming"),
-    "gather": Row("Gather", lambda r, w: Await(everything(r), w.seen), _wait, "waiting for workers"),
-    "look": Row("Look", lambda r, w: Await(everything(r), w.seen), _wait, "looking what has become of it"),
-    "freeze": Row("Freeze", wants.freeze, _written, "naming the members"),
-    "thaw": Row("Thaw", wants.thaw, _written, "looking for another member"),
-    "finalise": Row("Finalise", wants.finalise, _written, "telling the members that all have confirmed"),
-    "leave": Row("Leave", wants.leave, _left, "giving up the lease"),
+    "grant": Row("Grant", lambda r, w: Grant(w.id, r.keep_alive_ttl), _on_granted, "getting a lease"),
+    "join": Row("Join", wants.join, _on_joined, "asking to take part"),
+    "wait": Row("Wait", lambda r, w: Await(run(r), w.seen), _on_change, "waiting for the leader"),
+    "foreign": Row(
+        "AwaitOthers", lambda r, w: Await(run(r), w.seen), _on_change, "waiting whether the leader is alive"
+    ),
+    "confirm": Row("Confirm", wants.confirm, _on_confirmed, "confirming"),
+    "gather": Row("Gather", lambda r, w: Await(everything(r), w.seen), _on_change, "waiting for workers"),
+    "look": Row("Look", lambda r, w: Await(everything(r), w.seen), _on_change, "looking what has become of it"),
+    "freeze": Row("Freeze", wants.freeze, _on_written, "naming the members"),
+    "thaw": Row("Thaw", wants.thaw, _on_written, "looking for another member"),
+    "finalise": Row("Finalise", wants.finalise, _on_written, "telling the members that all have confirmed"),
+    "leave": Row("Leave", wants.leave, _on_left, "giving up the lease"),
     "close_read": Row("CloseRead", lambda r, w: Await(run(r)), _close_read, "looking at the version to close it"),
     "close_grant": Row(
         "CloseGrant", lambda r, w: Grant(closing_lease(w), r.closed_ttl), _close_grant, "closing the run"
@@ -215,12 +223,12 @@ TABLE: dict[str, Row] = {
 
 
 def want(rules: Rules, worker: Worker) -> Request:
-    """The next request. The worker must not have ended."""
+    """Return the node's next request. The machine must not have ended."""
     return TABLE[worker.pc].want(rules, worker)
 
 
 def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """The worker after the reply to ``want``."""
+    """Return the node's state after the reply to ``want``."""
     if isinstance(reply, NoLease):
         return replace(worker, pc="close_grant") if worker.pc == "close" else Worker(worker.id, address=worker.address)
     return TABLE[worker.pc].react(rules, worker, reply)
@@ -230,12 +238,12 @@ def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def fresh(new_id: str) -> Worker:
-    """A worker that has done nothing yet."""
+    """Return the state of a node that has done nothing yet."""
     return Worker(new_id)
 
 
 def addressed(worker: Worker, address: str) -> Worker:
-    """The leader has an address ("host:port") for the workers' store; to be said before it finalises."""
+    """Give rank 0 the address ("host:port") of the workers' store, which it then publishes."""
     return replace(worker, address=address)
 
 
@@ -248,7 +256,7 @@ def owns_last_call(rules: Rules, worker: Worker) -> bool:
 
 
 def last_call_over(worker: Worker) -> Worker:
-    """The last call's time is up (only for its owner)."""
+    """End the last call. This is only for a node that ``owns_last_call``."""
     return replace(worker, pc="freeze")
 
 
@@ -258,40 +266,39 @@ def awaits_others(worker: Worker) -> bool:
 
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
-    """It is alive (only for who waits for that)."""
+    """Give up, because the nodes that ``awaits_others`` waits for have outlived a TTL."""
     return replace(_leave(worker, "mismatch"), seen=worker.seen, version=worker.version)
 
 
 def lease_lost(rules: Rules, worker: Worker) -> Worker:
-    """Etcd says that the lease is gone: start over. A member is told by its ``standing``."""
+    """Etcd says that the lease is gone: start over. A member is told by its ``membership_status``."""
     if worker.pc in (*ENDED, *BETWEEN):
         return worker
     return Worker(worker.id, address=worker.address)
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """The time for the whole rendezvous is up: leave no trace, then give up (at once if that takes too long, too)."""
+    """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
     return _leave(replace(worker, lease=None) if worker.pc == "leave" else worker, "timed_out")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
-    """A member starts over (its agent called next_rendezvous again), under a new id."""
+    """Return the state in which a node starts to join the next round."""
     return _leave(replace(worker, id=new_id, address=""), "grant")
 
 
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
-    """As what it may end the job when its attempt is over. Only a member decides: who gives up closes nothing."""
+    """Return the outcomes with which this node may close the run. Only a member has any."""
     return (SUCCEEDED, FAILED) if worker.pc == MEMBER else ()
 
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
-    """With an ``outcome`` a member decides about its job."""
+    """Start to close the run. An ``outcome`` counts only if the job does not go on without this member."""
     return _at(worker, "close_read", version=worker.version if outcome else None, outcome=outcome)
 
 
 def notice(rules: Rules, worker: Worker, view: View) -> Worker:
-    """A member has looked at what is below ``run/``. Once it has seen its version closed, nothing calls it back to meet
-    again, also when the closed mark has run out."""
+    """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
     if worker.pc == MEMBER and may_finish(worker, mark(rules, view)):
         return _at(worker, "closed", version=worker.version)
     return worker
@@ -302,7 +309,7 @@ def crash(worker: Worker) -> Worker:
 
 
 def reason(rules: Rules, worker: Worker) -> str:
-    """What the worker waits for, for logs, errors and status pages."""
+    """Say what the node waits for, for logs, errors and status pages."""
     found = None if worker.seen is None else document(rules, worker.seen)
     if worker.pc in ("foreign", "mismatch") and found:
         return (

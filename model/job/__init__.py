@@ -1,4 +1,4 @@
-"""A job, in every protocol: its size, how it can end, and what a member learns when it asks."""
+"""The job above any protocol: its size and outcomes here, and its rules in the modules beside this one."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from rallypoint.cli.conform.words import Words
 from rallypoint.cli.doctor import patches
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.facts import facts
-from rallypoint.defects.stage import becomes
+from rallypoint.defects.stage import wait_until
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 
@@ -307,11 +307,11 @@ def test_a_command_that_is_killed_leaves_nothing(number: int, folder: Path, tmp_
     environment = {**os.environ, "TMPDIR": str(temporary)}
     command = [str(Path(sys.executable).with_name("rallypoint")), "conform", "--tests", str(folder)]
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        assert becomes(started.exists, 60)
+        assert wait_until(started.exists, 60)
         assert _running(str(temporary))
         process.send_signal(number)
         process.wait(20)
-    assert becomes(lambda: not _running(str(temporary)) and not any(temporary.iterdir()), 10)
+    assert wait_until(lambda: not _running(str(temporary)) and not any(temporary.iterdir()), 10)
 
 
 def _running(word: str) -> list[str]:

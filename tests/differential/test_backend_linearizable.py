@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from linearizable import BOUND, Call, Result, is_linearizable
 from rallypoint.impl import etcd_rendezvous_backend
-from rallypoint.impl.etcd.exactly_once import insist
+from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
@@ -120,13 +120,13 @@ def _believes_the_refusal(
 ) -> Answer | Refusal:
     """B-A: what is refused when it is repeated was not written."""
     condition = {"prevIndex": str(was[0])} if was[0] else {"prevExist": "false"}
-    return insist(http, "PUT", key, {**params, **condition}, deadline).reply
+    return retry_until_answered(http, "PUT", key, {**params, **condition}, deadline).reply
 
 
 def _writes_anyway(
     http: EtcdHttp, key: str, params: Mapping[str, str], was: tuple[int, int], deadline: float
 ) -> Answer | Refusal:
-    return insist(http, "PUT", key, params, deadline).reply
+    return retry_until_answered(http, "PUT", key, params, deadline).reply
 
 
 @pytest.mark.parametrize("planted", [_believes_the_refusal, _writes_anyway])

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 from rallypoint.impl.etcd import kv as etcd_kv
-from rallypoint.impl.etcd.exactly_once import insist
+from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Refusal
@@ -256,13 +256,13 @@ def _believes_the_refusal(
 ) -> Answer | Refusal:
     """S-B: what is refused when it is repeated was not written."""
     condition = {"prevIndex": str(was[0])} if was[0] else {"prevExist": "false"}
-    return insist(http, "PUT", key, {**params, **condition}, deadline).reply
+    return retry_until_answered(http, "PUT", key, {**params, **condition}, deadline).reply
 
 
 def _writes_anyway(
     http: EtcdHttp, key: str, params: dict[str, str], was: tuple[int, int], deadline: float
 ) -> Answer | Refusal:
-    return insist(http, "PUT", key, params, deadline).reply
+    return retry_until_answered(http, "PUT", key, params, deadline).reply
 
 
 @pytest.mark.parametrize("planted", [_believes_the_refusal, _writes_anyway])

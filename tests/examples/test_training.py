@@ -12,7 +12,7 @@ import pytest
 import torch
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import becomes
+from rallypoint.live.torchrun_agents import wait_until
 from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
 
 pytestmark = pytest.mark.ci
@@ -61,7 +61,7 @@ def start_slurm(folder):
     for host in hosts:
         host.knows(*(f"{other.address} {other.name}" for other in hosts))
         host.shell(f"mkdir {host.name}; slurmd -D -N {host.name} >{host.name}.log 2>&1 &")
-    assert becomes(lambda: subprocess.getoutput("sinfo -h -o '%D %t'") == "3 idle", 90), shell("tail *.log")
+    assert wait_until(lambda: subprocess.getoutput("sinfo -h -o '%D %t'") == "3 idle", 90), shell("tail *.log")
     return hosts
 
 
@@ -86,7 +86,7 @@ def run_on_slurm():
             parts = output.read_text().split(marker, times) if marker else [output.read_text()]
             return len(parts) > times and text in parts[-1]
 
-        assert becomes(there, 240), output.read_text()
+        assert wait_until(there, 240), output.read_text()
 
     start_etcd()
     step = f"srun torchrun --nnodes=1 --rdzv-backend=rallypoint --rdzv-endpoint={ETCD} --rdzv-id=$SLURM_JOB_ID"

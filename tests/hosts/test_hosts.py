@@ -93,7 +93,7 @@ def test_a_name_that_comes_late_and_whose_first_address_is_dead(backend):
 
 @on_hosts
 def test_lookups_that_take_longer_than_a_request_may():
-    tcpstore.ANSWER = 0.5
+    tcpstore.REPLY_TIMEOUT_S = 0.5
     hosts, look_up = create_hosts("a", "b"), socket.getaddrinfo
     silent_name_server = socket.socket(type=socket.SOCK_DGRAM)
     silent_name_server.bind((BRIDGE, 53))

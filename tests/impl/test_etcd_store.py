@@ -262,7 +262,7 @@ def test_an_etcd_without_v2_is_named() -> None:
 def test_what_nobody_will_write_is_awaited_no_longer(etcd_store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([False, True])
     monkeypatch.setattr(rallypoint.impl.etcd_store, "LOOK", 0.1)
-    etcd_store.in_vain = lambda: next(answers)
+    etcd_store.should_abort = lambda: next(answers)
     with pytest.raises(DistStoreError, match="k is awaited in vain"):
         etcd_store.wait(["k"], timedelta(seconds=60))
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl.core.options import NO_ID, own_run_id
+from rallypoint.impl.core.options import NO_ID, resolve_run_id
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, options_table, settings_of
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, create_rdzv_handler, rendezvous_parameters
 from rallypoint.impl.etcd_server import EtcdServer
@@ -206,7 +206,7 @@ def test_R05_a_job_of_several_nodes_needs_an_id() -> None:
     with pytest.raises(ValueError, match="name the job"):
         with_own_id(params("h", NO_ID, 1, 2))
     assert with_own_id(params("h", "job", 1, 2)).run_id == "job"
-    assert own_run_id("job", 1) == "job"
+    assert resolve_run_id("job", 1) == "job"
 
 
 # --- the URL form -----------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side, becomes
+from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side, wait_until
 from rallypoint.impl.etcd_server import EtcdServer
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousError
 from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs
@@ -44,7 +44,7 @@ class Run:
             handlers.append(self.worker(side, min_nodes, max_nodes))
             attempts.append(Attempt(handlers[-1]._rdzv_impl.rendezvous_barrier))
             if number + 1 < len(sides):
-                assert becomes(lambda joined=number + 1: len(self.document().get("participants", ())) >= joined, 10)  # type: ignore[misc]
+                assert wait_until(lambda joined=number + 1: len(self.document().get("participants", ())) >= joined, 10)  # type: ignore[misc]
         return handlers, [result(attempt) for attempt in attempts]
 
     def document(self) -> dict[str, Any]:
@@ -143,7 +143,7 @@ def test_elastic_of_three_and_four(run: Run, mix: tuple[str, ...], least: int) -
 def test_one_address_and_one_store(run: Run, order: tuple[str, ...]) -> None:
     handlers = [run.worker(side, 2, 2) for side in order]
     attempts = [Attempt(handlers[0].next_rendezvous)]
-    assert becomes(lambda: run.document().get("participants") == [0], 10)
+    assert wait_until(lambda: run.document().get("participants") == [0], 10)
     attempts.append(Attempt(handlers[1].next_rendezvous))
     zero, one = (result(attempt) for attempt in attempts)
     assert (zero.rank, one.rank) == (0, 1)
@@ -170,7 +170,7 @@ def test_one_closes_for_the_other(run: Run, order: tuple[str, ...]) -> None:
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_closing_ends_the_wait_of_the_other(run: Run, order: tuple[str, ...]) -> None:
     waiting = Attempt(run.worker(order[0], 2, 2)._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: run.document().get("participants") == [0], 10)
+    assert wait_until(lambda: run.document().get("participants") == [0], 10)
     run.worker(order[1], 2, 2).set_closed()
     assert waiting.ended(10)
     assert isinstance(waiting.error, RendezvousClosedError), waiting.told()
@@ -184,7 +184,7 @@ def test_a_late_worker_is_let_in(run: Run, order: tuple[str, ...]) -> None:
     first, _, _ = result(Attempt(member._rdzv_impl.rendezvous_barrier))
     assert member.num_nodes_waiting() == 0
     late = Attempt(run.worker(order[1], 1, 2, last_call_timeout=3)._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: bool(member.num_nodes_waiting() == 1), 10)
+    assert wait_until(lambda: bool(member.num_nodes_waiting() == 1), 10)
     again = Attempt(member._rdzv_impl.rendezvous_barrier)
     results = [result(again), result(late)]
     agree(results, 2)
@@ -207,9 +207,9 @@ def test_the_survivor_of_a_mixed_version_meets_the_newcomer(run: Run, order: tup
     # Only ours tells its member at once (defect L-W); upstream's is woken by the count of waiters, or by its workers.
     newcomer = Attempt(run.worker(order[0], 2, 2)._rdzv_impl.rendezvous_barrier)
     if order[1] == OURS:
-        assert becomes(lambda: bool(survivor.num_nodes_waiting() > 0), 5)
+        assert wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 5)
     else:
-        assert becomes(lambda: run.document().get("version", before[0][0]) != before[0][0], 5)
+        assert wait_until(lambda: run.document().get("version", before[0][0]) != before[0][0], 5)
     again = Attempt(survivor._rdzv_impl.rendezvous_barrier)
     results = [result(newcomer), result(again)]
     agree(results, 2)
@@ -256,7 +256,7 @@ def test_a_member_that_meets_again_is_noticed_by_the_other(run: Run, order: tupl
     """The first one's workers have failed; the second one's are healthy, and its agent only asks for the count."""
     (first, second), _ = run.meet(order, 2, 2)
     again = Attempt(first._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: bool(second.num_nodes_waiting() > 0), 4)
+    assert wait_until(lambda: bool(second.num_nodes_waiting() > 0), 4)
     other = Attempt(second._rdzv_impl.rendezvous_barrier)
     agree([result(again), result(other)], 2)
 
@@ -266,7 +266,7 @@ def test_waiters_of_both_sides_are_counted(run: Run, side: str) -> None:
     (member,), _ = run.meet((side,), 1, 3)
     for waiter in (OURS, UPSTREAM):
         Attempt(run.worker(waiter, 1, 3)._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: bool(member.num_nodes_waiting() == 2), 10)
+    assert wait_until(lambda: bool(member.num_nodes_waiting() == 2), 10)
 
 
 def test_a_final_version_that_upstream_has_not_confirmed_is_void(run: Run) -> None:
@@ -288,7 +288,7 @@ def test_a_participant_of_upstream_that_never_confirms_is_not_waited_for(run: Ru
     ghost = {"status": "joinable", "version": "1", "participants": [0]}
     run.client.write(f"{run.prefix}/run_job/rdzv/active_version", json.dumps(ghost))
     attempt = Attempt(first._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: run.document().get("status") == "frozen", 5)
+    assert wait_until(lambda: run.document().get("status") == "frozen", 5)
     late = Attempt(run.worker(UPSTREAM, 2, 2)._rdzv_impl.rendezvous_barrier)
     results = [result(attempt), result(late)]
     agree(results, 2)

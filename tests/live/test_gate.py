@@ -12,7 +12,7 @@ import pytest
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, EtcdUnavailable
-from rallypoint.live.gate import Gate, Held, is_watch
+from rallypoint.live.gate import Gate, HeldRequest, is_watch
 from rallypoint.live.machine.etcd import step_of
 from rallypoint.live.proxy import Exchange
 from rallypoint.model.errors import UnusableError
@@ -30,20 +30,20 @@ class Kept(Gate):
     """The test is the keeper of what goes to keys."""
 
     def __init__(self, upstream: tuple[str, int], *, hold_watches: bool = False) -> None:
-        self._arrivals = queue.SimpleQueue[Held]()
+        self._arrivals = queue.SimpleQueue[HeldRequest]()
         self._hold_watches = hold_watches
         super().__init__(upstream, self._arrived)
 
-    def _arrived(self, held: Held) -> None:
+    def _arrived(self, held: HeldRequest) -> None:
         if held.exchange.key and (self._hold_watches or not is_watch(held.exchange)):
             self._arrivals.put(held)
         else:
             held.release()
 
-    def await_request(self, timeout: float = 10) -> Held:
+    def await_request(self, timeout: float = 10) -> HeldRequest:
         return self._arrivals.get(timeout=timeout)
 
-    def await_reply(self, held: Held, timeout: float = 10) -> int | None:
+    def await_reply(self, held: HeldRequest, timeout: float = 10) -> int | None:
         return self.await_seen(lambda one: one.number == held.exchange.number and bool(one.status), timeout).status
 
 
@@ -122,10 +122,10 @@ def test_refused_is_not_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp
 def test_denied_is_final(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     gate.await_request()
-    gate.hand_to(Held.deny)
+    gate.hand_to(HeldRequest.deny)
     assert isinstance(doing.done(), UnusableError)
     assert isinstance(put(behind, prefix, "y").done(), UnusableError)
-    gate.hand_to(Held.release)
+    gate.hand_to(HeldRequest.release)
     assert isinstance(put(behind, prefix, "z").done(), Answer)
     assert value_of(http, prefix) == "z"
 
@@ -223,7 +223,7 @@ def test_a_whole_rendezvous_step_by_step(kind: str, etcd_server: EtcdServer, pre
             held = gate.await_request()
             steps.append(step_of(held.exchange))
             held.release()
-        gate.hand_to(Held.release)
+        gate.hand_to(HeldRequest.release)
         info = doing.done()
         assert (info.rank, info.world_size) == (0, 1)
         doing.end()
@@ -246,7 +246,7 @@ def test_a_lost_reply_comes_back_as_the_same_request(
         again.release()
         assert gate.await_reply(again) == 412  # compare failed: its own success stands in the way
         http.call("PUT", held.exchange.key, {"value": '{"status": "closed"}'}, time.monotonic() + 10)
-        gate.hand_to(Held.release)
+        gate.hand_to(HeldRequest.release)
         assert isinstance(doing.done(), RendezvousClosedError)
         doing.end()
 

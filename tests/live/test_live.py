@@ -11,10 +11,10 @@ from dataclasses import replace
 import pytest
 from rallypoint.live.machine import worker
 from rallypoint.live.machine.backend import backends
-from rallypoint.live.machine.draw import Jobs
-from rallypoint.live.machine.run import PROFILES, Profile, in_session, run_machine, sample
+from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.run import PROFILES, Profile, in_session, run_machine, sample_profile
 from rallypoint.live.machine.script import KINDS, OURS, Script, arrival
-from rallypoint.live.nursery import Nursery
+from rallypoint.live.nursery import ForkServer
 from rallypoint.live.record import LEASE, MEET, History, Met, Record
 from rallypoint.live.recorded import RecordedRun
 from rallypoint.live.replay import RejectedError, replay
@@ -27,7 +27,7 @@ SOME_JOB = Script(2, 3, (*arrival(0, 0, ""), *arrival(1, 3, ""), *arrival(2, 8, 
 @pytest.fixture(scope="module")
 def played() -> RecordedRun:
     """One run that is as it should be."""
-    run = in_session(Jobs(), lambda session: session.check(SOME_JOB) or session.runs[0])
+    run = in_session(JobSpace(), lambda session: session.check(SOME_JOB) or session.runs[0])
     assert run.failure is None
     return run
 
@@ -35,7 +35,9 @@ def played() -> RecordedRun:
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in backends()])
 def test_random_jobs_hold(backend: str) -> None:
-    result = run_machine(PROFILES["ci"] if backend == Jobs().backend else sample(10), Jobs(backend), seed=1)
+    result = run_machine(
+        PROFILES["ci"] if backend == JobSpace().backend else sample_profile(10), JobSpace(backend), seed=1
+    )
     print(f"{result.size()}; {result.seconds:.0f} s")
     assert (result.verdict, result.failure) == (HOLDS, None)
     assert result.counts["events validated"] >= 100
@@ -44,7 +46,7 @@ def test_random_jobs_hold(backend: str) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
 def test_random_jobs_with_upstream_among_them_hold(backend: str) -> None:
-    result = run_machine(Profile(8, 20, {"processes": 10, "groups": 2}), Jobs(backend, KINDS), seed=1)
+    result = run_machine(Profile(8, 20, {"processes": 10, "groups": 2}), JobSpace(backend, KINDS), seed=1)
     assert (result.verdict, result.failure) == (HOLDS, None)
 
 
@@ -153,7 +155,7 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
 
 def test_the_nursery_has_one_thread_and_leaves_no_process() -> None:
     job = {"kind": OURS, "fault": None, "environment": {}}  # it waits for its first order
-    with closing(Nursery()) as nursery:
+    with closing(ForkServer()) as nursery:
         assert nursery.threads == 1
         (pid, sock), (other, others) = (nursery.start(worker.main, job) for _ in range(2))
         assert os.getsid(pid) != os.getsid(0)  # or a shell that ends would hang up on stopped workers

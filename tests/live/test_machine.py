@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.backend import backends
-from rallypoint.live.machine.draw import WORKERS, Jobs, explore
+from rallypoint.live.machine.draw import WORKERS, JobSpace, explore
 from rallypoint.live.machine.etcd import Etcd, EtcdJudge, concerns
 from rallypoint.live.machine.find import BREAKING
-from rallypoint.live.machine.judge import ABSENT, Judge, Sight
-from rallypoint.live.machine.run import COUNTED, PROFILES, MachineResult, judged
+from rallypoint.live.machine.judge import ABSENT, Judge, RunSnapshot
+from rallypoint.live.machine.run import COUNTED, PROFILES, MachineResult, apply_floors
 from rallypoint.live.machine.script import KINDS, OURS, UPSTREAM, Script, Step
-from rallypoint.live.machine.seat import Seat, Wrote
+from rallypoint.live.machine.seat import AppliedWrite, NodeController
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import MEET, Met, Record
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
@@ -28,19 +28,24 @@ ACTIVE = "/p/run_x/rdzv/active_version"
 # --- scripts ----------------------------------------------------------------------------------------------------------
 
 
-def drawn(seed: int, jobs: Jobs) -> list[Script]:
+def drawn(seed: int, jobs: JobSpace) -> list[Script]:
     seen: list[Script] = []
     explore(jobs, seen.append, seed, 8, 15)
     return seen
 
 
 def test_the_same_seed_draws_the_same_scripts() -> None:
-    assert drawn(7, Jobs()) == drawn(7, Jobs()) != drawn(4, Jobs())
+    assert drawn(7, JobSpace()) == drawn(7, JobSpace()) != drawn(4, JobSpace())
 
 
 @pytest.mark.ci
 def test_every_step_is_drawn_and_survives_its_file() -> None:
-    many = [one for seed in range(15) for jobs in (Jobs(), Jobs(kinds=KINDS, members=3)) for one in drawn(seed, jobs)]
+    many = [
+        one
+        for seed in range(15)
+        for jobs in (JobSpace(), JobSpace(kinds=KINDS, members=3))
+        for one in drawn(seed, jobs)
+    ]
     assert {step.do for script in many for step in script.steps} == {*scripts.ON_WORKERS, *scripts.ON_ALL}
     assert max(sum(step.do.startswith("start") for step in script.steps) for script in many) == WORKERS
     assert {kind for script in many for kind in script.kinds} == set(KINDS)
@@ -79,8 +84,8 @@ def test_what_is_no_script_is_refused(old: str, new: str) -> None:
 # --- judges -----------------------------------------------------------------------------------------------------------
 
 
-def seat(number: int, kind: str = OURS) -> Seat:
-    one = Seat(number, kind)
+def seat(number: int, kind: str = OURS) -> NodeController:
+    one = NodeController(number, kind)
     one.calls = 1
     return one
 
@@ -101,7 +106,7 @@ def judge() -> Judge:
     return EtcdJudge(1, 3, closed_ttl=3)
 
 
-def sight(document: dict[str, Any] | None, leases=("/a", "/b")) -> Sight:
+def sight(document: dict[str, Any] | None, leases=("/a", "/b")) -> RunSnapshot:
     """Of an etcd that holds these."""
     children = [SimpleNamespace(key=key) for key in leases]
     node = document and SimpleNamespace(value=json.dumps(document), children=children)
@@ -112,7 +117,9 @@ def found(one: Judge) -> list[tuple[str, str, str]]:
     return [(finding.judge, finding.defect, finding.blame) for finding in one.findings]
 
 
-def write(one: Judge, by: Seat, before: dict[str, Any] | None, after: dict[str, Any], *, lost: bool = False) -> None:
+def write(
+    one: Judge, by: NodeController, before: dict[str, Any] | None, after: dict[str, Any], *, lost: bool = False
+) -> None:
     one.wrote(by, exchange(before, after), lost=lost)
     one.saw(sight(after), 0.0)
 
@@ -237,7 +244,9 @@ def test_closed_is_final_until_its_life_time_is_over() -> None:
         if with_directory:  # which PyTorch's class gives a TTL (L-A)
             one.forget()
         one.saw(sight(None), later)
-        one.raised(seat(1), {"kind": "RendezvousClosedError", "documented": True, "text": "told before"}, Sight(ABSENT))
+        one.raised(
+            seat(1), {"kind": "RendezvousClosedError", "documented": True, "text": "told before"}, RunSnapshot(ABSENT)
+        )
         assert [finding.judge for finding in one.findings] == judges
 
 
@@ -266,8 +275,8 @@ def test_errors(kind: str, documented: bool, name: str | None) -> None:
     assert [finding.judge for finding in one.findings] == ([] if name is None else [name])
 
 
-def objection(one: Judge, value: int, seen: Sight, *, isolated: bool = False) -> str:
-    by = Seat(0, OURS, member=Met(0, 4, 0, 2, "h:1"), value=value, isolated=isolated)
+def objection(one: Judge, value: int, seen: RunSnapshot, *, isolated: bool = False) -> str:
+    by = NodeController(0, OURS, member=Met(0, 4, 0, 2, "h:1"), value=value, isolated=isolated)
     return (one.objection(by, "look", seen) or [""])[0]
 
 
@@ -283,7 +292,7 @@ def objection(one: Judge, value: int, seen: Sight, *, isolated: bool = False) ->
         (sight({**FINAL, "version": "5", "status": "closed"}), "", ""),
     ],
 )
-def test_a_member_is_told_when_it_must_be_and_only_then(seen: Sight, untold: str, told: str) -> None:
+def test_a_member_is_told_when_it_must_be_and_only_then(seen: RunSnapshot, untold: str, told: str) -> None:
     assert [objection(judge(), value, seen) for value in (0, 1)] == [untold, told]
     assert [objection(judge(), value, seen, isolated=True) for value in (0, 1)] == ["", "ToldForNothing"]
 
@@ -297,7 +306,7 @@ def test_members_of_a_closed_version_finish_their_work_whatever_comes_later() ->
 @pytest.mark.parametrize("value", [{"rows": [[4, 0, 2]], "sum": 1}, "Connection closed by peer"])
 def test_a_group_that_gathers_something_else(value: Any) -> None:
     one = judge()
-    assert not one.proved([Seat(0, OURS, value=value)], 4)
+    assert not one.proved([NodeController(0, OURS, value=value)], 4)
     assert found(one) == [("Group", "", OURS)]
 
 
@@ -322,7 +331,7 @@ def test_every_rule_names_a_defect_of_the_register() -> None:
 )
 def test_a_rule_looks_at_judge_and_facts(name: str, losses: list, forgotten: bool, dead: bool, defect: str) -> None:
     one = EtcdJudge(1, 3, 3, forgotten=forgotten)
-    one.find(name, "", Seat(0, UPSTREAM, losses=losses), dead=dead)
+    one.find(name, "", NodeController(0, UPSTREAM, losses=losses), dead=dead)
     assert found(one) == [(name, defect, UPSTREAM)]
 
 
@@ -356,7 +365,7 @@ def test_what_ends_a_long_poll() -> None:
 
 def test_leases_are_known_by_their_names() -> None:
     def lease_of(exchange: Exchange) -> str | None:
-        Etcd(None, "x", Script(1, 1)).wrote(by := seat(0), Wrote(exchange, b'"modifiedIndex":7'))
+        Etcd(None, "x", Script(1, 1)).wrote(by := seat(0), AppliedWrite(exchange, b'"modifiedIndex":7'))
         return by.lease or None
 
     assert lease_of(asked("/p/v_1/rank_0")) == "/p/v_1/rank_0"
@@ -372,20 +381,22 @@ def test_a_run_that_did_too_little_fails(name: str) -> None:
     floors = PROFILES[name].floors
     assert set(floors) <= set(COUNTED)
     enough = MachineResult(HOLDS, Counter(dict(floors)))
-    assert judged(enough, floors).verdict == HOLDS
+    assert apply_floors(enough, floors).verdict == HOLDS
     for each in floors:
         short = MachineResult(HOLDS, Counter({**floors, each: floors[each] - 1}))
-        assert judged(short, floors).verdict == HARNESS_FAILED
+        assert apply_floors(short, floors).verdict == HARNESS_FAILED
         assert short.failure == f"too little happened: {floors[each] - 1} {each}, not {floors[each]}"
 
 
 def test_a_violation_stays_one() -> None:
-    assert judged(MachineResult(VIOLATED), {"kills": 1}).verdict == VIOLATED
+    assert apply_floors(MachineResult(VIOLATED), {"kills": 1}).verdict == VIOLATED
 
 
 def test_a_write_without_a_reply_is_placed_by_what_it_wrote() -> None:
     backend, counter, file = Etcd(None, "x", Script(1, 1)), "/p/run_x/rdzv/version_counter", Path("trace")
-    backend.wrote(seat(0), Wrote(asked(counter, value="350", prevValue="348"), b'"modifiedIndex":350', {file: 4}))
+    backend.wrote(
+        seat(0), AppliedWrite(asked(counter, value="350", prevValue="348"), b'"modifiedIndex":350', {file: 4})
+    )
     requests = [etcd.Cas(counter, "348", "350"), etcd.Create(counter, "348"), *[etcd.Cas(counter, "348", "350")] * 2]
     history = [Record(number, MEET, request, None, 0) for number, request in enumerate(requests)]
     source = SimpleNamespace(path=file, history=history, lines=[3, 5, 7, 9])

@@ -7,7 +7,7 @@ import json
 import pytest
 from rallypoint.live.machine import player
 from rallypoint.live.machine.backend import backends
-from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.run import in_session, replay_script
 from rallypoint.live.machine.script import UPSTREAM, Script, loads
 
@@ -20,7 +20,7 @@ def script(backend: str, low: int, high: int, steps: str, **more) -> Script:
     return loads(json.dumps({**head, "steps": steps.split(", ")}))
 
 
-def findings(jobs: Jobs, scripts: dict[str, Script]) -> dict:
+def findings(jobs: JobSpace, scripts: dict[str, Script]) -> dict:
     return in_session(jobs, lambda session: {name: session.play(one)[0] for name, one in scripts.items()})
 
 
@@ -50,7 +50,7 @@ def test_a_node_meets_after_leaving_and_takes_no_old_address_into_a_new_store() 
         "left": script(C10D, 1, 1, "start ours, run, leave 0"),
         "address": script(C10D, 2, 2, f"start ours, start ours, {turns}, restart, {turns}, advance 0 end"),
     }
-    assert findings(Jobs(C10D), scripts) == dict.fromkeys(scripts)
+    assert findings(JobSpace(C10D), scripts) == dict.fromkeys(scripts)
 
 
 PLANTED = {
@@ -66,7 +66,9 @@ PLANTED = {
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", [ETCD3, C10D, pytest.param(ETCD_V2, marks=pytest.mark.slow)])
 def test_planted_faults_are_found(backend: str) -> None:
-    found = findings(Jobs(backend), {it: script(backend, 2, 2, steps, fault=it) for it, (_, steps) in PLANTED.items()})
+    found = findings(
+        JobSpace(backend), {it: script(backend, 2, 2, steps, fault=it) for it, (_, steps) in PLANTED.items()}
+    )
     assert {fault: one and one.judge for fault, one in found.items()} == {it: by for it, (by, _) in PLANTED.items()}
 
 
@@ -78,7 +80,7 @@ def test_a_job_has_not_healed_until_all_are_in_and_renew(backend: str, monkeypat
         "never_renewed": script(backend, 1, 1, "start ours", fault="never_renewed"),
         "never_told": script(backend, 1, 2, "start ours, run, start ours", fault="never_told", last_call=1),
     }
-    assert [one and one.judge for one in findings(Jobs(backend), scripts).values()] == ["EventuallyFinal"] * 2
+    assert [one and one.judge for one in findings(JobSpace(backend), scripts).values()] == ["EventuallyFinal"] * 2
 
 
 @pytest.mark.slow
@@ -86,7 +88,9 @@ def test_a_job_has_not_healed_until_all_are_in_and_renew(backend: str, monkeypat
 def test_a_write_that_compares_nothing_is_found(backend: str) -> None:
     """Which judge sees it first depends on who overwrites whom."""
     steps = "start ours, advance 0 end, start ours, start ours, advance 1 end, advance 2 end, kill 1"
-    found = findings(Jobs(backend), {it: script(backend, 2, 2, steps, fault=it) for it in (None, "compare_dropped")})
+    found = findings(
+        JobSpace(backend), {it: script(backend, 2, 2, steps, fault=it) for it in (None, "compare_dropped")}
+    )
     assert [one and one.blame for one in found.values()] == [None, "ours"], found
 
 
@@ -107,6 +111,6 @@ def test_pytorchs_dynamic_handler_shows_its_defects_and_ours_does_not(backend: s
         for defect, (low, high, steps) in DEFECTS.items()
         if (defect, backend) != ("D-E", C10D)
     }
-    found = findings(Jobs(backend, (kind,)), scripts)
+    found = findings(JobSpace(backend, (kind,)), scripts)
     expected = [defect if kind == UPSTREAM else None for defect in scripts]
     assert [one and one.defect for one in found.values()] == expected, found

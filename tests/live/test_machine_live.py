@@ -15,14 +15,14 @@ import pytest
 from rallypoint.cli.main import main
 from rallypoint.live.machine import player
 from rallypoint.live.machine import script as scripts
-from rallypoint.live.machine.draw import Jobs
-from rallypoint.live.machine.find import BREAKING, LEAST, hunt
+from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.find import BREAKING, LEAST, find_pytorch_defects
 from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.run import in_session
 from rallypoint.live.machine.script import OURS, UPSTREAM, Script
 from rallypoint.live.machine.servers import LiveEtcd
 from rallypoint.live.machine.session import Session
-from rallypoint.live.nursery import Nursery
+from rallypoint.live.nursery import ForkServer
 from rallypoint.live.record import Record
 from rallypoint.live.replay import RejectedError, replay
 
@@ -42,8 +42,8 @@ def played(session: Session, one: Script) -> tuple[Finding | None, Counter[str]]
 
 @pytest.fixture(scope="module")
 def session() -> Iterator[Session]:
-    with closing(Nursery()) as nursery, closing(LiveEtcd(1, nursery)) as etcd:
-        yield Session(etcd, nursery, Jobs())
+    with closing(ForkServer()) as nursery, closing(LiveEtcd(1, nursery)) as etcd:
+        yield Session(etcd, nursery, JobSpace())
 
 
 @pytest.fixture
@@ -149,7 +149,7 @@ def test_tlc_judges_what_was_played(session: Session, play: Play) -> None:
     recorded, line = session.unjudged[-1]
     assert recorded.steps[:4] == one.steps[:4]
     items = [replace(item, met=(item.met[0], 0, 2)) if item.kind == "met" else item for item in line.trace.items]
-    judged = Session(None, session.nursery, Jobs(), unjudged=[(one, line)])
+    judged = Session(None, session.nursery, JobSpace(), unjudged=[(one, line)])
     judged.validate()
     assert judged.counts["events validated"] == len(items) >= 20
     judged.unjudged = [(one, line), (one, replace(line, trace=replace(line.trace, items=items)))]
@@ -225,7 +225,7 @@ def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_carried_it_out(sess
 
 @pytest.mark.slow
 def test_a_failure_is_made_smaller_and_can_be_played_again(session: Session, play: Play) -> None:
-    one = Session(session.server, session.nursery, Jobs(fault="rank_always_zero"), shrinking=40.0)
+    one = Session(session.server, session.nursery, JobSpace(fault="rank_always_zero"), shrinking=40.0)
     one.counts["examples"] = 1000  # run ids of its own
     one.explore(2, 20, lambda: one.counts["examples"] > 1060)
     finding, smallest = one.smallest()
@@ -241,7 +241,7 @@ def test_a_failure_is_made_smaller_and_can_be_played_again(session: Session, pla
 def test_a_cluster_that_loses_its_leader(backend: str) -> None:
     steps = "start K, start K, run, kill_leader, look 0, look 1, restart, kill 0, start K, kill_leader"
     one = script((2, 2), steps.replace("K", OURS), members=3, backend=backend)
-    finding, counts = in_session(Jobs(backend, members=3), lambda session: played(session, one))
+    finding, counts = in_session(JobSpace(backend, members=3), lambda session: played(session, one))
     assert finding is None, finding
     assert (counts["restarts"], counts["groups"]) == (3, 2)
 
@@ -249,7 +249,7 @@ def test_a_cluster_that_loses_its_leader(backend: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd-v2"])
 def test_the_machine_finds_what_breaks_jobs_upstream(backend: str) -> None:
-    breaking, account = hunt(backend, 600.0, seed=0, enough=LEAST[backend])
+    breaking, account = find_pytorch_defects(backend, 600.0, seed=0, enough=LEAST[backend])
     print(*account, sep="\n")
     assert len(breaking) >= LEAST[backend]
     assert set(breaking) <= set(BREAKING)

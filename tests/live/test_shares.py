@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 
 import pytest
-from rallypoint.defects.stage import becomes
+from rallypoint.defects.stage import wait_until
 from rallypoint.live import shares
-from rallypoint.live.shares import played
+from rallypoint.live.shares import run_in_processes
 from rallypoint.model.errors import UnusableError
 
 SLEEP = "__import__('time').sleep(100)"
@@ -40,24 +40,29 @@ def _lives(pid: int) -> bool:
 
 
 def test_results_come_in_the_order_of_the_shares() -> None:
-    assert list(played(eval, ["__import__('time').sleep(0.5)", "print('no result') or 1", "2", "3"])) == [None, 1, 2, 3]
+    assert list(run_in_processes(eval, ["__import__('time').sleep(0.5)", "print('no result') or 1", "2", "3"])) == [
+        None,
+        1,
+        2,
+        3,
+    ]
 
 
 @pytest.mark.parametrize(("dies", "how"), [("__import__('signal').raise_signal(9)", "SIGKILL"), ("1 / 0", "code 1")])
 def test_a_share_that_dies_is_told_and_ends_the_others(dies: str, how: str, tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match=how):
-        list(played(eval, [_endless(tmp_path), dies]))
+        list(run_in_processes(eval, [_endless(tmp_path), dies]))
     assert not any(map(_lives, _begun(tmp_path)))
 
 
 def test_a_share_that_stands_still_is_told_and_interrupted(tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match="a share of the run stands still"):
-        list(played(eval, [_endless(tmp_path)], 3.0))
+        list(run_in_processes(eval, [_endless(tmp_path)], 3.0))
     assert not any(map(_lives, _begun(tmp_path)))
 
 
 def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) -> None:
-    results = played(eval, ["__import__('time').sleep(1)", *[_endless(tmp_path)] * 5])
+    results = run_in_processes(eval, ["__import__('time').sleep(1)", *[_endless(tmp_path)] * 5])
     next(results)
     began = time.monotonic()
     results.close()  # type: ignore[attr-defined]
@@ -69,6 +74,6 @@ def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) ->
 def test_if_the_reader_is_killed_no_share_goes_on(tmp_path: Path) -> None:
     code = f"from rallypoint.live.shares import played; list(played(eval, [{_endless(tmp_path)!r}]))"
     with subprocess.Popen([sys.executable, "-c", code]) as reader:
-        assert becomes(lambda: len(_begun(tmp_path)) == 1, 20)
+        assert wait_until(lambda: len(_begun(tmp_path)) == 1, 20)
         reader.kill()
-    assert becomes(lambda: not any(map(_lives, _begun(tmp_path))), 20)
+    assert wait_until(lambda: not any(map(_lives, _begun(tmp_path))), 20)

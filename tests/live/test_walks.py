@@ -107,9 +107,9 @@ def never_sees_a_change() -> AbstractContextManager[Any]:
 
 
 PLANTS = {
-    "ranks_rotated": (lambda: faults.planted("ranks_rotated"), "rendezvous_barrier"),
-    "confirm_skipped": (lambda: faults.planted("confirm_skipped"), "the worker's next request"),
-    "compare_dropped": (lambda: faults.planted("compare_dropped"), "the worker's next request"),
+    "ranks_rotated": (lambda: faults.inject_fault("ranks_rotated"), "rendezvous_barrier"),
+    "confirm_skipped": (lambda: faults.inject_fault("confirm_skipped"), "the worker's next request"),
+    "compare_dropped": (lambda: faults.inject_fault("compare_dropped"), "the worker's next request"),
     "slot_left_out": (slot_left_out, "the worker's next request"),
     "never_sees_a_change": (never_sees_a_change, "nothing"),
 }
@@ -151,7 +151,7 @@ def test_without_an_etcd_nothing_is_checked(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.ci
 def test_a_difference_is_played_again_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file, report = tmp_path / "walk.json", tmp_path / "report.json"
-    with faults.planted("ranks_rotated"):
+    with faults.inject_fault("ranks_rotated"):
         result = walks.run_walks({"lost-reply": CONFIGS["lost-reply"]}, 30)
         file.write_text(str(result.failure).partition("schedule: ")[2])
         assert main(["replay", str(file), "--json", str(report)]) == 1

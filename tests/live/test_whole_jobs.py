@@ -11,7 +11,7 @@ from rallypoint.live.jobs.search import replay_job, search_jobs
 TWO = (NodeSpec(), NodeSpec())
 KILLED = Schedule(C10D, 1, 2, TWO, (Event("kill"),))
 OLD_FAULTS = {
-    "WorkerRanksDense": Schedule(C10D, 3, 3, (NodeSpec(), NodeSpec(3, trap=Trap("exchange", "pause")), NodeSpec())),
+    "WorkerRanksUnique": Schedule(C10D, 2, 2, TWO, (Event("restart container"),)),
     "JobRecovers": Schedule("rallypoint-etcd3", 2, 2, (NodeSpec(), NodeSpec(trap=Trap("exchange", "kill")))),
     "HealthyNodesGoOn": KILLED,
 }

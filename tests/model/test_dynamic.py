@@ -88,7 +88,7 @@ def test_each_rule_can_be_taken_away_and_all_that_must_be_violated_is_in_the_man
 
 def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     config = Config(Rules(1, 2), 2, Budget(failures=1, rejoins=1))
-    completed, tidied = docs.completed, machine._tidied
+    completed, tidied = docs.completed, machine._without_lost
 
     def all_first(document: Document, size: int) -> Document:
         return completed(document, size)._replace(participants=document.participants)
@@ -96,8 +96,8 @@ def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pyt
     for name, planted in {
         "TypeOK": (docs, "asked", lambda document, node: document._replace(waiting=(node,))),
         "RankUnique": (docs, "completed", all_first),
-        "ClosedIsFinal": (machine, "_tidied", lambda *arguments: tidied(*arguments)._replace(closed=False)),
-        "FailureIsTold": (machine, "standing", lambda *_: machine.MembershipStatus(0, False, "")),
+        "ClosedIsFinal": (machine, "_without_lost", lambda *arguments: tidied(*arguments)._replace(closed=False)),
+        "FailureIsTold": (machine, "membership_status", lambda *_: machine.MembershipStatus(0, False, "")),
     }.items():
         with monkeypatch.context() as patch:
             patch.setattr(*planted)
@@ -215,4 +215,4 @@ def test_a_plain_node_that_was_paused_takes_itself_for_dead() -> None:
     view = View(met, ("a",))
     rules, plain = pytorch.Rules(1, 2), Worker("a", "sync", then="exit")
     assert pytorch.decide(rules, plain, view).pc == "add"
-    assert machine.standing(Rules(1, 2), Worker("a", MEMBER, version=0, roster=("a",)), view).waiting == 0
+    assert machine.membership_status(Rules(1, 2), Worker("a", MEMBER, version=0, roster=("a",)), view).waiting == 0

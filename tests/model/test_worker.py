@@ -326,8 +326,8 @@ def test_who_waits_for_an_address_is_told_that_the_run_is_closed() -> None:
 
 def test_a_member_of_the_closed_run_is_told_nothing_more() -> None:
     over = Worker("0.0", "closed", version=1)
-    assert machine.standing(BOTH, over, None, ()) == machine.MembershipStatus(0, False, "")
-    assert machine.standing(BOTH, replace(over, pc="member"), None, ()).stale
+    assert machine.membership_status(BOTH, over, None, ()) == machine.MembershipStatus(0, False, "")
+    assert machine.membership_status(BOTH, replace(over, pc="member"), None, ()).stale
 
 
 @pytest.mark.parametrize(("third", "pc"), [("/v_1/rank_2", "member"), ("/v_1/rank_1", "destroy")])
@@ -344,8 +344,8 @@ def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too(
     useful = [mine, docs.close(mine), docs.close(mine, SUCCEEDED), replace(others, status="joinable")]
     vain = [others, docs.close(others, SUCCEEDED), docs.close(mine, FAILED)]
     finished = Worker("0.0", "member", version=4)
-    assert not any(machine.waits_in_vain(finished, text) for text in (None, *map(docs.render, useful)))
-    assert all(machine.waits_in_vain(finished, docs.render(document)) for document in vain)
+    assert not any(machine.should_abort_wait(finished, text) for text in (None, *map(docs.render, useful)))
+    assert all(machine.should_abort_wait(finished, docs.render(document)) for document in vain)
 
 
 @pytest.mark.parametrize(("before_the_end", "fits"), [(2, True), (1, False)])

@@ -195,8 +195,8 @@ def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too(
 
     useful = [(), run(4), run(4, ""), run(4, "succeeded 4"), run(5, text=docs.render(docs.opened("b", 1, 2)))]
     vain = [run(5), run(5, "succeeded 5"), run(4, "failed 4")]
-    assert not any(machine.waits_in_vain(rules, finished, view) for view in useful)
-    assert all(machine.waits_in_vain(rules, finished, view) for view in vain)
+    assert not any(machine.should_abort_wait(rules, finished, view) for view in useful)
+    assert all(machine.should_abort_wait(rules, finished, view) for view in vain)
 
 
 # --- what it costs ------------------------------------------------------------------------------------------------

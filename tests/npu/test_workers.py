@@ -12,8 +12,8 @@ from members import DIES
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.machine.backend import backends
-from rallypoint.live.machine.draw import Jobs
-from rallypoint.live.machine.run import run_machine, sample
+from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.live.torchrun_agents import WORKER
 from rallypoint.live.torchrun_job import run_job
 from rallypoint.npu.cann import Cann
@@ -70,7 +70,7 @@ def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
 @pytest.mark.parametrize("backend", backends())
 def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann, backend: str) -> None:
     """What `rallypoint check --device npu` plays: kills and rejoins, every request replayed in the model."""
-    result = run_machine(sample(8), Jobs(backend, most=DEVICES), 1, "npu", cann.environment)
+    result = run_machine(sample_profile(8), JobSpace(backend, most=DEVICES), 1, "npu", cann.environment)
     assert result.verdict == "holds", result.failure
     assert result.counts["groups"] >= 5
 

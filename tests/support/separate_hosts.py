@@ -10,7 +10,7 @@ from pathlib import Path
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import is_healthy
 from rallypoint.live.network import NoNetworkError
-from rallypoint.live.torchrun_agents import becomes
+from rallypoint.live.torchrun_agents import wait_until
 
 BRIDGE = "10.9.0.254"
 ETCD = f"{BRIDGE}:2379"
@@ -63,4 +63,4 @@ def create_hosts(*names):
 def start_etcd():
     urls = [f"--{kind}-client-urls=http://{ETCD}" for kind in ("listen", "advertise")]
     subprocess.Popen([find_etcd().path, "--enable-v2", *urls], cwd=tempfile.mkdtemp(), stderr=subprocess.DEVNULL)
-    assert becomes(lambda: is_healthy(BRIDGE, 2379, 1), 60)
+    assert wait_until(lambda: is_healthy(BRIDGE, 2379, 1), 60)

@@ -2,14 +2,14 @@
 
 from rallypoint.live.jobs.cluster import Cluster
 from rallypoint.live.jobs.invariants import RESTARTS, find_violations
-from rallypoint.live.torchrun_agents import becomes
+from rallypoint.live.torchrun_agents import wait_until
 
 PATIENCE_S = 90
 
 
 class Job(Cluster):
     def until(self, condition):
-        assert becomes(condition, PATIENCE_S), self.logs()
+        assert wait_until(condition, PATIENCE_S), self.logs()
 
     def started(self, nodes, **more):
         for node in nodes:

@@ -108,7 +108,7 @@ def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
     assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 
-def agreed(module, sides, standing):
+def agreed(module, sides, membership_status):
     """Both sides say the same of each state. Returns each predicate with each value that it has somewhere."""
     its, judged, seen = of_module(module).twin, predicates(module), set()
     for config, _, said in sides(module):
@@ -117,26 +117,26 @@ def agreed(module, sides, standing):
             ours = {name: holds(space, state) for name, holds in judged.items()}
             seen |= ours.items()
             members = ((slot, it) for slot, it in enumerate(state.workers) if it.pc == "member")
-            ours[STANDING] = {(slot, standing(space, state, it).waiting) for slot, it in members}
+            ours[STANDING] = {(slot, membership_status(space, state, it).waiting) for slot, it in members}
             assert dict(zip(ours, said[its.tla_state(space, state)], strict=True)) == ours, (config.name, state)
     return seen
 
 
 @pytest.mark.ci
 def test_both_sides_say_the_same_of_each_state(sides):
-    def standing(space, state, worker):
+    def membership_status(space, state, worker):
         text, keys = state.store.value(machine.active(space.rules)), tuple(key for key, _ in state.store.nodes)
-        return machine.standing(system.rules_of(space, worker), worker, text, keys)
+        return machine.membership_status(system.rules_of(space, worker), worker, text, keys)
 
-    seen = agreed("Rendezvous", sides, standing)
+    seen = agreed("Rendezvous", sides, membership_status)
     assert {name for name, truth in seen if (name, not truth) not in seen} == ELSEWHERE
 
 
 @pytest.mark.ci
 def test_both_sides_say_the_same_of_each_state_on_v3(sides):
-    def standing(space, state, worker):
-        return system3.machine.standing(system3.rules_of(space, worker), worker, state.store.keys.nodes)
+    def membership_status(space, state, worker):
+        return system3.machine.membership_status(system3.rules_of(space, worker), worker, state.store.keys.nodes)
 
-    seen = agreed("Rendezvous3", sides, standing)
+    seen = agreed("Rendezvous3", sides, membership_status)
     of_lost_leases = {"NeverTwoVersions", "NeverOverruled"}
     assert {name for name in etcd3.NEVER if (name, False) not in seen} <= of_lost_leases

@@ -16,7 +16,7 @@ import trustme
 from crew import OURS
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
-from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, read
+from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import Access
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
@@ -218,7 +218,7 @@ def test_R89_a_job_outlives_a_change_of_etcds_users(tmp_path: Path, caplog: pyte
 )
 def test_R89_every_etcd_has_its_words_for_an_old_token(reason: str) -> None:
     """3.5.1 says the first and the second, 3.4.23 and 3.5.30 the third."""
-    assert read(400, json.dumps({"error": reason, "code": 3}).encode(), "etcd") == Refusal(NO_TOKEN, reason)
+    assert parse_reply(400, json.dumps({"error": reason, "code": 3}).encode(), "etcd") == Refusal(NO_TOKEN, reason)
 
 
 @pytest.mark.ci

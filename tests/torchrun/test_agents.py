@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from rallypoint.live import network
 from rallypoint.live.network import NoNetworkError, isolated
-from rallypoint.live.torchrun_agents import PORT, Agents, becomes
+from rallypoint.live.torchrun_agents import PORT, Agents, wait_until
 
 
 def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:
@@ -37,7 +37,7 @@ def test_nothing_stays_behind(tmp_path: Path) -> None:
     def begin(name: str) -> str:
         file = tmp_path / name
         subprocess.Popen(["sh", "-c", f"while :; do date >{file}; sleep 0.05; done"], start_new_session=True)
-        assert becomes(file.exists, 5)
+        assert wait_until(file.exists, 5)
         return os.environ["TMPDIR"]
 
     place = isolated(10)(begin)("returns")

@@ -11,7 +11,7 @@ from threading import Lock
 from typing import Any
 
 import pytest
-from rallypoint.defects.stage import Attempt, becomes
+from rallypoint.defects.stage import Attempt, wait_until
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.server.cluster import EtcdCluster
@@ -104,7 +104,7 @@ def test_the_leader_is_killed_around_a_compare_and_swap(
     assert len({handler._rdzv_impl._worker.version for handler in handlers}) == 1
     assert [handler.num_nodes_waiting() for handler in handlers] == [0] * COUNT
     assert handlers[0].shutdown()
-    assert all(becomes(handler.is_closed, 30) for handler in handlers)  # during an election it is not known
+    assert all(wait_until(handler.is_closed, 30) for handler in handlers)  # during an election it is not known
     for handler in handlers[1:]:
         handler._rdzv_impl.leave()
 
@@ -139,7 +139,7 @@ def test_who_waits_at_a_member_that_hangs_goes_to_another(
 
     early, late = handler(places), handler(places[1:])
     waiting = Attempt(early.next_rendezvous)
-    assert becomes(lambda: "1 of 2" in early._rdzv_impl._waited_for, 5)
+    assert wait_until(lambda: "1 of 2" in early._rdzv_impl._waited_for, 5)
     with hung(cluster, number):
         assert {late.next_rendezvous().rank, waiting.returned(5) and waiting.value.rank} == {0, 1}, waiting.told()
     for member in (early, late):

@@ -29,9 +29,9 @@ from dynamic_stage import (
 )
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.worker_store import WorkerStore
-from rallypoint.impl.dynamic.wire import checked_state
+from rallypoint.impl.dynamic.wire import unpickle_state
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import becomes
+from rallypoint.live.torchrun_agents import wait_until
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
@@ -62,7 +62,7 @@ def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend:
         wait_for_another(60, old, new)
         with ThreadPoolExecutor() as pool:
             entering = pool.submit(new.next_rendezvous)
-            assert becomes(lambda: old.num_nodes_waiting() == 1, 10)
+            assert wait_until(lambda: old.num_nodes_waiting() == 1, 10)
             meeting = [pool.submit(old.next_rendezvous), entering]
             for one in wait(meeting, return_when=FIRST_EXCEPTION).done:
                 one.result()  # whoever fails first says why the other is alone
@@ -81,7 +81,7 @@ def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(ba
         before[1].store.set("of round 0", "v")
         assert second.num_nodes_waiting() == 0
         die(first)
-        assert becomes(lambda: second.num_nodes_waiting() == 1, 10)
+        assert wait_until(lambda: second.num_nodes_waiting() == 1, 10)
         (after,) = meet(second)
         assert (after.rank, after.world_size) == (0, 1)
         assert address_of(after).startswith("127.0.0.2:")
@@ -101,13 +101,13 @@ def test_D_F_R24_foreign_text_does_not_end_the_heartbeats(backend: str) -> None:
         _, foreign, _ = state.set_state(b"@@@@", token) or (b"", None, False)
         time.sleep(8)  # longer than the interval of heartbeats
         state.set_state(text, foreign)
-        before = checked_state(text).last_heartbeats
+        before = unpickle_state(text).last_heartbeats
 
         def beats() -> bool:
             found = state.get_state()
-            return found is not None and checked_state(found[0]).last_heartbeats != before
+            return found is not None and unpickle_state(found[0]).last_heartbeats != before
 
-        assert becomes(beats, 10)
+        assert wait_until(beats, 10)
         assert handler.num_nodes_waiting() == 0
 
 
@@ -122,7 +122,7 @@ def test_D_E_a_member_is_told_when_the_state_is_lost(backend: str) -> None:
         state = run.state()
         state.set_state(pickle.dumps(_RendezvousState()), (state.get_state() or (b"", None))[1])
         meet(new)
-        assert becomes(lambda: old.num_nodes_waiting() == 1, 6)
+        assert wait_until(lambda: old.num_nodes_waiting() == 1, 6)
 
 
 @both
@@ -230,7 +230,7 @@ def test_a_forgotten_handler_leaves(backend: str) -> None:
         gc.collect()
         assert forgotten() is None
         info.store.set("k", "v")
-        assert becomes(lambda: other.num_nodes_waiting() == 1, 5)
+        assert wait_until(lambda: other.num_nodes_waiting() == 1, 5)
 
 
 @pytest.mark.ci
@@ -260,7 +260,7 @@ def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend:
         ) as told:
             wrong.next_rendezvous()
         end(wrong, told.value)
-        assert not becomes(lambda: any(member.num_nodes_waiting() or member.is_closed() for member in members), 2)
+        assert not wait_until(lambda: any(member.num_nodes_waiting() or member.is_closed() for member in members), 2)
 
 
 @pytest.mark.ci
@@ -278,7 +278,7 @@ def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
             assert members[1].num_nodes_waiting() == 0
             assert members[0].end_job("succeeded")
             assert isinstance(spare.exception(5), JobSucceededError)
-        assert becomes(members[1].is_closed, 3)
+        assert wait_until(members[1].is_closed, 3)
         assert members[1].num_nodes_waiting() == 0
         with pytest.raises(JobSucceededError, match="the job has succeeded"):
             run.make().next_rendezvous()
@@ -303,7 +303,7 @@ def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_
         assert sorted((info.rank, info.world_size) for info in infos) == [(0, 3), (1, 3), (2, 3)]
         assert len({address_of(info) for info in infos}) == 1
         end(members[0], error)
-        assert becomes(lambda: members[1].is_closed() and plain.is_closed(), 3)
+        assert wait_until(lambda: members[1].is_closed() and plain.is_closed(), 3)
         called = int(error is not None)
         assert (members[1].num_nodes_waiting(), plain.num_nodes_waiting()) == (called, called)
         if error:
@@ -321,10 +321,10 @@ def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend:
         lost, other = (run.make(address, (2, 2), join_timeout=20) for address in ("127.0.0.1", "127.0.0.2"))
         meet(lost, other)
         die(lost)
-        assert becomes(lambda: other.num_nodes_waiting() == 1, 10)
+        assert wait_until(lambda: other.num_nodes_waiting() == 1, 10)
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(other.next_rendezvous)
-            assert becomes(lambda: lost.num_nodes_waiting() == 1, 10)
+            assert wait_until(lambda: lost.num_nodes_waiting() == 1, 10)
             end(lost, WORKERS_FAILED)
             with pytest.raises(RendezvousClosedError, match="a node has failed for good"):
                 waiting.result(10)
@@ -337,7 +337,7 @@ def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
         member = run.make()
         meet(member)
         assert run.make().shutdown()
-        assert becomes(member.is_closed, 3)
+        assert wait_until(member.is_closed, 3)
         assert member.num_nodes_waiting() == 0
 
 
@@ -349,7 +349,7 @@ def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> Non
         other, lost = run.make("127.0.0.2"), run.make("127.0.0.1", is_host=False)  # A host would stay for the other.
         meet(lost, other)
         die(lost)
-        assert becomes(lambda: other.num_nodes_waiting() == 1, 10)
+        assert wait_until(lambda: other.num_nodes_waiting() == 1, 10)
         meet(other)
         end(lost, WORKERS_FAILED)
         time.sleep(1.1)

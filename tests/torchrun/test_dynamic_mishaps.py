@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
 from dynamic_stage import BACKENDS, STEADY, die, meet, stage
-from rallypoint.impl.core.retry import answered
+from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.dynamic import client as dynamic_client
-from rallypoint.impl.dynamic.host import Host
-from rallypoint.impl.dynamic.wire import document_of, read
+from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.dynamic.wire import document_of, load_state
 from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import PORT, Agents, becomes
+from rallypoint.live.torchrun_agents import PORT, Agents, wait_until
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
 from torch.distributed import DistStoreError
@@ -44,14 +44,14 @@ def running(**more):
 
 def with_spare(job):
     job.start("C")
-    host = Host("127.0.0.1", PORT, "job", LONG, is_host=False)
-    assert becomes(lambda: document_of(read(host.get_state()[0])).spares, LONG)
+    host = TcpStoreBackend("127.0.0.1", PORT, "job", LONG, is_host=False)
+    assert wait_until(lambda: document_of(load_state(host.get_state()[0])).spares, LONG)
     return job
 
 
 def error_of(job, node):
     """The last words of an agent that fails."""
-    assert becomes(lambda: node in job.ended(), LONG), (node, job.ended(), job.log("A"), job.log(node))
+    assert wait_until(lambda: node in job.ended(), LONG), (node, job.ended(), job.log("A"), job.log(node))
     assert job.ended()[node] == 1
     return job.log(node).splitlines()[-1]
 
@@ -126,7 +126,7 @@ def test_a_host_that_hangs_costs_no_round_and_one_that_comes_back_one():
     job.pause("A")
     time.sleep(11)  # longer than it takes to be lost
     job.resume("A")
-    assert not becomes(lambda: len(job.told()) > 2 or job.ended(), 4)
+    assert not wait_until(lambda: len(job.told()) > 2 or job.ended(), 4)
     job.kill("A")
     assert job.met("AB", LONG, job.start("A"))
     assert job.let_go(LONG) == {"A": 0, "B": 0}
@@ -141,13 +141,13 @@ def test_all_options_of_the_handler_are_taken_and_a_short_keep_alive_works(backe
         lost, other = run.make(keep_alive_max_attempt=2), run.make(keep_alive_max_attempt="2", **options)
         meet(lost, other)
         die(lost)
-        assert becomes(other.num_nodes_waiting, LONG)
+        assert wait_until(other.num_nodes_waiting, LONG)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @isolated(100)
 def test_nodes_meet_by_bells_without_waiting_for_their_next_look(backend):
-    dynamic_client.LONGEST = 1000
+    dynamic_client.MAX_POLL_INTERVAL_S = 1000
     with stage(backend) as run, ThreadPoolExecutor(8) as pool:
         nodes = [run.make(nodes=(8, 8), keep_alive_interval=100, **STEADY) for _ in range(8)]
         for _ in range(2):
@@ -160,10 +160,10 @@ def test_a_host_whose_work_is_done_keeps_the_store_for_those_that_go_on():
         host, other = run.make(**STEADY), run.make(is_host=False, **STEADY)
         meet(host, other)
         again = pool.submit(meet, other)
-        assert becomes(host.num_nodes_waiting, LONG)
+        assert wait_until(host.num_nodes_waiting, LONG)
         ending = pool.submit(host.shutdown)
         assert again.result(LONG)[0].world_size == 1
-        assert not becomes(ending.done, 1)
+        assert not wait_until(ending.done, 1)
         assert other.shutdown()
         assert ending.result(LONG)
 
@@ -177,7 +177,7 @@ def test_an_address_is_not_repeated_into_a_store_that_has_come_back_empty():
         client.perform(Swap(Document(), Document(complete=True)), deadline)
         del server
         server = serve(PORT)
-        answered(lambda: client.perform(Publish(0, "old:1"), deadline), deadline)
+        retry_while_unavailable(lambda: client.perform(Publish(0, "old:1"), deadline), deadline)
         assert not server.check(["torch.rendezvous.job.0/MASTER_PORT"])
 
 
@@ -190,7 +190,7 @@ def test_a_late_address_for_a_lost_state_reaches_nobody():
         old.perform(Swap(Document(), Document(complete=True)), deadline)
         server.delete_key("torch.rendezvous.job")
         time.sleep(0.01)  # states are told apart by the millisecond in which they began
-        seen = new.perform(Swap(new.look().document, Document(complete=True)), deadline)
+        seen = new.perform(Swap(new.read_view().document, Document(complete=True)), deadline)
         new.perform(Publish(0, "new:1"), deadline)
         old.perform(Publish(0, "old:1"), deadline)
         assert new.perform(Find(0, seen), deadline).value == "new:1"
@@ -215,7 +215,7 @@ def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
     first, second = running(), started("A", "1", options=("--rdzv-id=none",))
     assert second.met("A", LONG)
     first.kill("A")
-    assert not becomes(lambda: len(second.told()) > 1, 4)
+    assert not wait_until(lambda: len(second.told()) > 1, 4)
     assert second.let_go(LONG) == {"A": 0}
 
 
@@ -224,10 +224,10 @@ def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
 def test_the_next_job_is_not_taken_for_the_last(run_id):
     last = running(options=(f"--rdzv-id={run_id}",))
     last.kill_worker("B")
-    host = Host("127.0.0.1", PORT, run_id, LONG, is_host=False)
-    assert becomes(lambda: read(host.get_state()[0]).closed, LONG)
+    host = TcpStoreBackend("127.0.0.1", PORT, run_id, LONG, is_host=False)
+    assert wait_until(lambda: load_state(host.get_state()[0]).closed, LONG)
     job = started("B", options=(f"--rdzv-id={run_id}",))
-    assert becomes(lambda: "A" in last.ended(), LONG)
+    assert wait_until(lambda: "A" in last.ended(), LONG)
     job.start("A")
     assert job.met("AB", LONG)
 
@@ -239,7 +239,7 @@ def test_a_host_that_is_slow_to_end_is_waited_for_within_the_timeout(join_timeou
     with stage(C10D) as run, ThreadPoolExecutor() as pool:
         run.make(is_host=False).set_closed()
         late = pool.submit(run.make, is_host=False, join_timeout=join_timeout)
-        assert becomes(late.done, 15) != waits
+        assert wait_until(late.done, 15) != waits
         del server
         late.result(LONG)
 
@@ -255,7 +255,7 @@ def test_the_heartbeats_of_many_nodes_are_given_longer(count, lost):
     with stage(C10D) as run:
         client = run.make()._rdzv_impl._driver.client
         client._beats = {
-            f"node{number}": dynamic_client.Beat(None, time.monotonic() - 5, True) for number in range(count)
+            f"node{number}": dynamic_client.Heartbeat(None, time.monotonic() - 5, True) for number in range(count)
         }
         assert len(client._view().lost) == lost
 

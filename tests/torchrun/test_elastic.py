@@ -6,7 +6,7 @@ import time
 
 import pytest
 from crew import OURS, Crew
-from rallypoint.impl.dynamic.wire import checked_state, document_of
+from rallypoint.impl.dynamic.wire import document_of, unpickle_state
 from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
@@ -19,7 +19,7 @@ def names_of(pid: int, server: EtcdServer, api: str, run: str) -> list[str]:
     if api == "v2":
         keys = [node.key or "" for node in server.get_client().read("/", recursive=True).leaves]
         found = EtcdRendezvousBackend(server.get_client(), run, STATE_PREFIX).get_state()
-        nodes = document_of(checked_state(found[0])).beating if found else ()
+        nodes = document_of(unpickle_state(found[0])).beating if found else ()
         keys += [node.replace("_", "-") for node in nodes]
     else:
         http = Etcd3Http(Access((("127.0.0.1", server.get_port()),)))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import Agents, becomes
+from rallypoint.live.torchrun_agents import Agents, wait_until
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "fe4b8a2"
@@ -39,4 +39,4 @@ def test_they_meet_and_meet_again_after_a_failed_worker(release, backend, nodes)
         assert [RELEASE in new.log(node) for node in nodes] == [True, False]
         assert new.met("AB", 180, old.kill_worker(nodes[0])), (new.log("A"), new.log("B"))
         assert new.let_go(90) == {nodes[1]: 0}
-        assert becomes(lambda: old.ended() == {nodes[0]: 0}, 90)
+        assert wait_until(lambda: old.ended() == {nodes[0]: 0}, 90)

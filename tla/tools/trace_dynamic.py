@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from typing import Any
 
-from rallypoint.impl.dynamic.trace import LIFE, Poll, view_of
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, view_of
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Publish, View
 from rallypoint.model.dynamic.system import Budget
@@ -81,8 +81,8 @@ class _Translation:
         address = (request.round, value) if isinstance(request, Find) else (item.met[0], item.address)
         values = {
             "id": _id(self._name(item.by)),
-            "life": item.index // LIFE,
-            "changes": item.index % LIFE,
+            "life": item.index // INDEXES_PER_STATE,
+            "changes": item.index % INDEXES_PER_STATE,
             "found": value is not None,
             "address": _address(self._address(*address)),
             "let_go": getattr(request, "let_go", False),

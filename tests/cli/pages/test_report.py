@@ -17,10 +17,10 @@ from rallypoint.cli.check.command import BOUNDARY
 from rallypoint.cli.check.report import Row, Seen, page, plots
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
-from rallypoint.impl.core.trace import VARIABLE
+from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.recorded import Deed, RecordedRun
+from rallypoint.live.recorded import InjectedEvent, RecordedRun
 from rallypoint.live.trace_file import read_runs
 from rallypoint.tla.tools.manifest import load_manifest, select
 from selenium.webdriver.common.by import By
@@ -41,12 +41,14 @@ HOST = socket.gethostname()
 def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
     """One worker meets on a real etcd, under a name that bears the host's; then it is killed."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(VARIABLE, str(traces))
+        patch.setenv(TRACE_VARIABLE, str(traces))
         handler = create(RendezvousParameters("x", server.get_endpoint(), "pages", 1, 1, local_addr="::1"))
     handler.next_rendezvous()
     [run] = read_runs([traces])
     handler._rdzv_impl.leave()
-    return RecordedRun("{}", run.rules, ("worker 0",), (*run.histories,), (Deed("killed", "worker 0", (99,)),), None)
+    return RecordedRun(
+        "{}", run.rules, ("worker 0",), (*run.histories,), (InjectedEvent("killed", "worker 0", (99,)),), None
+    )
 
 
 def planted(file: Path) -> Path:

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols.etcd import judged
 from rallypoint.cli.status.report import Report
-from rallypoint.impl.core.identity import Met, host_of, new_identity
+from rallypoint.impl.core.identity import RoundMembers, host_of, new_identity
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
@@ -144,7 +144,7 @@ def test_the_missing_are_found_by_process_and_then_by_host() -> None:
     )
     rules = Rules(5, 5, root="")
     store = stored(text, *(f"{directory(rules, 2)}/alive_{name}" for name in now), count="2", rules=rules)
-    seen = Report("", "/active_version", "(absent)", text, text, (), 0, met=(1, Met(0, old)))
+    seen = Report("", "/active_version", "(absent)", text, text, (), 0, met=(1, RoundMembers(0, old)))
     missing = [one.partition(",")[0] for one in judged(rules, store, seen).missing]
     assert missing == ["c (was member 2 of version 1", "d (was member 3 of version 1"]
 

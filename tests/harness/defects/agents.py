@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy
-from rallypoint.defects.stage import Stage, becomes
+from rallypoint.defects.stage import Stage, wait_until
 from rallypoint.live.torchrun_agents import Agents
 
 
@@ -32,7 +32,7 @@ def outage(stage: Stage) -> Observation:
     agents = _running(stage, "etcd")
     time.sleep(1)
     stage.restart(2)
-    if becomes(lambda: bool(agents.ended()), 8):
+    if wait_until(lambda: bool(agents.ended()), 8):
         return Observation(False, f"the agent ends with exit code {agents.ended()['A']}, its worker was healthy")
     code = agents.let_go().get("A")
     return Observation(code == 0, f"agent and worker live on, exit code {code}")

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from rallypoint.defects.record import Observation, of_c10d
-from rallypoint.defects.stage import PACKAGES, Attempt, Side, Stage, becomes
+from rallypoint.defects.stage import PACKAGES, Attempt, Side, Stage, wait_until
 from rallypoint.live.torchrun_agents import ENDPOINT, PORT, Agents
 from rallypoint.model.dynamic.document import Document
 
@@ -42,22 +42,22 @@ def _running(agents: Agents, nodes: str) -> Agents:
 
 
 def _document() -> Document:
-    from rallypoint.impl.dynamic.wire import document_of, read
+    from rallypoint.impl.dynamic.wire import document_of, load_state
     from rallypoint.impl.transport.tcpstore import TcpStore
     from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
 
     with closing(TcpStore("127.0.0.1", PORT)) as store:
         found = C10dRendezvousBackend(store, "job").get_state()
-    return document_of(read(found[0] if found else None))
+    return document_of(load_state(found[0] if found else None))
 
 
 def _await_nodes(count: int) -> None:
-    assert becomes(lambda: len(_document().beating) >= count, PATIENCE), f"not {count} nodes: {_document().beating}"
+    assert wait_until(lambda: len(_document().beating) >= count, PATIENCE), f"not {count} nodes: {_document().beating}"
 
 
 def _go_on(agents: Agents, nodes: str, since: float) -> Observation:
     """The workers of these nodes start in one world."""
-    becomes(lambda: bool(agents.met(nodes, 0, since)) or set(nodes) <= agents.ended().keys(), PATIENCE)
+    wait_until(lambda: bool(agents.met(nodes, 0, since)) or set(nodes) <= agents.ended().keys(), PATIENCE)
     if met := agents.met(nodes, 0, since):
         return Observation(True, f"a world of {len(nodes)} runs {met - since:.1f} s later")
     ended, worlds = agents.ended(), {one.node: f"was last in a world of {one.world}" for one in agents.told()}
@@ -108,7 +108,7 @@ def ghost(stage: Stage) -> Observation:
     agents.start("B")
     _await_nodes(2)
     agents.terminate("B")
-    assert becomes(lambda: "B" in agents.ended(), PATIENCE)
+    assert wait_until(lambda: "B" in agents.ended(), PATIENCE)
     agents.start("B")
     time.sleep(1.5)
     return _go_on(agents, "ABC", agents.start("C"))
@@ -135,7 +135,7 @@ def gives_up(stage: Stage) -> Observation:
     """A node is alone until its timeout. It is started again, and the second one comes."""
     agents = _agents(stage, "2", join_timeout=5)
     agents.start("A")
-    assert becomes(lambda: "A" in agents.ended(), PATIENCE)
+    assert wait_until(lambda: "A" in agents.ended(), PATIENCE)
     agents.start("A")
     return _go_on(agents, "AB", agents.start("B"))
 
@@ -213,9 +213,9 @@ def rounds(stage: Stage) -> Observation:
     _await_nodes(4)
     agents.pause("A")
     failed = agents.kill_worker("B")
-    becomes(lambda: len(_document().waiting) == 3, 10)
+    wait_until(lambda: len(_document().waiting) == 3, 10)
     agents.resume("A")
-    becomes(lambda: len(agents.told(failed)) > 1 or _document().round > 1, PATIENCE)
+    wait_until(lambda: len(agents.told(failed)) > 1 or _document().round > 1, PATIENCE)
     time.sleep(8)
     count, starts = _document().round, len(agents.told(failed))
     seen = f"in {time.monotonic() - failed:.0f} s, new rounds: {count}, new workers: {starts}"

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from rallypoint.defects.backends import STATE
 from rallypoint.defects.record import Observation, of_etcd_v2
-from rallypoint.defects.stage import Attempt, Stage, becomes, tried
+from rallypoint.defects.stage import Attempt, Stage, tried, wait_until
 
 SHORT = {"keep_alive_interval": 1, "keep_alive_max_attempt": 2, "last_call_timeout": 1, "read_timeout": 2}
 """A node counts as lost 2 s after its last heartbeat."""
@@ -41,7 +41,7 @@ def _survivors(stage: Stage, low: int, high: int) -> list[Any]:
 def lost_member(stage: Stage) -> Observation:
     """One of two members is lost."""
     [handler] = _survivors(stage, 2, 2)
-    told = becomes(lambda: bool(handler.num_nodes_waiting() > 0), 6)
+    told = wait_until(lambda: bool(handler.num_nodes_waiting() > 0), 6)
     count = handler.num_nodes_waiting()
     return Observation(told, f"6 s after the last heartbeat (limit 2 s) num_nodes_waiting = {count}")
 
@@ -57,7 +57,7 @@ def lost_state(stage: Stage) -> Observation:
     handler = _handler(stage)
     assert Attempt(handler.next_rendezvous).returned(20)
     stage.raw("DELETE", f"{STATE}/job")
-    told = becomes(lambda: bool(handler.num_nodes_waiting() > 0), 4)
+    told = wait_until(lambda: bool(handler.num_nodes_waiting() > 0), 4)
     count = handler.num_nodes_waiting()
     return Observation(told, f"4 s later the member's num_nodes_waiting = {count}")
 
@@ -96,7 +96,7 @@ def foreign_text(stage: Stage) -> Observation:
     time.sleep(2.2)
     stage.raw("PUT", f"{STATE}/job", f"value={quote(node['value'], safe='')}")
     restored = stage.node(f"{STATE}/job")["modifiedIndex"]
-    alive = becomes(lambda: stage.node(f"{STATE}/job").get("modifiedIndex", 0) > restored, 5)
+    alive = wait_until(lambda: stage.node(f"{STATE}/job").get("modifiedIndex", 0) > restored, 5)
     return Observation(alive, f"the member's heartbeats {'go on' if alive else 'have ended for good'}")
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 from rallypoint.defects.record import Observation, of_legacy
-from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, becomes, tried, writes
+from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, tried, wait_until, writes
 from rallypoint.live.proxy import Fault
 
 
@@ -73,7 +73,7 @@ def unequal_maximum(stage: Stage) -> Observation:
     from torch.distributed.elastic.rendezvous import RendezvousTimeoutError
 
     stage.meeting(2, 3, keep_alive_ttl=1)
-    assert becomes(lambda: stage.document().get("participants") == [0], 10)
+    assert wait_until(lambda: stage.document().get("participants") == [0], 10)
     other = stage.handler(1, 1, endpoint=stage.proxy.endpoint, timeout=8, keep_alive_ttl=1)
     before = len(stage.proxy.seen())
     attempt = Attempt(other._rdzv_impl.rendezvous_barrier)
@@ -95,7 +95,7 @@ def unequal_minimum(stage: Stage) -> Observation:
 
     ttls: dict[str, Any] = {"joinable_ttl": 2, "last_call_timeout": 1, "keep_alive_ttl": 1}
     first = stage.meeting(2, 4, **ttls)
-    assert becomes(lambda: stage.document().get("participants") == [0], 10)
+    assert wait_until(lambda: stage.document().get("participants") == [0], 10)
     version = stage.document()["version"]
     second = stage.meeting(1, 4, **ttls)
     if second.ended(5) and isinstance(second.error, RendezvousStateError):
@@ -118,7 +118,7 @@ def extra_data(stage: Stage) -> Observation:
 def clock_step(stage: Stage) -> Observation:
     """The wall clock is put forward by an hour while a worker waits for its peer (injected: time.time)."""
     first = stage.meeting(2, 2)
-    assert becomes(lambda: stage.document().get("participants") == [0], 10)
+    assert wait_until(lambda: stage.document().get("participants") == [0], 10)
     now = time.time
     with mock.patch("time.time", side_effect=lambda: now() + 3600):
         second = stage.meeting(2, 2)
@@ -166,7 +166,7 @@ def contended(stage: Stage) -> Observation:
 
     busy = Attempt(change)
     try:
-        assert becomes(lambda: bool(stage.document()), 5)
+        assert wait_until(lambda: bool(stage.document()), 5)
         stage.proxy.order(Fault.DELAY_REQUEST, writes("active_version"), times=1000, seconds=0.15)
         attempt = Attempt(handler._rdzv_impl.rendezvous_barrier)
         ended = attempt.ended(6)
@@ -209,8 +209,8 @@ def woken_by_store(stage: Stage) -> Observation:
     store = member._rdzv_impl.setup_kv_store(version)
     store.set("key", "0")
     stage.meeting(1, 2, endpoint=stage.proxy.endpoint)
-    assert becomes(lambda: bool(member.num_nodes_waiting() == 1), 10)
-    assert becomes(lambda: stage.proxy.seen()[-1].form.get("wait") == "true", 5)
+    assert wait_until(lambda: bool(member.num_nodes_waiting() == 1), 10)
+    assert wait_until(lambda: stage.proxy.seen()[-1].form.get("wait") == "true", 5)
     before = len(stage.proxy.seen())
     for number in range(10):
         store.set("key", str(number))

@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from rallypoint.defects.record import Observation, of_legacy
-from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, becomes
+from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, wait_until
 
 
 @of_legacy(
@@ -23,7 +23,7 @@ def run_directory(stage: Stage) -> Observation:
     first = member._rdzv_impl.rendezvous_barrier()
     time.sleep(4.5)  # etcd sweeps directories every 0.5 s; upstream's thread would have renewed it four times
     newcomer = stage.meeting(1, 2, run_ttl=60)
-    told = becomes(lambda: bool(member.num_nodes_waiting() > 0), 3)
+    told = wait_until(lambda: bool(member.num_nodes_waiting() > 0), 3)
     newcomer.ended(1)
     if newcomer.value is not None:
         return Observation(False, f"member holds {first}, newcomer is handed {newcomer.value}, member told: {told}")
@@ -41,7 +41,7 @@ def foreign_run_directory(stage: Stage) -> Observation:
     stage.raw("PUT", RUN, "dir=true&ttl=6&prevExist=false")  # long enough to meet on a busy machine
     member = stage.handler(1, 2, run_ttl=60)
     first = member._rdzv_impl.rendezvous_barrier()
-    assert becomes(lambda: not stage.node(ACTIVE), 12)
+    assert wait_until(lambda: not stage.node(ACTIVE), 12)
     told = member.num_nodes_waiting() > 0
     again = Attempt(member._rdzv_impl.rendezvous_barrier)
     numbered_above = again.returned(8) and int(again.value[0]) > int(first[0])
@@ -59,10 +59,10 @@ def dead_waiter(stage: Stage) -> Observation:
     waiter = stage.participant()
     member = stage.member(1, 2, keep_alive_ttl=2)
     waiter.order("rendezvous_barrier", stage.direct, 1, 2, keep_alive_ttl=2)
-    assert becomes(lambda: bool(member.num_nodes_waiting() == 1), 10)
+    assert wait_until(lambda: bool(member.num_nodes_waiting() == 1), 10)
     waiter.kill()
     started = time.monotonic()
-    forgotten = becomes(lambda: bool(member.num_nodes_waiting() == 0), 5)
+    forgotten = wait_until(lambda: bool(member.num_nodes_waiting() == 0), 5)
     seconds, count = time.monotonic() - started, member.num_nodes_waiting()
     return Observation(forgotten, f"{seconds:.1f} s after it was killed num_nodes_waiting = {count} (TTL 2 s)")
 
@@ -78,7 +78,7 @@ def spare(stage: Stage) -> Observation:
     """A worker waits for which there is no room; is the healthy member called back to meet again?"""
     member = stage.member(1, 1)
     waiting = stage.meeting(1, 1)
-    assert becomes(lambda: stage.document().get("num_workers_waiting") == 1, 10)
+    assert wait_until(lambda: stage.document().get("num_workers_waiting") == 1, 10)
     assert not waiting.returned(0)
     count = member.num_nodes_waiting()
     return Observation(count == 0, f"all places are taken, one worker waits: num_nodes_waiting = {count}")
@@ -127,7 +127,7 @@ def dead_participant(stage: Stage) -> Observation:
     ttls: dict[str, Any] = {"keep_alive_ttl": 2, "frozen_ttl": 5}
     early = stage.participant()
     early.order("rendezvous_barrier", stage.direct, 2, 2, **ttls)
-    assert becomes(lambda: stage.document().get("participants") == [0], 10)
+    assert wait_until(lambda: stage.document().get("participants") == [0], 10)
     early.kill()
     time.sleep(3.5)
     first = stage.meeting(2, 2, **ttls)
@@ -180,7 +180,7 @@ def outage(stage: Stage) -> Observation:
     )
     stage.restart(2.8)
     assert stage.node(key)
-    lost = becomes(lambda: not stage.node(key), 7)
+    lost = wait_until(lambda: not stage.node(key), 7)
     again = f"the keep-alive {'is gone 5 s later' if lost else 'is still renewed 7 s later'}"
     return Observation(not lost, f"outage of 3 s survived by the key; {again}")
 
@@ -218,7 +218,7 @@ def lost_before_bootstrap(stage: Stage) -> Observation:
     """Rank 0 is killed after the version is final and before it has published its address."""
     zero = stage.participant()
     zero.order("rendezvous_barrier", stage.direct, 2, 2, keep_alive_ttl=2)
-    assert becomes(lambda: stage.document().get("participants") == [0], 10)
+    assert wait_until(lambda: stage.document().get("participants") == [0], 10)
     survivor = Attempt(stage.handler(2, 2, keep_alive_ttl=2).next_rendezvous)
     assert zero.answer(10)[1] == 0
     zero.kill()
@@ -271,9 +271,9 @@ def returning_member(stage: Stage) -> Observation:
     attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
     assert all(attempt.returned(10) for attempt in attempts)
     stage.meeting(2, 3, keep_alive_ttl=2, last_call_timeout=0)
-    assert becomes(lambda: bool(handlers[1].num_nodes_waiting() == 1), 10)
+    assert wait_until(lambda: bool(handlers[1].num_nodes_waiting() == 1), 10)
     Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)
-    more = becomes(lambda: bool(handlers[1].num_nodes_waiting() > 1), 1.5)
+    more = wait_until(lambda: bool(handlers[1].num_nodes_waiting() > 1), 1.5)
     count = handlers[1].num_nodes_waiting()
     return Observation(not more, f"one worker waits, one member meets again: num_nodes_waiting = {count}")
 
@@ -295,6 +295,6 @@ def lost_member(stage: Stage) -> Observation:
     lost.answer(5)
     lost.kill()
     started = time.monotonic()
-    told = becomes(lambda: bool(survivor.num_nodes_waiting() > 0), 4.5)
+    told = wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 4.5)
     seconds = time.monotonic() - started
     return Observation(told, f"{seconds:.1f} s after the loss (TTL 2 s) the survivor is {'' if told else 'not '}told")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rallypoint.defects.backends import backend_of
 from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy, of_store
-from rallypoint.defects.stage import Attempt, Stage, becomes, writes
+from rallypoint.defects.stage import Attempt, Stage, wait_until, writes
 from rallypoint.defects.stores import store_of
 from rallypoint.live.proxy import Exchange, Fault, FaultProxy, Predicate
 from rallypoint.model.etcd.participant import READY
@@ -23,8 +23,8 @@ def lost_join(stage: Stage) -> Observation:
     handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint, timeout=5)
     stage.proxy.order(Fault.DROP_REPLY, writes("active_version", '"participants": [0]'))
     Attempt(handler._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: _dropped(stage), 5)
-    becomes(lambda: len(stage.document().get("participants", ())) > 1, SETTLING)
+    assert wait_until(lambda: _dropped(stage), 5)
+    wait_until(lambda: len(stage.document().get("participants", ())) > 1, SETTLING)
     document = stage.document()
     ranks = document.get("participants", [])
     return Observation(ranks == [0], f"one worker, {document.get('status')}, participants {ranks}")
@@ -48,10 +48,10 @@ def lost_confirmation(stage: Stage) -> Observation:
         slow.order(Fault.DELAY_REQUEST, lambda one: _confirms(one) or _is_ready(one), seconds=1.5)
         handlers = [stage.handler(2, 2, endpoint=one) for one in (stage.proxy.endpoint, slow.endpoint)]
         attempts = [Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)]
-        assert becomes(lambda: stage.document().get("participants") == [0], 10)
+        assert wait_until(lambda: stage.document().get("participants") == [0], 10)
         attempts.append(Attempt(handlers[1]._rdzv_impl.rendezvous_barrier))
-        assert becomes(lambda: _dropped(stage), 10)
-        becomes(lambda: stage.document().get("status") == "final", 5)
+        assert wait_until(lambda: _dropped(stage), 10)
+        wait_until(lambda: stage.document().get("status") == "final", 5)
         document = stage.document()
         confirmed, members = document.get("keep_alives", []), document.get("participants", [])
         both = all(attempt.returned(3) for attempt in attempts)
@@ -80,8 +80,8 @@ def _waiters_after(stage: Stage, fault: Fault, picks: Predicate, times: int) -> 
     member, waiter = stage.member(1, 2), stage.handler(1, 2, endpoint=stage.proxy.endpoint)
     stage.proxy.order(fault, picks, times=times)
     Attempt(waiter._rdzv_impl.rendezvous_barrier)
-    assert becomes(lambda: sum(one.fault is not None for one in stage.proxy.seen()) == times, 15)
-    becomes(lambda: bool(member.num_nodes_waiting() > 1), SETTLING)
+    assert wait_until(lambda: sum(one.fault is not None for one in stage.proxy.seen()) == times, 15)
+    wait_until(lambda: bool(member.num_nodes_waiting() > 1), SETTLING)
     return int(member.num_nodes_waiting())
 
 

@@ -20,7 +20,7 @@ from tempfile import mkdtemp
 from typing import Any
 
 from rallypoint.defects.record import Observation, of_server
-from rallypoint.defects.stage import PACKAGES, Attempt, Stage, becomes, tried
+from rallypoint.defects.stage import PACKAGES, Attempt, Stage, tried, wait_until
 from rallypoint.impl.etcd_server import BINARY_VARIABLE, find_etcd
 
 CREATOR = """
@@ -102,7 +102,7 @@ def orphan(stage: Stage) -> Observation:
         assert creator.stdout is not None
         port = int(creator.stdout.readline())
         creator.kill()
-    clean = becomes(lambda: _etcd_on(port) is None and not os.listdir(place), 5)
+    clean = wait_until(lambda: _etcd_on(port) is None and not os.listdir(place), 5)
     fate = "is gone" if _etcd_on(port) is None else "still runs"
     return Observation(clean, f"5 s later etcd {fate}, directories left: {len(os.listdir(place))}")
 

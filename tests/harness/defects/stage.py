@@ -20,11 +20,11 @@ from typing import Any
 from urllib.parse import quote
 
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
-from rallypoint.impl.transport.connections import Connections
+from rallypoint.impl.transport.connections import ConnectionPool
 from rallypoint.impl.transport.etcd_http import FORM
 from rallypoint.live.proxy import Exchange, FaultProxy, Predicate
 from rallypoint.live.torchrun_agents import FORK
-from rallypoint.live.torchrun_agents import becomes as becomes  # noqa: PLC0414
+from rallypoint.live.torchrun_agents import wait_until as wait_until  # noqa: PLC0414
 from rallypoint.live.torchrun_worker import end_with_parent
 
 UPSTREAM, OURS = "upstream", "ours"
@@ -250,7 +250,7 @@ class Stage(ExitStack):
     def raw(self, method: str, key: str, form: str = "", *, recursive: bool = False) -> bytes:
         """One request of the harness itself, straight to etcd."""
         path = f"/v2/keys{quote(key)}{'?recursive=true' if recursive else ''}"
-        with closing(Connections("127.0.0.1", self.server.get_port(), None)) as etcd:
+        with closing(ConnectionPool("127.0.0.1", self.server.get_port(), None)) as etcd:
             return etcd.ask(method, path, FORM, form.encode(), time.monotonic() + 5).content
 
     def node(self, key: str) -> dict[str, Any]:

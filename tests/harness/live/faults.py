@@ -99,7 +99,7 @@ FAULTS: dict[str, Fault] = {
         (etcd3_client, "_compare", lambda _: _ALWAYS),
         *_around(StateClient, "_write", lambda write, *asked: write(*asked) or write(*asked)),
     ],
-    "never_told": _answering("standing", MembershipStatus(0, False, "")),
+    "never_told": _answering("membership_status", MembershipStatus(0, False, "")),
     "never_left": _answering("leave", None),
     "always_closed": _answering("is_closed", True),
     "never_closed": _answering("is_closed", False),
@@ -119,8 +119,8 @@ FAULTS: dict[str, Fault] = {
 
 
 @contextlib.contextmanager
-def planted(name: str | None) -> Iterator[None]:
-    """With the named fault in this process; None: without any. KeyError for an unknown name."""
+def inject_fault(name: str | None) -> Iterator[None]:
+    """Inject the named fault into this process, or none for None. Raises KeyError for an unknown name."""
     with contextlib.ExitStack() as patches:
         for part in [] if name is None else FAULTS[name]:
             patches.enter_context(mock.patch.object(*part))
@@ -128,8 +128,8 @@ def planted(name: str | None) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def unlogged() -> Iterator[None]:
-    """For workers in this process: faults are noisy."""
+def silence_logs() -> Iterator[None]:
+    """Silence the nodes of this process, because injected faults make them log a lot."""
     logging.disable(logging.CRITICAL)
     try:
         yield

@@ -28,7 +28,7 @@ def is_watch(exchange: Exchange) -> bool:
     return exchange.form.get("wait") == "true"
 
 
-class Held:
+class HeldRequest:
     """One request that waits at the gate. The first decision counts; what follows it does nothing."""
 
     def __init__(self, exchange: Exchange) -> None:
@@ -65,12 +65,14 @@ class Gate(FaultProxy):
     With ``Held.release`` as its keeper it is open. No request of a connection that was cut is handed over.
     """
 
-    def __init__(self, upstream: tuple[str, int], keeper: Callable[[Held], object] = Held.release) -> None:
+    def __init__(
+        self, upstream: tuple[str, int], keeper: Callable[[HeldRequest], object] = HeldRequest.release
+    ) -> None:
         self._keeper = keeper
-        self._held: list[Held] = []
+        self._held: list[HeldRequest] = []
         super().__init__(upstream)
 
-    def hand_to(self, keeper: Callable[[Held], object]) -> None:
+    def hand_to(self, keeper: Callable[[HeldRequest], object]) -> None:
         """Another one from now on, also for what is held."""
         with self._changed:
             self._keeper = keeper
@@ -79,15 +81,15 @@ class Gate(FaultProxy):
 
     def close(self) -> None:
         """All that is held is lost."""
-        self.hand_to(Held.refuse)
+        self.hand_to(HeldRequest.refuse)
         super().close()
 
-    def _undecided(self) -> list[Held]:
+    def _undecided(self) -> list[HeldRequest]:
         return [held for held in self._held if not held.decision.done()]
 
     def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
         """What a client has given up on must not reach etcd later."""
-        held = Held(exchange)
+        held = HeldRequest(exchange)
         with self._changed:
             if is_gone(client):
                 return Fault.DROP_REQUEST

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.faults import planted, unlogged
+from rallypoint.live.faults import inject_fault, silence_logs
 from rallypoint.live.scenes import Scene
 from rallypoint.live.trace_file import Run
 from rallypoint.live.trace_judge import Judged, Judgement, judge_runs
@@ -29,7 +29,7 @@ NONE = "no fault"
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
+class MutantResult:
     """One mutant, and why each judge refuses it ("": it does not). ``seen``: by the callers; None: was not played."""
 
     name: str
@@ -47,12 +47,14 @@ def record(server: EtcdServer, folder: Path, fault: str | None) -> tuple[str | N
     """Play the job with a fault planted: what its callers saw wrong, and its traces, the three workers' first."""
     run_id = f"{fault or 'none'}-{secrets.token_hex(3)}"  # one etcd may see the same fault again
     scene = Scene(server.get_endpoint(), run_id, folder / (fault or "none"))
-    with planted(fault):
+    with inject_fault(fault):
         seen = scene.play()
     return seen, sorted(scene.runs, key=lambda run: run.rules.root.endswith("-alone/rdzv"))
 
 
-def implementation_kills(server: EtcdServer, folder: Path, names: Sequence[str | None]) -> tuple[list[Kill], list[Run]]:
+def implementation_kills(
+    server: EtcdServer, folder: Path, names: Sequence[str | None]
+) -> tuple[list[MutantResult], list[Run]]:
     """The job with each fault (None: without any), and the traces of the first of them."""
     played = [(name or NONE, *record(server, folder, name)) for name in names]
     judged = iter(judge_runs([run for _, _, runs in played for run in runs]))
@@ -60,23 +62,23 @@ def implementation_kills(server: EtcdServer, folder: Path, names: Sequence[str |
     return kills, played[0][2]
 
 
-def trace_kills(run: Run) -> list[Kill]:
+def trace_kills(run: Run) -> list[MutantResult]:
     """Every change to a recorded run."""
     judged = judge_runs([mutated(run, name) for name in TRACE_MUTANTS])
     return [_kill(name, None, [one]) for name, one in zip(TRACE_MUTANTS, judged, strict=True)]
 
 
-def _kill(name: str, seen: str | None, judged: Sequence[Judged]) -> Kill:
+def _kill(name: str, seen: str | None, judged: Sequence[Judged]) -> MutantResult:
     model, tlc = [one.model for one in judged], [one.tlc for one in judged]
     unjudged = any(one.verdict not in (HOLDS, VIOLATED) for one in (*model, *tlc))
-    return Kill(name, seen, _guard(model), _guard(tlc), unjudged)
+    return MutantResult(name, seen, _guard(model), _guard(tlc), unjudged)
 
 
 def _guard(judgements: Iterable[Judgement]) -> str:
     return next((one.rejection.guard for one in judgements if one.rejection is not None), "")
 
 
-def table(title: str, kills: Sequence[Kill]) -> Table:
+def table(title: str, kills: Sequence[MutantResult]) -> Table:
     """The mutants with the judges that refuse them."""
     drawn = Table(title=title, title_justify="left")
     for name in ("mutant", "callers", "model", "TLC", "killed"):
@@ -94,7 +96,7 @@ def play_faults(names: Sequence[str], console: Console) -> str:
     The verdict is "violated" if a mutant is alive, or if the job without a fault is refused; "not checked" if a judge
     could not judge.
     """
-    with unlogged(), EtcdServer() as server, tempfile.TemporaryDirectory(prefix="rallypoint-kills-") as folder:
+    with silence_logs(), EtcdServer() as server, tempfile.TemporaryDirectory(prefix="rallypoint-kills-") as folder:
         kills, runs = implementation_kills(server, Path(folder), [None, *names])
     of_traces = trace_kills(runs[0])
     console.print(table("faults in the implementation", kills))

@@ -55,8 +55,8 @@ def isolated(seconds: float) -> Callable[[Callable[Given, Result]], Callable[Giv
     return decorate
 
 
-def lacking() -> str:
-    """Why there can be no such network here; "" if there can."""
+def why_unavailable() -> str:
+    """Return why this system allows no isolated network, or "" if it does."""
     try:
         return _apart(str, 60)
     except NoNetworkError as error:

@@ -33,8 +33,8 @@ ENVIRONMENT = {
 }
 
 
-class Nursery:
-    """Starts and reaps workers, until it is closed. ``threads``: how many the nursery process has.
+class ForkServer:
+    """Forks and reaps node processes until it is closed. ``threads`` counts the threads of its own process.
 
     ``device``: what the workers prove their groups on, "cpu" or "npu"; ``environment``: theirs.
     """

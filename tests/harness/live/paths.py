@@ -28,7 +28,7 @@ UNPLAYABLE = {
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class ModelPath:
     """``model``: the configuration; ``set``: its other numbers; ``path``: the names of the steps (``walks.label``)."""
 
     model: str
@@ -36,12 +36,12 @@ class Chosen:
     path: Sequence[str]
 
 
-def dumps(chosen: Chosen) -> str:
+def dumps(chosen: ModelPath) -> str:
     """One line of JSON."""
     return json.dumps(asdict(chosen))
 
 
-def loads(text: str) -> Chosen:
+def loads(text: str) -> ModelPath:
     """The inverse of ``dumps``. Raises ValueError for anything else, and for a path that the model does not have."""
     data = json.loads(text)
     if not isinstance(data, dict) or set(data) != {"model", "set", "path"} or type(data["model"]) is not str:
@@ -51,7 +51,7 @@ def loads(text: str) -> Chosen:
             raise ValueError(f"not a schedule: {name!r} is a list of texts")
     if len(data["path"]) > MOST:
         raise ValueError(f"not a schedule: more than {MOST} steps")
-    chosen = Chosen(**data)
+    chosen = ModelPath(**data)
     try:
         follow(configuration(chosen), chosen.path)
     except UnusableError as error:
@@ -59,7 +59,7 @@ def loads(text: str) -> Chosen:
     return chosen
 
 
-def configuration(chosen: Chosen) -> Config:
+def configuration(chosen: ModelPath) -> Config:
     """The system that the path leads through. Raises UnusableError if there is none."""
     (entry,) = select(load_manifest(), [chosen.model])
     if entry.module not in MODULES:
@@ -67,8 +67,8 @@ def configuration(chosen: Chosen) -> Config:
     return model_config(changed(entry, chosen.set))
 
 
-def left_out(config: object, path: Sequence[str]) -> str:
-    """Why this path cannot be played live, "" if it can."""
+def why_unplayable(config: object, path: Sequence[str]) -> str:
+    """Return why this path cannot be played live, or "" if it can."""
     if not isinstance(config, Config):
         return "paths are played over etcd's v2 API only"
     rules = config.rules

@@ -49,7 +49,7 @@ class Event:
         return self.slot, self.record.number
 
 
-class Past(ABC):
+class InferredStore(ABC):
     """The model's etcd, and what must have happened to it unseen. ``lost``: those ``records`` that have no reply.
 
     ``expiries`` and ``inferred``: how many leases that ran out, and how many of the lost writes, replies have proved.
@@ -117,7 +117,7 @@ class Protocol(ABC):
     worker: Any
     request: Any
     reply: Any
-    past: type[Past]
+    past: type[InferredStore]
     specification: Specification
     closing: tuple[str, ...] = ("close_read",)
     elapsed = ""

@@ -12,8 +12,8 @@ from itertools import pairwise
 from typing import Any
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET
-from rallypoint.impl.dynamic.trace import LIFE, TRACE_FORMAT, Poll, Told, view_of
-from rallypoint.live.protocol import LOOK, Event, Past, Protocol
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, TRACE_FORMAT, Poll, Told, view_of
+from rallypoint.live.protocol import LOOK, Event, InferredStore, Protocol
 from rallypoint.live.record import Attempt, History, Met, Record
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic import system
@@ -33,7 +33,7 @@ UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds"
 
 def _lives(histories: Sequence[History]) -> dict[int, int]:
     """The number of each life, in the order in which nodes saw them. Clocks order only those that no node saw both."""
-    seen = [dict.fromkeys(it.index // LIFE for it in _views(history) if it.index) for history in histories]
+    seen = [dict.fromkeys(it.index // INDEXES_PER_STATE for it in _views(history) if it.index) for history in histories]
     pairs = {pair for lives in seen for pair in pairwise(lives)}
     left = {life for lives in seen for life in lives}
     numbers: dict[int, int] = {}
@@ -70,9 +70,9 @@ def _placed(history: History, lives: dict[int, int], documents: dict[int, Docume
             continue
         place = now
         if view_of(item.reply) is not None:
-            born, count = divmod(item.index, LIFE)
+            born, count = divmod(item.index, INDEXES_PER_STATE)
             life = lives.get(born, life)
-            index = life * LIFE + count if item.index else (life + 1) * LIFE
+            index = life * INDEXES_PER_STATE + count if item.index else (life + 1) * INDEXES_PER_STATE
             turn = _turn(item, NOTHING if count == 1 else documents.get(item.index - 1))
             place = index, turn
         asks = member and isinstance(item.request, Poll) and place[0] >= now[0]
@@ -82,7 +82,7 @@ def _placed(history: History, lives: dict[int, int], documents: dict[int, Docume
         yield replace(item, kind=kind, index=place[0], turn=place[1])
 
 
-class _Past(Past):
+class _Past(InferredStore):
     worker = Worker
     store: Store
     index = "index"
@@ -99,10 +99,10 @@ class _Past(Past):
 
     def take(self, event: Event) -> None:
         record = event.record
-        if record.index // LIFE != self._index // LIFE:
+        if record.index // INDEXES_PER_STATE != self._index // INDEXES_PER_STATE:
             # Who has not looked since it wrote may have written into the new store.
             self.lost += [last for last in self._last.values() if isinstance(last.request, Confirm | Publish)]
-            self.store, self._index, self._said = Store(), record.index // LIFE * LIFE, []
+            self.store, self._index, self._said = Store(), record.index // INDEXES_PER_STATE * INDEXES_PER_STATE, []
             self.state = self.state._replace(left=Budget(), history=replace(self.state.history, stray=True))
         beating = set(self.store.document.beating)
         super().take(event)
@@ -124,7 +124,7 @@ class _Past(Past):
         after, reply = stores.apply(store._replace(silent=view.lost), request, view)
         due = self._index + (isinstance(request, Swap) and request.seen == store.document)
         if isinstance(reply, Found) and isinstance(record.reply, Found):  # the value is read before the view
-            former = self._last.get(record.by, record).index // LIFE != record.index // LIFE
+            former = self._last.get(record.by, record).index // INDEXES_PER_STATE != record.index // INDEXES_PER_STATE
             reply = Found(record.reply.value, view) if former or record.reply.value is None else reply
         if isinstance(request, Await | Gather | Find) and request.seen == view and reply in (view, Found(None, view)):
             return store, "no reply yet"
@@ -209,7 +209,7 @@ class Dynamic(Protocol):
         """It looks, is told how many wait, tends the state, or withdraws. Whom it removes, it has taken for lost."""
         match record.request, record.reply:
             case Poll(), Told(waiting, view):
-                due = machine.standing(rules, self.noticed(rules, worker, record), view).waiting
+                due = machine.membership_status(rules, self.noticed(rules, worker, record), view).waiting
                 return "" if record.kind != ASK or due == waiting else f"to be told that {due} wait"
             case Swap(seen, document), View() | None:
                 view = View(seen, tuple(node for node in seen.beating if node not in document.beating))

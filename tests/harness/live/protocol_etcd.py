@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
-from rallypoint.live.protocol import LOOK, WRITE, Past, Protocol
+from rallypoint.live.protocol import LOOK, WRITE, InferredStore, Protocol
 from rallypoint.live.record import MEET, Record
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
@@ -27,7 +27,7 @@ _VERSION = re.compile(r"/v_\d+")
 _LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
 
 
-class _Past(Past):
+class _Past(InferredStore):
     worker = Worker
     store: Store
 

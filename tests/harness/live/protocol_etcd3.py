@@ -10,7 +10,7 @@ from functools import reduce
 from itertools import chain, product
 
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
-from rallypoint.live.protocol import END, LOOK, WRITE, Event, Past, Protocol
+from rallypoint.live.protocol import END, LOOK, WRITE, Event, InferredStore, Protocol
 from rallypoint.live.record import MEET, Record
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
@@ -36,7 +36,7 @@ from rallypoint.spec.etcd3 import INVARIANTS
 from rallypoint.tla.tools.trace_etcd3 import ETCD3
 
 
-class _Past(Past):
+class _Past(InferredStore):
     worker = Worker
     store: Store
 

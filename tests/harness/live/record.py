@@ -16,7 +16,7 @@ from rallypoint.impl.core.trace import ASK, LEASE, MEET
 __all__ = ["ASK", "LEASE", "MEET"]  # the kinds of a record are those of the traces
 
 
-class Stand(NamedTuple):
+class MachinePosition(NamedTuple):
     """Where a machine says that it is."""
 
     pc: str
@@ -38,7 +38,7 @@ class Record:
     request: Any
     reply: Any
     index: int
-    after: Stand | None = None
+    after: MachinePosition | None = None
     by: str = ""
     action: str = ""
     turn: int = 0
@@ -67,7 +67,7 @@ class Moved:
 
     number: int
     before: str
-    after: Stand
+    after: MachinePosition
     by: str
 
 

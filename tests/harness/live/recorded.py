@@ -20,7 +20,7 @@ QUIET = {"key": "Lease", "extend": "Renew", "look": "Look"}
 """By the kind of an item that is no action of a machine. The quiet ones are drawn only if they show something new."""
 
 
-class Deed(NamedTuple):
+class InjectedEvent(NamedTuple):
     """Something that was done to ``worker`` ("": to the whole job). ``after``: by history, how much came before."""
 
     what: str
@@ -38,7 +38,7 @@ class RecordedRun(NamedTuple):
     rules: Any
     lanes: tuple[str, ...]
     histories: tuple[History, ...]
-    deeds: tuple[Deed, ...]
+    deeds: tuple[InjectedEvent, ...]
     failure: str | None
 
     @property
@@ -82,6 +82,6 @@ class RecordedRun(NamedTuple):
             yield Event(self.lanes[number], action, request, reply, document, lost, "reply" if lost else "")
 
 
-def _place(order: Timeline, deed: Deed) -> int:
+def _place(order: Timeline, deed: InjectedEvent) -> int:
     """Behind the last item that came before."""
     return max((at + 1 for at, (history, item) in enumerate(order.sources) if item < deed.after[history]), default=0)

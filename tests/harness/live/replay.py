@@ -17,7 +17,7 @@ from typing import Any
 
 from rallypoint.live.protocol import WRITE, Event, RejectedError, Where
 from rallypoint.live.protocols import of
-from rallypoint.live.record import LEASE, MEET, Attempt, History, Killed, Met, Moved, Record, Stand, Waited
+from rallypoint.live.record import LEASE, MEET, Attempt, History, Killed, MachinePosition, Met, Moved, Record, Waited
 from rallypoint.model.errors import BrokenDocumentError
 
 __all__ = ["RejectedError", "Replayed", "asking", "replay", "replay_worker", "ways"]
@@ -146,8 +146,8 @@ def _gone_on(rules: Any, where: Where, worker: Any, item: Record | Waited | Move
     return _answered(rules, where, ready, item) if isinstance(item, Record) and item.reply is not None else ready
 
 
-def _stand(worker: Any) -> Stand:
-    return Stand(worker.pc, worker.version, worker.rank)
+def _stand(worker: Any) -> MachinePosition:
+    return MachinePosition(worker.pc, worker.version, worker.rank)
 
 
 def _moved(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool) -> Any:

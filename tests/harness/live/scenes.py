@@ -20,13 +20,13 @@ from typing import Any
 from unittest import mock
 
 from rallypoint.impl import etcd_rendezvous
-from rallypoint.impl.core.trace import VARIABLE
+from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
-from rallypoint.live.gate import Gate, Held
+from rallypoint.live.gate import Gate, HeldRequest
 from rallypoint.live.record import Met
-from rallypoint.live.torchrun_agents import becomes
+from rallypoint.live.torchrun_agents import wait_until
 from rallypoint.live.trace_file import Run, read_runs
-from rallypoint.live.verdicts import wrongly_returned
+from rallypoint.live.verdicts import find_rank_violations
 from rallypoint.model.etcd import document as docs
 from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousTimeoutError
 
@@ -37,7 +37,7 @@ STILL = 1.6  # seconds: longer than the TTL
 LAST_CALL = 1  # seconds
 
 
-class WrongError(Exception):
+class ScenarioError(Exception):
     """What must happen within a bound did not, or something happened that must not."""
 
 
@@ -56,10 +56,10 @@ class Scene:
     def play(self) -> str | None:
         """Play to the end; the first thing that is wrong with what the workers did, as their callers see it."""
         try:
-            with mock.patch.dict(os.environ, {VARIABLE: str(self._folder)}):
+            with mock.patch.dict(os.environ, {TRACE_VARIABLE: str(self._folder)}):
                 self._play()
             return None
-        except WrongError as error:
+        except ScenarioError as error:
             return str(error)
         finally:
             self.runs = read_runs([self._folder])
@@ -68,10 +68,10 @@ class Scene:
     def _play(self) -> None:
         first, second = self._worker(), self._worker()
         self._meet(first, second)
-        if becomes(lambda: first.num_nodes_waiting() + second.num_nodes_waiting() > 0, STILL):
-            raise WrongError("a member was told to meet again, and nothing had happened")
+        if wait_until(lambda: first.num_nodes_waiting() + second.num_nodes_waiting() > 0, STILL):
+            raise ScenarioError("a member was told to meet again, and nothing had happened")
         if first.is_closed():
-            raise WrongError("ClosedIsFinal: an open run is seen closed")
+            raise ScenarioError("ClosedIsFinal: an open run is seen closed")
         third = self._worker()
         joining = self._threads.submit(third.next_rendezvous)
         self._told(first, second)
@@ -83,26 +83,26 @@ class Scene:
         self._told(first)
         self._close_at_once(first)
         if not self._becomes(second.is_closed):
-            raise WrongError("ClosedIsFinal: a closed run is not seen closed")
+            raise ScenarioError("ClosedIsFinal: a closed run is not seen closed")
         alone = self._worker("alone", timeout=1)
         with contextlib.suppress(RendezvousTimeoutError):
             self._do("next_rendezvous with a timeout of 1 s", alone.next_rendezvous)
-            raise WrongError("a worker met alone where two are needed")
+            raise ScenarioError("a worker met alone where two are needed")
 
     def _close_at_once(self, member: EtcdRendezvousHandler) -> None:
         """Somebody else reads the run open, and the member closes it before the other's write: that is refused."""
         host, _, port = self._endpoint.rpartition(":")
         with Gate((host, int(port))) as gate:
-            late, requests = self._worker(endpoint=gate.endpoint), queue.SimpleQueue[Held]()
+            late, requests = self._worker(endpoint=gate.endpoint), queue.SimpleQueue[HeldRequest]()
             gate.hand_to(requests.put)
             other = self._threads.submit(late.set_closed)
             try:
                 requests.get(timeout=BOUND).release()
                 requests.get(timeout=BOUND)
             except queue.Empty:
-                raise WrongError("set_closed has read the run open, and writes nothing") from None
+                raise ScenarioError("set_closed has read the run open, and writes nothing") from None
             self._do("set_closed", member.set_closed)
-            gate.hand_to(Held.release)
+            gate.hand_to(HeldRequest.release)
             self._await("set_closed", other)
 
     def _worker(self, run: str = "job", timeout: int = 20, endpoint: str = "") -> EtcdRendezvousHandler:
@@ -128,7 +128,7 @@ class Scene:
 
     def _await(self, what: str, future: Future[Any]) -> Any:
         if not wait([future], BOUND).done:
-            raise WrongError(f"{what} did not return within {BOUND:g} s")
+            raise ScenarioError(f"{what} did not return within {BOUND:g} s")
         return future.result()
 
     def _meet(self, *handlers: EtcdRendezvousHandler, begun: tuple[Future[Any], ...] = ()) -> None:
@@ -139,21 +139,21 @@ class Scene:
             info = self._await("next_rendezvous", future)
             version = int(info.store.prefix.rpartition("/v_")[2].partition("/")[0])
             if version <= latest:
-                raise WrongError(f"VersionNeverReused: version {version} after version {latest}")
+                raise ScenarioError(f"VersionNeverReused: version {version} after version {latest}")
             store = info.bootstrap_store_info
             met = Met(0, version, info.rank, info.world_size, f"{store.master_addr}:{store.master_port}")
-            for name, text in wrongly_returned((LEAST, MOST), number, met, self._returned):
-                raise WrongError(f"{name}: {text}")
+            for name, text in find_rank_violations((LEAST, MOST), number, met, self._returned):
+                raise ScenarioError(f"{name}: {text}")
             self._returned.append((number, met))
         if len(futures) < MOST and time.monotonic() - started < LAST_CALL:
-            raise WrongError(f"the last call of {LAST_CALL} s was cut short")
+            raise ScenarioError(f"the last call of {LAST_CALL} s was cut short")
 
     def _told(self, *members: EtcdRendezvousHandler) -> None:
         if not all(self._becomes(member.num_nodes_waiting) for member in members):
-            raise WrongError(f"EventuallyTold: a member was not told within {BOUND:g} s")
+            raise ScenarioError(f"EventuallyTold: a member was not told within {BOUND:g} s")
 
     def _becomes(self, question: Callable[[], int]) -> bool:
-        return becomes(lambda: self._do("a question", question) > 0, BOUND)
+        return wait_until(lambda: self._do("a question", question) > 0, BOUND)
 
     def _end(self) -> None:
         """Nobody goes on, whatever the fault has done."""

@@ -31,8 +31,10 @@ CLEARING = 60.0  # seconds at most in which an interrupted share ends its worker
 AGAIN = 6.0  # seconds until it is interrupted once more: what is raised while Python collects garbage is lost
 
 
-def played(play: Callable[[Share], Result], shares: Iterable[Share], seconds: float = LONGEST) -> Iterator[Result]:
-    """The results in the order of the shares. If the reader stops or is killed, no share goes on.
+def run_in_processes(
+    play: Callable[[Share], Result], shares: Iterable[Share], seconds: float = LONGEST
+) -> Iterator[Result]:
+    """Run each share in a process of its own, and yield the results in order. No process outlives the caller.
 
     Raises UnusableError if the process of a share ends without a result, or has none after so many ``seconds``.
     """

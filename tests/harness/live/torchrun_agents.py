@@ -30,7 +30,7 @@ PORT = 29400
 ENDPOINT = f"127.0.0.1:{PORT}"
 
 
-class Told(NamedTuple):
+class WorkerStart(NamedTuple):
     """What a worker was given. ``when``: monotonic seconds; ``total``: members of its process group, 0 before it."""
 
     node: str
@@ -42,8 +42,8 @@ class Told(NamedTuple):
     total: int
 
 
-def becomes(condition: Callable[[], bool], seconds: float) -> bool:
-    """The condition comes true within so many seconds."""
+def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Return whether the condition comes true within so many seconds."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() >= deadline:
@@ -89,7 +89,7 @@ class Agents:
         self._worker = worker
         if own_store:
             self._fork("store", _keep_store)
-            assert becomes((self.path / "store").exists, 10)
+            assert wait_until((self.path / "store").exists, 10)
 
     def start(self, node: str) -> float:
         """An agent; the monotonic time of its start."""
@@ -124,16 +124,16 @@ class Agents:
         for pid in reversed(self._pids(node)):
             os.kill(pid, signal.SIGCONT)
 
-    def told(self, since: float = 0.0) -> list[Told]:
+    def told(self, since: float = 0.0) -> list[WorkerStart]:
         """By the workers, in order."""
         file = self.path / "told"
         lines = file.read_text().splitlines() if file.exists() else []
-        found = [Told(**json.loads(line)) for line in lines]
+        found = [WorkerStart(**json.loads(line)) for line in lines]
         return [one for one in found if one.when > since]
 
     def met(self, nodes: str, seconds: float, since: float = 0.0) -> float | None:
         """When the last of these (a letter each) was in one world of just them; None if that did not happen in time."""
-        found: list[Told] = []
+        found: list[WorkerStart] = []
 
         def there() -> bool:
             last = {one.node: one for one in self.told(since)}
@@ -143,7 +143,7 @@ class Agents:
             whole = not self._gloo or all(one.total for one in found)
             return ranks == list(range(len(nodes))) and len(addresses) == 1 and alike and whole
 
-        return max(one.when for one in found) if becomes(there, seconds) else None
+        return max(one.when for one in found) if wait_until(there, seconds) else None
 
     def ended(self) -> dict[str, int]:
         """Exit codes of the agents that are no more."""
@@ -153,7 +153,7 @@ class Agents:
         """The workers end well; the exit codes of the agents that came to an end."""
         (self.path / "go").touch()
         agents = [one for node, one in self.processes.items() if node != "store"]
-        becomes(lambda: all(one.exitcode is not None for one in agents), seconds)
+        wait_until(lambda: all(one.exitcode is not None for one in agents), seconds)
         return self.ended()
 
     def log(self, node: str) -> str:
@@ -163,7 +163,7 @@ class Agents:
         """The agents are asked to end, so that they end their workers, and then made to."""
         for process in self.processes.values():
             process.terminate()
-        becomes(lambda: len(self.ended()) == len(self.processes), 10)
+        wait_until(lambda: len(self.ended()) == len(self.processes), 10)
         for node in self.processes:
             self.kill(node)
         shutil.rmtree(self.path, ignore_errors=True)

@@ -14,7 +14,7 @@ from typing import Any
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET
 from rallypoint.live.protocols import PROTOCOLS, of
-from rallypoint.live.record import Attempt, History, Killed, Met, Moved, Record, Stand, Waited, built, decoded
+from rallypoint.live.record import Attempt, History, Killed, MachinePosition, Met, Moved, Record, Waited, built, decoded
 from rallypoint.model.errors import UnusableError
 
 HEAD: Mapping[str, Any] = {"event": str, "number": int, "monotonic": float, "wall": float}
@@ -183,7 +183,7 @@ class _Reading:
                     self._answered[asked["by"]] = len(self.source.history)
                 self.record(line, asked, event["reply"], event["index"])
             case "step":
-                stand = Stand(event["after"], event["version"], event["rank"])
+                stand = MachinePosition(event["after"], event["version"], event["rank"])
                 place = self._answered.pop(event["by"], None)
                 if place is None:
                     self._add(line, Moved(self._records, event["before"], stand, event["by"]))

@@ -12,7 +12,7 @@ from dataclasses import replace
 from types import UnionType
 from typing import Any, TypeAlias
 
-from rallypoint.live.record import MEET, Attempt, History, Met, Record, Stand
+from rallypoint.live.record import MEET, Attempt, History, MachinePosition, Met, Record
 from rallypoint.live.trace_file import Run
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
@@ -230,7 +230,7 @@ TRACE_MUTANTS: dict[str, Mutant] = {
     "living_lease_lost": _changed(renews, lambda _: {"reply": etcd.Failed(etcd.NOT_FOUND)}),
     "old_lease_forgotten": _changed(goes_back, lambda item: {"worker": replace(item.worker, pc="create", lease=None)}),
     # The machine says that it is on another line than the reply leads to.
-    "elsewhere_afterwards": _changed(joins, lambda _: {"after": Stand("monitor")}),
+    "elsewhere_afterwards": _changed(joins, lambda _: {"after": MachinePosition("monitor")}),
 }
 
 

@@ -11,10 +11,10 @@ if TYPE_CHECKING:
 HOLDS, VIOLATED, NOT_CHECKED, HARNESS_FAILED = "holds", "violated", "not checked", "harness failed"
 
 
-def wrongly_returned(
+def find_rank_violations(
     sizes: tuple[int, int], number: int, one: Met, before: Iterable[tuple[int, Met]]
 ) -> Iterator[tuple[str, str]]:
-    """What a worker met in, against what all had met in ``before``: each invariant that is broken, and how.
+    """Yield each invariant that this result of a rendezvous breaks, given the results ``before`` it.
 
     ``sizes``: min and max workers.
     """

@@ -19,12 +19,12 @@ from dataclasses import asdict, dataclass, field, replace
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live import paths
 from rallypoint.live.coverage import Coverage, Row, possible_kinds
-from rallypoint.live.faults import unlogged
-from rallypoint.live.paths import UNPLAYABLE, Chosen
-from rallypoint.live.shares import played
+from rallypoint.live.faults import silence_logs
+from rallypoint.live.paths import UNPLAYABLE, ModelPath
+from rallypoint.live.shares import run_in_processes
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.live.walks_player import Player
-from rallypoint.live.walks_seat import TTLS, DifferenceError, obedient
+from rallypoint.live.walks_seat import TTLS, DifferenceError, controlled_clocks
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.system import Config, Step
@@ -180,9 +180,9 @@ def _with_player(workers: int, play: Callable[[Player, WalksResult], None]) -> W
     result, started = WalksResult(), time.monotonic()
     try:
         with (
-            unlogged(),
+            silence_logs(),
             EtcdServer(extra_args=["--unsafe-no-fsync"]) as server,
-            obedient(),
+            controlled_clocks(),
             contextlib.closing(Player(("127.0.0.1", server.get_port()), workers)) as player,
         ):
             play(player, result)
@@ -215,7 +215,7 @@ def play_profile(name: str, seed: int, table: Coverage, tell: Callable[[str], ob
     by_size = sorted(configs, key=lambda one: -edges[one])  # the longest first, so that none is left at the end
     shares = [configs] if name == "ci" else [{one: configs[one]} for one in by_size]
     whole = WalksResult()
-    for result in played(functools.partial(_share, profile, seed, started + profile.seconds), shares):
+    for result in run_in_processes(functools.partial(_share, profile, seed, started + profile.seconds), shares):
         whole.add(result)
     whole.seconds = time.monotonic() - started
     tell(account(judged(whole, profile)))
@@ -272,10 +272,10 @@ def replay_walk(walk: Walk) -> WalksResult:
     return _with_player(WORKERS, tour.play)
 
 
-def replay_path(chosen: Chosen) -> WalksResult:
+def replay_path(chosen: ModelPath) -> WalksResult:
     """Play it on a real etcd, request by request, and compare each step. Raises UnusableError if that cannot be."""
     config = _timed(paths.configuration(chosen))
-    reason = paths.left_out(config, chosen.path)
+    reason = paths.why_unplayable(config, chosen.path)
     if reason:
         raise UnusableError("this path cannot be played live", reason, "look at it in `rallypoint explore --serve`")
 

@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rallypoint.live.gate import Held, is_watch
-from rallypoint.live.walks_seat import PREFIX, DifferenceError, Seat, expect
+from rallypoint.live.gate import HeldRequest, is_watch
+from rallypoint.live.walks_seat import PREFIX, DifferenceError, SteppedNode, expect
 from rallypoint.live.walks_wire import COUNTER, Numbers, Reader, expected, looks, watch
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import system
@@ -42,7 +42,7 @@ class Player:
     """Plays walks of so many ``workers`` on the etcd at ``address``, one after the other."""
 
     def __init__(self, address: tuple[str, int], workers: int) -> None:
-        self._seats = [Seat(slot, address) for slot in range(workers)]
+        self._seats = [SteppedNode(slot, address) for slot in range(workers)]
         self._reader = Reader(*address, timeout=10)
         self._nodes: dict[str, dict[str, Any]] = {}  # by the model's key, as etcd had them after the last step
 
@@ -124,10 +124,10 @@ class Player:
             if isinstance(step.request, etcd.Await) and isinstance(step.reply, etcd.Snapshot):
                 self._wake(seat, step.request, step.reply)
             seat.go_on(drop_reply=step.action == "LoseReply")
-            if seat.closing and worker.pc in machine.ENDED and isinstance(seat.at, Held):
+            if seat.closing and worker.pc in machine.ENDED and isinstance(seat.at, HeldRequest):
                 seat.go_on()  # who has closed the run looks whether its own version is the one that it closed
 
-    def _start(self, seat: Seat, action: str, was: Worker, now: Worker) -> None:
+    def _start(self, seat: SteppedNode, action: str, was: Worker, now: Worker) -> None:
         if was.pc != machine.MEMBER:
             seat.sit_down(system.rules_of(self._config, now), self._run_id)
         seat.closing = action in CLOSING
@@ -135,7 +135,7 @@ class Player:
             now.id, lambda: seat.run.set_closed(CLOSING[action]) if seat.closing else seat.run.rendezvous_barrier()
         )
 
-    def _wake(self, seat: Seat, request: etcd.Await, reply: etcd.Snapshot) -> None:
+    def _wake(self, seat: SteppedNode, request: etcd.Await, reply: etcd.Snapshot) -> None:
         """Bring a worker to the last look of its Await."""
         if seat.parked:
             if reply.value == request.seen and request.crowd is None:
@@ -156,7 +156,7 @@ class Player:
                 seat.held.release()
                 seat.parked = True
 
-    def _lead(self, seat: Seat, *wires: str) -> None:
+    def _lead(self, seat: SteppedNode, *wires: str) -> None:
         """These are its next requests; the last one stays held."""
         for wire in wires:
             seat.go_on()
@@ -179,7 +179,7 @@ class Player:
             elif not seat.parked and not seat.arrivals.empty():
                 expect(f"worker {seat.slot}", "no step", repr(seat.arrivals.get()))
 
-    def _compare_worker(self, seat: Seat, worker: Worker) -> None:
+    def _compare_worker(self, seat: SteppedNode, worker: Worker) -> None:
         seat.base = (seat.base or self._reader.index) if worker.pc == "recount" else 0
         if (request := self._want(worker)) is None:
             self._compare_end(seat, worker)
@@ -189,7 +189,7 @@ class Player:
         elif not seat.parked:
             self._expect(seat, expected(request))
 
-    def _compare_end(self, seat: Seat, worker: Worker) -> None:
+    def _compare_end(self, seat: SteppedNode, worker: Worker) -> None:
         """The call ended as the model's worker did."""
         if worker.pc == "crashed":
             return
@@ -199,11 +199,11 @@ class Player:
                 "(version, rank, world size) of rendezvous_barrier", (worker.version, worker.rank, worker.world), met
             )
         elif seat.closing:
-            if isinstance(seat.at, Held | Exception):
+            if isinstance(seat.at, HeldRequest | Exception):
                 expect("set_closed", "its return", repr(seat.at))
         elif not isinstance(seat.at, ENDS[worker.pc]):
             expect("the call", ENDS[worker.pc].__name__, repr(seat.at))
 
-    def _expect(self, seat: Seat, wire: str, numbers: Numbers | None = None) -> None:
-        seen = (numbers or self._numbers).seen(seat.at.exchange) if isinstance(seat.at, Held) else repr(seat.at)
+    def _expect(self, seat: SteppedNode, wire: str, numbers: Numbers | None = None) -> None:
+        seen = (numbers or self._numbers).seen(seat.at.exchange) if isinstance(seat.at, HeldRequest) else repr(seat.at)
         expect("the worker's next request", wire, seen)

@@ -24,7 +24,7 @@ from rallypoint.impl.etcd import client as etcd_client
 from rallypoint.impl.etcd import rendezvous as etcd_run
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, EtcdRendezvousHandler
 from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
-from rallypoint.live.gate import Gate, Held
+from rallypoint.live.gate import Gate, HeldRequest
 from rallypoint.model.etcd.worker import Rules
 
 TTLS = {"setup_ttl": 601, "joinable_ttl": 602, "frozen_ttl": 603, "keep_alive_ttl": 604}
@@ -69,7 +69,7 @@ def _identity() -> str:
 
 
 @contextlib.contextmanager
-def obedient() -> Iterator[None]:
+def controlled_clocks() -> Iterator[None]:
     """Workers' threads have the clocks and the names that the controller gave them; all other threads the real ones."""
     clocks = SimpleNamespace(**{**vars(time), "monotonic": _now, "sleep": _sleep})
     with contextlib.ExitStack() as patches:
@@ -83,7 +83,7 @@ def obedient() -> Iterator[None]:
         yield
 
 
-class Seat:
+class SteppedNode:
     """The worker in one slot, for as many walks as you like.
 
     ``at``: its request at the gate, or what its call has returned or raised; ``arrivals``: what has followed that.
@@ -102,15 +102,15 @@ class Seat:
         self._call = _Call()
 
     @property
-    def held(self) -> Held:
-        if not isinstance(self.at, Held):
+    def held(self) -> HeldRequest:
+        if not isinstance(self.at, HeldRequest):
             raise DifferenceError(f"the worker: expected a request, seen {self.at!r}")
         return self.at
 
     def sit_down(self, rules: Rules, run_id: str) -> None:
         """A new process in this slot, for this run, that has asked nothing yet."""
         self.abandon()
-        self.gate.hand_to(Held.release)
+        self.gate.hand_to(HeldRequest.release)
         sizes = rules.min_workers, rules.max_workers
         self.run = EtcdRendezvous(self._http, PREFIX, run_id, *sizes, TIMEOUT, LAST_CALL, ttls=TTLS)
         self.handler = EtcdRendezvousHandler(self.run, "127.0.0.1")
@@ -124,7 +124,7 @@ class Seat:
             except Exception as error:
                 self.arrivals.put(error)
 
-        self.gate.hand_to(self.arrivals.put if held else Held.release)
+        self.gate.hand_to(self.arrivals.put if held else HeldRequest.release)
         self._call = _Call(target=work, name=f"walk worker {self.slot}", daemon=True)
         self._call.identity = identity
         self._call.start()
@@ -155,14 +155,14 @@ class Seat:
             else:
                 self.held.refuse()
             self.arrive()
-            if not isinstance(self.at, Held) or self.at.exchange.method != "GET":
+            if not isinstance(self.at, HeldRequest) or self.at.exchange.method != "GET":
                 self._call.now = START
                 return
         expect("the worker", f"to notice that time has passed ({action})", self.at)
 
     def abandon(self) -> None:
         """The process is gone: nothing of it reaches etcd any more. Raises RuntimeError if its call does not end."""
-        self.gate.hand_to(Held.deny)
+        self.gate.hand_to(HeldRequest.deny)
         self.gate.cut()
         if self._call.is_alive():
             self._call.join(BOUND)

@@ -12,7 +12,7 @@ from rallypoint.impl.agent import elastic_agent
 from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import becomes
+from rallypoint.live.torchrun_agents import wait_until
 from torch.distributed.elastic.agent.server import api
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
@@ -42,7 +42,7 @@ def test_a_finished_node_leaves_without_disturbing_the_one_that_saves(backend):
     saving(job, "B").ends(C=0)
     job.send_signal("A", signal.SIGTERM)
     job.says("A", "the other nodes still need this node's store")
-    assert not becomes(lambda: not job.running_workers("B"), 3)
+    assert not wait_until(lambda: not job.running_workers("B"), 3)
     (job.path / "saving-B").unlink()
     job.finishes("BD")
     assert job.rounds() == 1
@@ -104,7 +104,7 @@ def test_an_id_that_is_free_again_runs_a_new_job(backend):
     for node in "BCDEFGHIJK":
         job.start(node)
         job.ends(**{node: 0})
-        if becomes(lambda: len(job.events("finished")) == 2, 1):
+        if wait_until(lambda: len(job.events("finished")) == 2, 1):
             return
     pytest.fail(job.logs())
 

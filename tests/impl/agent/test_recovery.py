@@ -9,7 +9,7 @@ from rallypoint.impl.agent.liveness import LivenessSocket
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import PORT, becomes
+from rallypoint.live.torchrun_agents import PORT, wait_until
 from whole_jobs import Job
 
 pytestmark = pytest.mark.ci
@@ -100,7 +100,7 @@ def test_a_reset_and_a_refusal_do_not_evict_a_node_that_answers():
         with socket.create_connection(("127.0.0.1", port)) as stranger:
             stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")
     job.send_signal("B", signal.SIGUSR1)
-    assert not becomes(lambda: job.rounds() > 1, 5)
+    assert not wait_until(lambda: job.rounds() > 1, 5)
     job.finishes("AB")
 
 

@@ -87,9 +87,9 @@ def member(etcd_server: EtcdServer, prefix: str) -> Any:
     [
         lambda run: run.leave(),
         lambda run: run._driver.release(),
-        lambda run: run._driver.abandon(),
+        lambda run: run._driver.revoke_leases(),
     ],
-    ids=["leave", "release", "abandon"],
+    ids=["leave", "release", "revoke_leases"],
 )
 def test_a_childs_end_is_not_its_parents(
     call: Callable[[EtcdRendezvous], None], member: EtcdRendezvous, http: EtcdHttp
@@ -99,7 +99,7 @@ def test_a_childs_end_is_not_its_parents(
     assert in_fork(lambda: call(member)) == "None"
     assert isinstance(EtcdV2(http, "").perform(model.Get(lease), soon()), model.Done)
     assert member._driver._tickets
-    assert not member.standing().stale
+    assert not member.membership_status().stale
 
 
 def test_what_a_child_keeps_its_own_keeper_renews(member: EtcdRendezvous) -> None:
@@ -125,7 +125,7 @@ def test_an_inherited_driver_keeps_the_childs_own_leases(
     def own_lease_after_the_parents_is_given_up() -> bool:
         run = EtcdRendezvous(etcd_server.get_client(), prefix, "child", 1, 1, 10, 0, ttls={"keep_alive_ttl": 1})
         run.rendezvous_barrier()
-        member._driver.abandon()
+        member._driver.revoke_leases()
         lease = run._worker.lease
         assert lease is not None
         time.sleep(2.5)  # longer than the TTL, which is the point

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
-from rallypoint.defects.stage import becomes
+from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core.leases import LeaseKeeper
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
@@ -37,9 +37,9 @@ def test_a_lease_that_is_given_up_is_not_told_to_be_lost(
     """Who leaves has the lease revoked, and a renewal can come to etcd after that. Here neither key is there."""
     v2, keeper = EtcdV2(http, prefix), LeaseKeeper()
     given_up, lost = (keeper.hold(v2, Lease(f"/{name}", 0.1)) for name in ("given-up", "lost"))
-    assert becomes(lambda: keeper.lost(given_up), 5)
+    assert wait_until(lambda: keeper.lost(given_up), 5)
     keeper.release(given_up)
-    assert becomes(lambda: "lease of /lost is lost" in caplog.text, 5)
+    assert wait_until(lambda: "lease of /lost is lost" in caplog.text, 5)
     assert keeper.lost(lost)
     assert "given-up" not in caplog.text
     keeper.release(lost)

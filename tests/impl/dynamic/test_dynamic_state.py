@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rallypoint.impl.dynamic import wire
-from rallypoint.impl.dynamic.safe_pickle import _SHORT_STEPS, checked_state
+from rallypoint.impl.dynamic.safe_pickle import _SHORT_STEPS, unpickle_state
 from rallypoint.model.dynamic.document import Document
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
@@ -32,7 +32,7 @@ def a_state() -> _RendezvousState:
 @pytest.mark.parametrize("protocol", range(4, pickle.HIGHEST_PROTOCOL + 1))  # 4: Python's default from 3.8 on
 def test_D_L_real_states_pass_unchanged(protocol: int) -> None:
     for one in (_RendezvousState(), a_state()):
-        assert vars(checked_state(pickle.dumps(one, protocol))) == vars(one)
+        assert vars(unpickle_state(pickle.dumps(one, protocol))) == vars(one)
 
 
 def damaged(**fields: Any) -> bytes:
@@ -68,7 +68,7 @@ DEFACED = (
 )
 def test_D_L_anything_else_is_a_state_error(state: bytes, complaint: str) -> None:
     with pytest.raises(RendezvousStateError, match=complaint):
-        checked_state(state)
+        unpickle_state(state)
     assert not hasattr(_RendezvousState, "defaced")
 
 
@@ -80,7 +80,7 @@ def test_D_L_a_few_bytes_do_not_cost_gigabytes(step: bytes) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(RendezvousStateError):
-            checked_state(b"\x80\x05]" + step + b".")
+            unpickle_state(b"\x80\x05]" + step + b".")
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()
@@ -98,7 +98,7 @@ def test_D_L_the_quick_look_passes_no_step_that_the_walk_refuses(data: st.DataOb
     assert not _SHORT_STEPS.fullmatch(state)
 
 
-OURS, PLAIN = f"host0_100_{wire.OURS}", "host_1_101_1/plain"
+OURS, PLAIN = f"host0_100_{wire.FIRST_RALLYPOINT_ID}", "host_1_101_1/plain"
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ OURS, PLAIN = f"host0_100_{wire.OURS}", "host_1_101_1/plain"
 )
 def test_a_document_is_read_as_it_was_written(document: Document) -> None:
     """Through PyTorch's own classes, which see of our marks no more than nodes that do nothing."""
-    state = pickle.loads(wire.written(wire.state_of(document, _RendezvousState(), OURS, 30)))
+    state = pickle.loads(wire.dump_state(wire.state_of(document, _RendezvousState(), OURS, 30)))
     assert wire.document_of(state) == document
     assert set(state.last_heartbeats) == {wire.node_of(name) for name in document.beating}
 
@@ -122,7 +122,7 @@ def test_a_document_is_read_as_it_was_written(document: Document) -> None:
 def test_a_heartbeat_changes_nothing_else() -> None:
     before = a_state()
     me = wire.name_of(next(iter(before.participants)))
-    after = wire.beaten(before, me)
+    after = wire.with_heartbeat(before, me)
     assert vars(after) | {"last_heartbeats": before.last_heartbeats} == vars(before)
     changed = {node for node, beat in after.last_heartbeats.items() if before.last_heartbeats[node] != beat}
     assert changed == {wire.node_of(me)}

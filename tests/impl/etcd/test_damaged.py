@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from rallypoint.impl.transport.etcd3_http import Answer, Refusal, read
+from rallypoint.impl.transport.etcd3_http import Answer, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd3 import document as document3
@@ -61,7 +61,7 @@ def test_damaged_replies_are_read_or_refused() -> None:
     for _ in range(DRAWS):
         reply = damaged(dice.choice(REPLIES), dice)
         try:
-            assert isinstance(read(dice.choice([200, 400, 404, 503]), reply, "etcd"), Answer | Refusal)
+            assert isinstance(parse_reply(dice.choice([200, 400, 404, 503]), reply, "etcd"), Answer | Refusal)
             taken += 1
         except (EtcdUnavailable, UnusableError):
             refused += 1
@@ -84,6 +84,6 @@ def test_damaged_documents_are_read_or_refused() -> None:
 
 def test_what_is_nested_too_deeply_is_refused() -> None:
     with pytest.raises(EtcdUnavailable, match="not one of etcd"):
-        read(200, b"[" * 100_000, "etcd")
+        parse_reply(200, b"[" * 100_000, "etcd")
     with pytest.raises(BrokenDocumentError):
         document3.parse("[" * 100_000)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from rallypoint.defects.stage import Attempt, becomes
+from rallypoint.defects.stage import Attempt, wait_until
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.impl.etcd_server import EtcdServer
@@ -108,7 +108,7 @@ def test_who_closed_a_run_is_not_called_back_when_the_mark_has_run_out(make: Mak
     handler = make(1, 1, closed_ttl=1)
     handler.next_rendezvous()
     handler.set_closed()
-    assert becomes(lambda: not handler.is_closed(), 5)
+    assert wait_until(lambda: not handler.is_closed(), 5)
     assert handler.num_nodes_waiting() == 0
 
 
@@ -117,7 +117,7 @@ def test_nor_is_who_has_only_asked_whether_the_run_is_closed(make: Make) -> None
     member.next_rendezvous()
     make(1, 1, closed_ttl=1).set_closed()
     assert member.is_closed()
-    assert becomes(lambda: not member.is_closed(), 5)
+    assert wait_until(lambda: not member.is_closed(), 5)
     assert member.num_nodes_waiting() == 0
 
 
@@ -145,9 +145,12 @@ def test_a_version_of_the_same_number_is_another_one() -> None:
     theirs = docs.confirm(docs.join(docs.publish(5, (1, 1)), "theirs", 1), "k", once=True)
     keys, text = ("k",), docs.render(theirs)
     assert (
-        machine.standing(rules, Worker("theirs", machine.MEMBER, version=5, rank=0, world=1), text, keys).waiting == 0
+        machine.membership_status(
+            rules, Worker("theirs", machine.MEMBER, version=5, rank=0, world=1), text, keys
+        ).waiting
+        == 0
     )
-    mine = machine.standing(rules, Worker("mine", machine.MEMBER, version=5, rank=0, world=1), text, keys)
+    mine = machine.membership_status(rules, Worker("mine", machine.MEMBER, version=5, rank=0, world=1), text, keys)
     assert mine.stale
     assert "another one of this number" in mine.reason
 

@@ -12,13 +12,13 @@ from urllib.request import urlopen
 
 import pytest
 from forks import in_fork
-from rallypoint.defects.stage import Attempt, becomes
+from rallypoint.defects.stage import Attempt, wait_until
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd3 import client as etcd3_client
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, read
+from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import Access, EtcdUnavailable
 from rallypoint.live.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.errors import UnusableError
@@ -125,12 +125,12 @@ def test_watches_that_have_gone_silent_are_found_out(
     make: Make, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That of rank 0, which sees the newcomer, and that of the other, which rank 0 tells."""
-    monkeypatch.setattr(etcd3_client, "QUIET", 1.0)
+    monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 1.0)
     members = [make(2, 3, endpoint=proxy.endpoint, last_call_timeout=1) for _ in range(2)]
     meet(*members)
     proxy.silence()
     newcomer = Attempt(make(2, 3, last_call_timeout=1).next_rendezvous)
-    assert becomes(lambda: all(member.num_nodes_waiting() for member in members), 5)
+    assert wait_until(lambda: all(member.num_nodes_waiting() for member in members), 5)
     assert {info.world_size for info in meet(*members)} == {3}
     assert newcomer.returned(5), newcomer.told()
     leave(*members)
@@ -139,7 +139,7 @@ def test_watches_that_have_gone_silent_are_found_out(
 def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
     v3: EtcdV3, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd3_client, "QUIET", 0.2)
+    monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 0.2)
     keys = tuple(model.Put(f"{prefix}/{number}", "", None) for number in range(100))
     v3.perform(model.Txn((), keys), soon())
     seen = v3.view(f"{prefix}/", soon())
@@ -189,7 +189,7 @@ def test_a_member_that_knows_its_lease_lost_meets_again(make: Make, v3: EtcdV3) 
     handler = make(1, 1)
     handler.next_rendezvous()
     v3.perform(model.Revoke(handler._rdzv_impl._worker.lease or ""), soon())
-    assert becomes(handler._rdzv_impl._driver.lease_lost, 5)
+    assert wait_until(handler._rdzv_impl._driver.lease_lost, 5)
     again = Attempt(handler.next_rendezvous)
     assert again.returned(5), again.told()
     assert again.value.world_size == 1
@@ -201,7 +201,7 @@ def test_the_others_meet_again_also_while_rank_0_asks_nothing(make: Make) -> Non
     infos = meet(*handlers)
     _, lost, other = (handlers[[info.rank for info in infos].index(rank)] for rank in range(3))
     leave(lost)
-    assert becomes(lambda: other.num_nodes_waiting() > 0, 5)
+    assert wait_until(lambda: other.num_nodes_waiting() > 0, 5)
     assert {info.world_size for info in meet(other, lost)} == {2}
 
 
@@ -243,7 +243,7 @@ def test_tokens_are_renewed(own_etcd: EtcdServer) -> None:
     member.next_rendezvous()
     run = member._rdzv_impl
     run._http._token = "forgotten.1"
-    run._client.distrust()
+    run._client.drop_watch()
     assert [member.num_nodes_waiting() for _ in range(3)] == [0, 0, 0]
     assert run._http._token not in ("", "forgotten.1")
     assert member.shutdown()
@@ -346,12 +346,12 @@ def _plain(reply: model.Reply | None) -> object:
 )
 def test_what_is_no_answer_has_a_name(status: int, content: bytes, meaning: str) -> None:
     with pytest.raises((UnusableError, EtcdUnavailable), match=meaning):
-        read(status, content, "http://etcd:2379")
+        parse_reply(status, content, "http://etcd:2379")
 
 
 def test_a_refusal_is_an_answer() -> None:
     text = b'{"error":"etcdserver: requested lease not found","code":5}'
-    assert read(404, text, "http://etcd:2379") == Refusal(5, "etcdserver: requested lease not found")
+    assert parse_reply(404, text, "http://etcd:2379") == Refusal(5, "etcdserver: requested lease not found")
 
 
 def test_a_lease_has_one_number_everywhere() -> None:

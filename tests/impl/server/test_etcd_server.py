@@ -280,14 +280,14 @@ def test_E_J_stop_is_bounded_for_a_stopped_etcd(users_directory: bool, tmp_path:
     server.pause()
     before = time.monotonic()
     server.stop()
-    assert time.monotonic() - before < etcd_process.PATIENCE
+    assert time.monotonic() - before < etcd_process.KILL_TIMEOUT_S
     assert gone(pid, 0)
 
 
 def test_E_J_stop_is_bounded_for_an_etcd_that_ignores_signals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = "case \"$*\" in *--data-dir*) trap '' TERM; while :; do sleep 0.1; done;; esac"
     monkeypatch.setenv(BINARY_VARIABLE, stub(tmp_path / "etcd", script))
-    monkeypatch.setattr(etcd_process, "PATIENCE", 0.3)
+    monkeypatch.setattr(etcd_process, "KILL_TIMEOUT_S", 0.3)
     server = EtcdServer(str(tmp_path / "data"))
     before = time.monotonic()
     with pytest.raises(EtcdStartTimeout):

@@ -21,7 +21,7 @@ from rallypoint.impl.transport.etcd_http import (
     Answer,
     EtcdHttp,
     EtcdUnavailable,
-    endpoints_of,
+    parse_endpoints,
 )
 from rallypoint.live.proxy import FaultProxy
 from rallypoint.model.etcd import store as model
@@ -90,7 +90,7 @@ def test_ctrl_c_while_a_reply_is_parsed_is_no_outage(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(connections._Incoming, method, interrupted)
+    monkeypatch.setattr(connections._ReplyReader, method, interrupted)
     with pytest.raises(KeyboardInterrupt):
         http.call("GET", "/", {}, soon())
 
@@ -136,13 +136,13 @@ def read_until_answered(v2: EtcdV2, end: float) -> model.Reply | None:
     ],
 )
 def test_B_M_endpoints_of(text: str, expected: tuple[tuple[str, int], ...]) -> None:
-    assert endpoints_of(text) == expected
+    assert parse_endpoints(text) == expected
 
 
 @pytest.mark.parametrize("text", ["h:x", "h:70000", ":1", "u@h:1", "h/p", "[::1", "http://h:1"])
 def test_B_M_endpoints_that_are_none(text: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT"):
-        endpoints_of(text)
+        parse_endpoints(text)
 
 
 def test_B_M_ipv6_endpoints(etcd_server: EtcdServer) -> None:

@@ -23,8 +23,8 @@ from rallypoint.impl.transport.etcd_http import (
     EtcdHttp,
     EtcdUnavailable,
     checked_key,
-    endpoints_of,
     key_segment,
+    parse_endpoints,
 )
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import (
@@ -54,7 +54,7 @@ def test_R86_requests_need_no_python_etcd(
     module: ModuleType | None, etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "etcd", module)
-    v2 = EtcdV2(EtcdHttp(Access(endpoints_of(etcd_server.get_endpoint()))), prefix)
+    v2 = EtcdV2(EtcdHttp(Access(parse_endpoints(etcd_server.get_endpoint()))), prefix)
     assert v2.perform(Put("/k", "v"), soon()) == Done("v")
 
 

@@ -98,7 +98,7 @@ def speak_http(connection: socket.socket) -> None:
 @pytest.mark.parametrize("answer", [keep_silent, hang_up, speak_http])
 @isolated(60)
 def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None:
-    tcpstore.ANSWER = 0.5
+    tcpstore.REPLY_TIMEOUT_S = 0.5
     with socket.create_server(("127.0.0.1", PORT)) as server:
 
         def listen() -> None:
@@ -115,7 +115,7 @@ def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None
 @pytest.mark.ci
 @isolated(60)
 def test_a_host_that_hangs_dies_or_comes_back() -> None:
-    tcpstore.ANSWER = 1.0
+    tcpstore.REPLY_TIMEOUT_S = 1.0
     first = host()
     store = TcpStore("127.0.0.1", PORT)
     store.set("k", "v")

@@ -5,7 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-from rallypoint.impl.core.trace import VARIABLE
+from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.model.dynamic.store import WRITES
@@ -19,7 +19,7 @@ CREATE = {"rallypoint-c10d": create_c10d_handler, "rallypoint-etcd-v2": create_e
 def node(backend, endpoint, folder, low=2, high=3):
     options = {"last_call_timeout": 2, "join_timeout": 40, "keep_alive_interval": BEAT}
     options |= {"is_host": False} if backend == "rallypoint-c10d" else {}
-    with mock.patch.dict(os.environ, {VARIABLE: str(folder)}):
+    with mock.patch.dict(os.environ, {TRACE_VARIABLE: str(folder)}):
         return CREATE[backend](RendezvousParameters(backend, endpoint, "traced", low, high, "localhost", **options))
 
 

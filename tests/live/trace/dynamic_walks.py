@@ -5,8 +5,8 @@ from collections import defaultdict
 from dataclasses import replace
 
 from rallypoint.impl.core.trace import ASK, MEET
-from rallypoint.impl.dynamic.trace import LIFE, Poll, Told
-from rallypoint.live.record import Attempt, Killed, Met, Moved, Record, Stand
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, Told
+from rallypoint.live.record import Attempt, Killed, MachinePosition, Met, Moved, Record
 from rallypoint.model import relation
 from rallypoint.model.dynamic import agent, system
 from rallypoint.model.dynamic import worker as machine
@@ -38,7 +38,7 @@ def walk(seed, kind=Rules, length=70):
         if step.action == "LoseRun":
             index = 0
         elif isinstance(step.request, Swap) and step.request.seen == state.store.document:
-            index = (index or choice.randrange(1, LIFE) * LIFE) + 1
+            index = (index or choice.randrange(1, INDEXES_PER_STATE) * INDEXES_PER_STATE) + 1
         if step.slot is not None:
             after = step.state.workers[step.slot]
             for item in _recorded(step, state.workers[step.slot], after, index):
@@ -47,7 +47,7 @@ def walk(seed, kind=Rules, length=70):
         asking = choice.choice(state.workers)
         view = system.full_view(state.store, asking)
         if asking.pc == MEMBER and machine.notice(config.rules, asking, view) == asking:
-            told = Told(machine.standing(config.rules, asking, view).waiting, view)
+            told = Told(machine.membership_status(config.rules, asking, view).waiting, view)
             add(asking.id, Record, ASK, Poll(asking.version, bool(asking.then)), told, index)
     return Rules(low, high), list(histories.values())
 
@@ -60,7 +60,7 @@ def _drawn(config, state, choice):
 
 def _recorded(step, before, after, index):
     after = replace(after, pc=MEMBER) if after.pc in agent.HERE else after
-    stand = Stand(after.pc, after.version, after.rank)
+    stand = MachinePosition(after.pc, after.version, after.rank)
     if step.action == "Crash":
         yield (Killed,)
     elif step.action == "Tend":

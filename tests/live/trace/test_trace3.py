@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 from rallypoint.cli.main import main
-from rallypoint.impl.core.trace import VARIABLE
+from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
-from rallypoint.live.recorded import Deed, RecordedRun
+from rallypoint.live.recorded import InjectedEvent, RecordedRun
 from rallypoint.live.replay import RejectedError, Replayed, replay
 from rallypoint.live.timeline import timeline
 from rallypoint.live.trace_file import Run, read, read_runs
@@ -43,7 +43,7 @@ def recorded(etcd3_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory)
 def play(etcd3_server: EtcdServer, place: Path, run_id: str, last_call: float = 0.2) -> Path:
     """Two workers meet; a third is let in; one is lost, and the others meet again; the run is closed."""
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(3) as pool:
-        patch.setenv(VARIABLE, str(place))
+        patch.setenv(TRACE_VARIABLE, str(place))
         where = etcd3_server.get_endpoint()
         options: dict[str, Any] = {"last_call_timeout": last_call, "timeout": 30, "keep_alive_ttl": TTL}
         handlers = [
@@ -104,7 +104,7 @@ def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
     """Each version in its time, what was done by itself told, nobody's host named."""
     run = run_of(recorded)
     events = RecordedRun(
-        "{}", run.rules, LANES, run.histories, (Deed("killed", "worker 2", (0, 0, 999)),), None
+        "{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "worker 2", (0, 0, 999)),), None
     ).events()
     versions = [int(found[1]) for event in events if (found := re.match(r"version (\d+)", event.document))]
     assert versions == sorted(versions)

@@ -12,7 +12,7 @@ from dynamic_walks import walk
 from rallypoint.cli.main import main
 from rallypoint.impl import dynamic_rendezvous
 from rallypoint.impl.dynamic.client import StateClient
-from rallypoint.impl.dynamic.trace import LIFE, Told
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Told
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.live.network import isolated
@@ -68,12 +68,14 @@ def test_a_job_with_each_fault_holds_on_both_stores_whatever_the_clocks_say(reco
     client = etcd_server.get_client()
     play("rallypoint-etcd-v2", etcd_server.get_endpoint(), tmp_path, lambda: client.delete(f"{STATE_PREFIX}/traced"))
     rules, histories = run_of(recorded)
-    lives = {item.index // LIFE for history in histories for item in history if isinstance(item, Record)} - {0}
+    lives = {
+        item.index // INDEXES_PER_STATE for history in histories for item in history if isinstance(item, Record)
+    } - {0}
     assert len(lives) == 2
 
     def set_back(item):
-        later = isinstance(item, Record) and item.index // LIFE == max(lives)
-        return replace(item, index=item.index - 3_600_000 * LIFE) if later else item
+        later = isinstance(item, Record) and item.index // INDEXES_PER_STATE == max(lives)
+        return replace(item, index=item.index - 3_600_000 * INDEXES_PER_STATE) if later else item
 
     skewed = rules, [list(map(set_back, history)) for history in histories]
     runs = {"c10d": (rules, histories), "etcd": run_of(tmp_path), "skewed": skewed}

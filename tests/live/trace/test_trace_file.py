@@ -60,9 +60,9 @@ def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str]) ->
 def test_off_there_is_nothing_on_the_way_of_a_request(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(trace.VARIABLE, raising=False)
+    monkeypatch.delenv(trace.TRACE_VARIABLE, raising=False)
     run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
-    assert (type(run._driver), type(run._asking), type(run._driver.client)) == (Driver, Driver, EtcdV2)
+    assert (type(run._driver), type(run._side_driver), type(run._driver.client)) == (Driver, Driver, EtcdV2)
     assert run.trace is None
     run.leave()
 
@@ -70,16 +70,16 @@ def test_off_there_is_nothing_on_the_way_of_a_request(
 def test_the_same_answer_is_written_once(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setenv(trace.VARIABLE, str(tmp_path))
+    monkeypatch.setenv(trace.TRACE_VARIABLE, str(tmp_path))
     run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
     run.rendezvous_barrier()
     [file] = tmp_path.iterdir()
     questions = []
     for _ in range(10):
-        run.standing()
+        run.membership_status()
         questions.append(file.read_text().count('"kind":"ask"'))
     run.set_closed()
-    run.standing()
+    run.membership_status()
     questions.append(file.read_text().count('"kind":"ask"'))
     run.leave()
     assert len(set(questions[:-1])) == 1
@@ -89,7 +89,7 @@ def test_the_same_answer_is_written_once(
 def test_a_directory_that_cannot_be_written_is_one_line(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(trace.VARIABLE, "/dev/null/traces")
+    monkeypatch.setenv(trace.TRACE_VARIABLE, "/dev/null/traces")
     with pytest.raises(ValueError, match=r"no trace can be written .*RALLYPOINT_TRACE") as error:
         EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
     assert "\n" not in str(error.value)

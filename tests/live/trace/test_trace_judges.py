@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 from rallypoint.cli.main import main
-from rallypoint.impl.core.trace import VARIABLE
+from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.connections import Connections, Reply
+from rallypoint.impl.transport.connections import ConnectionPool, Reply
 from rallypoint.live import kills
 from rallypoint.live.faults import FAULTS
-from rallypoint.live.kills import Kill
+from rallypoint.live.kills import MutantResult
 from rallypoint.live.record import Attempt, Met
 from rallypoint.live.trace_file import Run, read_runs
 from rallypoint.live.trace_judge import judge_runs
@@ -38,7 +38,7 @@ CHEAP = ("never_renewed", "told_for_nothing", "rank_always_zero", "world_too_lar
 
 
 @pytest.fixture(scope="module")
-def killed(job: Run) -> dict[str, Kill]:
+def killed(job: Run) -> dict[str, MutantResult]:
     return {kill.name: kill for kill in kills.trace_kills(job)}
 
 
@@ -49,7 +49,7 @@ def test_there_are_mutants_enough() -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", TRACE_MUTANTS)
-def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: dict[str, Kill]) -> None:
+def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: dict[str, MutantResult]) -> None:
     kill = killed[name]
     assert not kill.unjudged
     assert kill.model
@@ -178,12 +178,12 @@ def test_a_run_that_ctrl_c_ended_amid_a_request_holds(
     etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nth: int
 ) -> None:
     monkeypatch.setattr(tlc_trace, "_run", _no_java)
-    monkeypatch.setenv(VARIABLE, str(tmp_path))
+    monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
     handler = create_rdzv_handler(
         RendezvousParameters("etcd", etcd_server.get_endpoint(), tmp_path.name, 2, 2, timeout=5)
     )
     replies = iter([*[None] * (nth - 1), KeyboardInterrupt()])
-    usual = Connections.ask
+    usual = ConnectionPool.ask
 
     def ask(*arguments: Any) -> Reply:
         reply = usual(*arguments)
@@ -191,7 +191,7 @@ def test_a_run_that_ctrl_c_ended_amid_a_request_holds(
             raise signal
         return reply
 
-    monkeypatch.setattr(Connections, "ask", ask)
+    monkeypatch.setattr(ConnectionPool, "ask", ask)
     with pytest.raises(KeyboardInterrupt):
         handler.next_rendezvous()
     [judged] = judge_runs(read_runs([tmp_path]))
@@ -207,7 +207,7 @@ def test_a_run_in_which_nothing_happened_is_no_pass(job: Run) -> None:
 
 @pytest.mark.ci
 def test_a_run_of_many_workers(etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, str(tmp_path))
+    monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
     endpoint, options = etcd_server.get_endpoint(), {"timeout": 60, "etcd_prefix": f"/{tmp_path.name}"}
     handlers = [
         create_rdzv_handler(RendezvousParameters("etcd", endpoint, "job", 48, 48, "127.0.0.1", **options))

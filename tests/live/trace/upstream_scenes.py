@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from rallypoint.defects.stage import UPSTREAM, Attempt, Side, becomes, writes
+from rallypoint.defects.stage import UPSTREAM, Attempt, Side, wait_until, writes
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.proxy import Fault
 from rallypoint.live.record import History, Met
@@ -94,7 +94,7 @@ def three_meet_again(server: EtcdServer, prefix: str) -> tuple[Rules, list[Histo
     with workers(server, 3, prefix, bounds) as team:
         _all_meet([worker.meet() for worker in team[:2]])
         late = team[2].meet()
-        if not becomes(lambda: all(worker.handler.num_nodes_waiting() > 0 for worker in team[:2]), PATIENCE):
+        if not wait_until(lambda: all(worker.handler.num_nodes_waiting() > 0 for worker in team[:2]), PATIENCE):
             raise TimeoutError("the members did not see the third worker")
         _all_meet([*(worker.meet(again=True) for worker in team[:2]), late])
         return recorded(prefix, bounds, team)

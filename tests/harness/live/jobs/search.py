@@ -15,7 +15,7 @@ from hypothesis.errors import NoSuchExample
 from rallypoint.live.jobs.cluster import BACKENDS
 from rallypoint.live.jobs.player import JOB_TIMEOUT_S, Outcome, Setting, play_job
 from rallypoint.live.jobs.schedule import Schedule, schedules
-from rallypoint.live.shares import played
+from rallypoint.live.shares import run_in_processes
 from rallypoint.live.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 
 
@@ -69,7 +69,7 @@ def search_jobs(examples: int, seed: int, setting: Setting, backend: str, invari
 
 def search_all_backends(examples: int, seed: int) -> dict[str, Result]:
     """Search on all backends at once, because jobs mostly wait."""
-    results = played(partial(search_jobs, examples, seed, Setting()), BACKENDS, JOB_TIMEOUT_S + 60 * examples)
+    results = run_in_processes(partial(search_jobs, examples, seed, Setting()), BACKENDS, JOB_TIMEOUT_S + 60 * examples)
     return dict(zip(BACKENDS, results, strict=True))
 
 

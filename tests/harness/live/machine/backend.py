@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 
 from rallypoint.impl import torchrun
 from rallypoint.live.coverage import Coverage
-from rallypoint.live.machine.judge import Judge, Sight
+from rallypoint.live.machine.judge import Judge, RunSnapshot
 from rallypoint.live.machine.script import KINDS, Script
-from rallypoint.live.machine.seat import Door, Seat, Wrote
+from rallypoint.live.machine.seat import AppliedWrite, NodeController, NodeGate
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import History
 from rallypoint.live.trace_file import Source
@@ -35,7 +35,7 @@ class Backend(ABC):
     fails_later: ClassVar[bool] = False  # PyTorch's defects show when its workers meet again, not amid a meeting
     listens: ClassVar[bool] = False  # something listens on every address: it needs a network of its own
     server_type: ClassVar[Any]  # of ``servers.py``
-    door_type: ClassVar[type[Door]] = Door
+    door_type: ClassVar[type[NodeGate]] = NodeGate
     judge_type: ClassVar[type[Judge]] = Judge
 
     def __init__(self, server: Any, run_id: str, script: Script) -> None:
@@ -54,26 +54,26 @@ class Backend(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def sight(self) -> Sight:
+    def sight(self) -> RunSnapshot:
         """What the server holds now."""
 
     @abstractmethod
-    def matters(self, seat: Seat, exchange: Exchange) -> bool:
+    def matters(self, seat: NodeController, exchange: Exchange) -> bool:
         """The place of this request among those of the others matters: it is held. Asked by the doors' threads."""
 
     @abstractmethod
-    def wrote(self, seat: Seat, wrote: Wrote) -> None:
+    def wrote(self, seat: NodeController, wrote: AppliedWrite) -> None:
         """The server has carried out a write."""
 
     @abstractmethod
-    def waits(self, seat: Seat) -> bool:
+    def waits(self, seat: NodeController) -> bool:
         """It waits for something that has not happened yet."""
 
-    def version(self, seat: Seat, number: int) -> int:
+    def version(self, seat: NodeController, number: int) -> int:
         """Which version a worker means by this number."""
         return number
 
-    def can_prove(self, seat: Seat) -> bool:
+    def can_prove(self, seat: NodeController) -> bool:
         """The store that this member was given is still of use."""
         return True
 

@@ -27,7 +27,7 @@ FATES = st.one_of(
 WORKER = st.integers(0, WORKERS - 1)
 
 
-class Jobs(NamedTuple):
+class JobSpace(NamedTuple):
     """Which are drawn. ``kinds``: of workers; ``most``: members of a group; the others as of ``Script``."""
 
     backend: str = "rallypoint-etcd"
@@ -45,7 +45,7 @@ class Jobs(NamedTuple):
 
 
 @st.composite
-def races(draw: st.DrawFn, jobs: Jobs) -> Script:
+def races(draw: st.DrawFn, jobs: JobSpace) -> Script:
     """Workers of ours arrive, and then all run at once. In two jobs of three some are killed, mostly so that min
     workers live on."""
     workers = draw(st.integers(1, WORKERS))
@@ -64,7 +64,7 @@ class JobMachine(RuleBasedStateMachine):
     Of its backend's rare steps a job has one kind at most, its ``mood``. A "race" has no steps but arrivals.
     """
 
-    def __init__(self, jobs: Jobs, check: Callable[[Script], object]) -> None:
+    def __init__(self, jobs: JobSpace, check: Callable[[Script], object]) -> None:
         super().__init__()
         self.jobs = jobs
         self.check = check
@@ -184,7 +184,7 @@ class JobMachine(RuleBasedStateMachine):
         self.take(do, word=word)
 
 
-def explore(jobs: Jobs, check: Callable[[Script], object], seed: int, examples: int, steps: int) -> None:
+def explore(jobs: JobSpace, check: Callable[[Script], object], seed: int, examples: int, steps: int) -> None:
     """Draw so many jobs for ``check``. If it raises, smaller ones follow, and its last error is raised."""
     machine = hypothesis.seed(seed)(lambda: JobMachine(jobs, check))
     settings = hypothesis.settings(

@@ -11,12 +11,12 @@ from typing import Any, ClassVar
 from unittest import mock
 
 from rallypoint.impl.dynamic import wire
-from rallypoint.impl.dynamic.host import Host
+from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.live.machine.backend import Backend
-from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, Sight
+from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, RunSnapshot
 from rallypoint.live.machine.script import OURS, UPSTREAM
-from rallypoint.live.machine.seat import Door, Seat, Wrote
+from rallypoint.live.machine.seat import AppliedWrite, NodeController, NodeGate
 from rallypoint.live.machine.servers import LiveEtcd, LiveStore
 from rallypoint.live.proxy import Exchange, is_write
 from rallypoint.live.proxy_tcpstore import StoreProxy
@@ -40,13 +40,13 @@ class DynamicJudge(Judge):
         ("Told", "D-K", lambda facts: facts.dead),
     )
 
-    def find(self, judge: str, text: str, seat: Seat | None, **facts: Any) -> None:
+    def find(self, judge: str, text: str, seat: NodeController | None, **facts: Any) -> None:
         now = [met for _, met in self._met if met.version == self.last.version]
         earlier = {met.address for _, met in self._met if met not in now}
         left_behind = any(met.rank == 0 and met.address in earlier and len(now) < met.world for met in now)
         super().find(judge, text, seat, left_behind=left_behind, **facts)
 
-    def objection(self, seat: Seat, call: str, sight: Sight) -> tuple[str, str] | None:
+    def objection(self, seat: NodeController, call: str, sight: RunSnapshot) -> tuple[str, str] | None:
         """A node that has seen its run closed answers by that while it is cut off."""
         return None if seat.isolated and self.over else super().objection(seat, call, sight)
 
@@ -55,7 +55,7 @@ class DynamicJudge(Judge):
 def _document(text: str | None) -> Document:
     if not text or text == on_c10d.C10dRendezvousBackend._NULL_SENTINEL:
         return NOTHING
-    return wire.document_of(wire.read(b64decode(text)))
+    return wire.document_of(wire.load_state(b64decode(text)))
 
 
 class Dynamic(Backend):
@@ -75,8 +75,8 @@ class Dynamic(Backend):
         self._key = self.key + self.run_id
         self._life = 0
         self._beats: dict[str, float] = {}  # by node, when it has written last
-        self._lives: dict[Seat, int] = {}  # in which each has written last
-        self._written: dict[Seat, Any] = {}  # what each has written last to the store of a round
+        self._lives: dict[NodeController, int] = {}  # in which each has written last
+        self._written: dict[NodeController, Any] = {}  # what each has written last to the store of a round
 
     @classmethod
     def theirs(cls, parameters: RendezvousParameters, on_version: Any) -> Any:
@@ -94,15 +94,15 @@ class Dynamic(Backend):
     def _text(self) -> str | None:
         """The state as the server holds it."""
 
-    def sight(self) -> Sight:
+    def sight(self) -> RunSnapshot:
         now = _document(self._text())
         if now == NOTHING:
-            return Sight(ABSENT)
+            return RunSnapshot(ABSENT)
         status = CLOSED if now.closed else FINAL if now.complete else "joinable"
         waiting = len(now.waiting) if len(now.participants) < self.judge.max_workers else 0
-        return Sight(status, self._life + now.round, len(now.participants), waiting, str(now))
+        return RunSnapshot(status, self._life + now.round, len(now.participants), waiting, str(now))
 
-    def matters(self, seat: Seat, exchange: Exchange) -> bool:
+    def matters(self, seat: NodeController, exchange: Exchange) -> bool:
         """Its writes, but neither heartbeats nor those of the job. It reads all the time."""
         if not is_write(exchange):
             return False
@@ -111,7 +111,7 @@ class Dynamic(Backend):
         form = exchange.form
         return _document(form["value"]) != _document(form["prevValue"] if "prevValue" in form else self._text())
 
-    def wrote(self, seat: Seat, wrote: Wrote) -> None:
+    def wrote(self, seat: NodeController, wrote: AppliedWrite) -> None:
         if wrote.exchange.key == self._key:
             self.judge.writer, self._lives[seat] = seat, self._life
             names = _document(wrote.exchange.form["value"]).beating
@@ -120,7 +120,7 @@ class Dynamic(Backend):
         elif isinstance(seat.request, Confirm | Publish):
             self._written[seat] = seat.request
 
-    def waits(self, seat: Seat) -> bool:
+    def waits(self, seat: NodeController) -> bool:
         if seat.kind == UPSTREAM:  # it does not say
             return time.monotonic() - seat.stirred > 3 * POLL
         request = seat.request
@@ -138,10 +138,10 @@ class Dynamic(Backend):
         """A silent node stays in the state until somebody else writes."""
         return lease in _document(self._text()).beating and time.monotonic() - self._beats[lease] < self.ttl
 
-    def version(self, seat: Seat, number: int) -> int:
+    def version(self, seat: NodeController, number: int) -> int:
         return self._lives.get(seat, self._life) + number
 
-    def can_prove(self, seat: Seat) -> bool:
+    def can_prove(self, seat: NodeController) -> bool:
         return seat.member is not None and seat.member.version >= self._life
 
     def _forgotten(self) -> None:
@@ -150,11 +150,11 @@ class Dynamic(Backend):
         self.judge.forget()
 
 
-class StoreDoor(Door, StoreProxy):
-    """Before a TCPStore."""
+class TcpStoreGate(NodeGate, StoreProxy):
+    """The gate of one node in front of a TCPStore."""
 
 
-class OnStore(Dynamic):
+class DynamicOnTcpStore(Dynamic):
     name = "rallypoint-c10d"
     key = "torch.rendezvous."
     pytorch: ClassVar[Any] = on_c10d
@@ -162,18 +162,18 @@ class OnStore(Dynamic):
     rare = ("wait", "restart", "restart")
     uncounted = ("kinds of steps", "reuses", "cleared")
     server_type = LiveStore
-    door_type = StoreDoor
+    door_type = TcpStoreGate
 
     @classmethod
     def ours(cls, parameters: RendezvousParameters) -> Any:
         """This store outlasts its jobs, so who finds a run closed need not wait for the next store."""
-        with mock.patch.object(Host, "outwait"):
+        with mock.patch.object(TcpStoreBackend, "wait_for_previous_job"):
             return super().ours(parameters)
 
     def _text(self) -> str | None:
         return str((self.server.client.read(self._key) or b"").decode())
 
-    def can_prove(self, seat: Seat) -> bool:
+    def can_prove(self, seat: NodeController) -> bool:
         """PyTorch's client never connects again."""
         return super().can_prove(seat) and (seat.kind == OURS or not seat.cuts)
 
@@ -182,7 +182,7 @@ class OnStore(Dynamic):
         self._forgotten()
 
 
-class OnEtcd(Dynamic):
+class DynamicOnEtcd(Dynamic):
     name = "rallypoint-etcd-v2"
     key = STATE_PREFIX + "/"
     pytorch: ClassVar[Any] = on_etcd
@@ -201,4 +201,4 @@ class OnEtcd(Dynamic):
         return there
 
 
-BACKENDS = (OnStore, OnEtcd)
+BACKENDS = (DynamicOnTcpStore, DynamicOnEtcd)

@@ -12,9 +12,9 @@ from typing import Any
 from rallypoint.live.coverage import Coverage
 from rallypoint.live.gate import is_renewal
 from rallypoint.live.machine.backend import Backend
-from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, Sight
+from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, RunSnapshot
 from rallypoint.live.machine.script import OURS, UPSTREAM
-from rallypoint.live.machine.seat import Seat, Wrote
+from rallypoint.live.machine.seat import AppliedWrite, NodeController
 from rallypoint.live.machine.servers import LiveEtcd
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import History, Record
@@ -73,12 +73,12 @@ class EtcdJudge(Judge):
     _is_published: bool = False
     _published: set[int] = field(default_factory=set)
     _joins: dict[tuple[int, int, int], int] = field(default_factory=dict)
-    _announcers: dict[int, list[Seat]] = field(default_factory=dict)
+    _announcers: dict[int, list[NodeController]] = field(default_factory=dict)
 
-    def find(self, judge: str, text: str, seat: Seat | None, **facts: Any) -> None:
+    def find(self, judge: str, text: str, seat: NodeController | None, **facts: Any) -> None:
         super().find(judge, text, seat, overtaken=seat is not None and bool(self._creators - {seat.number}), **facts)
 
-    def wrote(self, seat: Seat, exchange: Exchange, *, lost: bool) -> None:
+    def wrote(self, seat: NodeController, exchange: Exchange, *, lost: bool) -> None:
         """A write took effect: who did it is to blame for what the document says next. ``lost``: it will not know."""
         step = step_of(exchange)
         if lost:
@@ -98,7 +98,7 @@ class EtcdJudge(Judge):
         elif step == "announce":
             self._announcers.setdefault(version, []).append(seat)
 
-    def _publish(self, seat: Seat, version: int) -> None:
+    def _publish(self, seat: NodeController, version: int) -> None:
         self._announcers.pop(version, None)
         self._is_published = True
         if version in self._published:
@@ -106,7 +106,7 @@ class EtcdJudge(Judge):
             self.find("VersionNeverReused", f"worker {seat.number} published version {version} again", seat)
         self._published.add(version)
 
-    def _join(self, seat: Seat, version: int, owners: list[str]) -> None:
+    def _join(self, seat: NodeController, version: int, owners: list[str]) -> None:
         """Ours writes down whose each slot is, and the leader lets others in; PyTorch's takes one slot, for itself."""
         if seat.kind == OURS:
             if len(set(owners)) < len(owners):
@@ -118,11 +118,11 @@ class EtcdJudge(Judge):
             self._spoil(seat, version)
             self.find("JoinOnce", f"worker {seat.number} joined version {version} {self._joins[key]} times", seat)
 
-    def _spoil(self, seat: Seat, version: int) -> None:
+    def _spoil(self, seat: NodeController, version: int) -> None:
         if seat.kind == UPSTREAM:
             self.spoilt.add(version)
 
-    def saw(self, sight: Sight, now: float) -> None:
+    def saw(self, sight: RunSnapshot, now: float) -> None:
         changed = sight.text != self.last.text
         super().saw(sight, now)
         if not changed or self.writer is None or sight.status != FINAL:
@@ -140,7 +140,7 @@ class EtcdJudge(Judge):
             text = f"version {version} counts {count} waiters, of which worker {seat.number} is more than one"
             self.find("CountMatchesWaiters", text, seat)
 
-    def waited(self, seats: list[Seat], keeps: Callable[[str], bool]) -> None:
+    def waited(self, seats: list[NodeController], keeps: Callable[[str], bool]) -> None:
         """The dead count no more, and PyTorch's living members have their leases."""
         now = self.last
         waiters = self._announcers.get(now.version or 0, []) if now.status == FINAL else []
@@ -169,7 +169,7 @@ class Etcd(Backend):
         self._root = f"/torchelastic/p2p/run_{self.run_id}"
         self._active = f"{self._root}/rdzv/active_version"
         self._changes: list[tuple[str, int]] = []  # key and index
-        self._lost: list[tuple[Wrote, int]] = []
+        self._lost: list[tuple[AppliedWrite, int]] = []
 
     @classmethod
     def theirs(cls, parameters: RendezvousParameters, on_version: Any) -> Any:
@@ -183,19 +183,19 @@ class Etcd(Backend):
         handler._rdzv_impl.setup_kv_store = lambda version: on_version(version) or setup(version)
         return handler
 
-    def sight(self) -> Sight:
+    def sight(self) -> RunSnapshot:
         node = self.server.node(self._active)
         if node is None:
-            return Sight(ABSENT)
+            return RunSnapshot(ABSENT)
         found = json.loads(node.value)
-        sight = Sight(found["status"], int(found.get("version", 0)), text=node.value)
+        sight = RunSnapshot(found["status"], int(found.get("version", 0)), text=node.value)
         if sight.status != FINAL:
             return sight
         directory = self.server.node(f"{self._root}/rdzv/v_{sight.version}")
         lost = set(found["keep_alives"]) - {child.key for child in (directory.children if directory else ())}
         return sight._replace(kept=len(found["participants"]) - len(lost), waiting=int(found["num_workers_waiting"]))
 
-    def matters(self, seat: Seat, exchange: Exchange) -> bool:
+    def matters(self, seat: NodeController, exchange: Exchange) -> bool:
         """No renewal, not the job's own store, not the directories and the counter of PyTorch's constructor."""
         key = exchange.key
         setting_up = seat.kind == UPSTREAM and exchange.form.get("prevExist") == "false" and "/v_" not in key
@@ -203,7 +203,7 @@ class Etcd(Backend):
             return False
         return bool(key) and not is_renewal(exchange) and "/kv" not in key and not key.endswith("/extra_data")
 
-    def wrote(self, seat: Seat, wrote: Wrote) -> None:
+    def wrote(self, seat: NodeController, wrote: AppliedWrite) -> None:
         exchange, index = wrote.exchange, int(re.findall(rb'"modifiedIndex":(\d+)', wrote.reply)[0])
         self._changes.append((exchange.key, index))
         if exchange.method == "PUT" and exchange.key.rpartition("/")[2].startswith(LEASES):
@@ -212,7 +212,7 @@ class Etcd(Backend):
             self._lost.append((wrote, index))
         self.judge.wrote(seat, exchange, lost=wrote.lost is not None)
 
-    def waits(self, seat: Seat) -> bool:
+    def waits(self, seat: NodeController) -> bool:
         return seat.parked is not None and not any(concerns(seat.parked, *change) for change in self._changes)
 
     def keeps(self, lease: str) -> bool:

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from rallypoint.live import walks
 from rallypoint.live.coverage import Coverage, possible_kinds
 from rallypoint.live.machine import script as scripts
-from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.run import PROFILES, in_session, run_shares
 from rallypoint.live.machine.script import UPSTREAM
 from rallypoint.live.machine.session import Session
@@ -33,12 +33,14 @@ MODELS = ("lost-announcement", "closed-under-way", "lost-lease", "spare", "dead-
 """Configurations of the model whose kinds of steps a run of the machine is to have seen."""
 
 
-def hunt(backend: str, seconds: float, seed: int = 0, *, enough: int = len(BREAKING)) -> tuple[list[str], list[str]]:
+def find_pytorch_defects(
+    backend: str, seconds: float, seed: int = 0, *, enough: int = len(BREAKING)
+) -> tuple[list[str], list[str]]:
     """Look for defects of PyTorch's workers for so many seconds, or until ``enough`` that break jobs are found.
 
     Gives these, and the lines of an account. Each round looks for one that is not known yet. Raises as ``in_session``.
     """
-    return in_session(Jobs(backend, (UPSTREAM,)), lambda session: _hunt(session, seconds, seed, enough))
+    return in_session(JobSpace(backend, (UPSTREAM,)), lambda session: _hunt(session, seconds, seed, enough))
 
 
 def _hunt(session: Session, seconds: float, seed: int, enough: int) -> tuple[list[str], list[str]]:
@@ -61,15 +63,15 @@ def _hunt(session: Session, seconds: float, seed: int, enough: int) -> tuple[lis
     return breaking, [*account, f"{len(breaking)} defects that break jobs ({which}) among {size}"]
 
 
-def play_upstream(jobs: Jobs, seconds: float, seed: int, _: Coverage, tell: Tell) -> str:
+def play_upstream(jobs: JobSpace, seconds: float, seed: int, _: Coverage, tell: Tell) -> str:
     """Hunt, and tell what was found; the verdict is "violated" if it was less than ``LEAST``."""
-    breaking, account = hunt(jobs.backend, seconds, seed)
+    breaking, account = find_pytorch_defects(jobs.backend, seconds, seed)
     for line in account:
         tell(line)
     return HOLDS if len(breaking) >= LEAST[jobs.backend] else VIOLATED
 
 
-def play_profile(jobs: Jobs, name: str, seed: int, table: Coverage, tell: Tell) -> str:
+def play_profile(jobs: JobSpace, name: str, seed: int, table: Coverage, tell: Tell) -> str:
     """Play a profile of the machine, and tell what it did; its verdict. What was seen is added to the table."""
     result = run_shares(PROFILES[name], jobs, seed, tell)
     tell(result.size())

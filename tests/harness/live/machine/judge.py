@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
 from rallypoint.live.machine.script import OURS
-from rallypoint.live.machine.seat import Seat
+from rallypoint.live.machine.seat import NodeController
 from rallypoint.live.record import Met
-from rallypoint.live.verdicts import wrongly_returned
+from rallypoint.live.verdicts import find_rank_violations
 
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
 
 
-class Sight(NamedTuple):
+class RunSnapshot(NamedTuple):
     """What the server holds of a run. ``status``: one of the above, or a protocol's word for a version in the making.
 
     ``kept``: members that are not lost; ``waiting``: others for whom they may meet again; ``text``: all of it.
@@ -34,7 +34,7 @@ class Sight(NamedTuple):
 
 
 @dataclass(slots=True)
-class Facts:
+class InjectedFaults:
     """What was done to the run: what the rules that name a defect look at. ``losses``, ``cuts``: the blamed worker's.
 
     ``forgotten``: the server has lost the run; ``overtaken``: others, too, have begun to make this version;
@@ -80,7 +80,7 @@ class Judge:
     known; the first that fits. None of them looks at the implementation.
     """
 
-    rules: ClassVar[tuple[tuple[str, str, Callable[[Facts], bool]], ...]] = ()
+    rules: ClassVar[tuple[tuple[str, str, Callable[[InjectedFaults], bool]], ...]] = ()
     min_workers: int
     max_workers: int
     closed_ttl: float
@@ -91,25 +91,25 @@ class Judge:
     disturbed: bool = False  # by more than kills
     restarts: int = 0
     closing: float | None = None
-    writer: Seat | None = None
-    last: Sight = field(default=Sight(ABSENT))
-    _met: list[tuple[Seat, Met]] = field(default_factory=list)
+    writer: NodeController | None = None
+    last: RunSnapshot = field(default=RunSnapshot(ABSENT))
+    _met: list[tuple[NodeController, Met]] = field(default_factory=list)
 
-    def find(self, judge: str, text: str, seat: Seat | None, **facts: Any) -> None:
+    def find(self, judge: str, text: str, seat: NodeController | None, **facts: Any) -> None:
         """Note a finding against a worker (None: the harness)."""
-        known = Facts(forgotten=self.forgotten, restarts=self.restarts, **facts)
+        known = InjectedFaults(forgotten=self.forgotten, restarts=self.restarts, **facts)
         if seat is not None:
             known.losses, known.cuts = tuple(seat.losses), seat.cuts
         defect = next((defect for name, defect, fits in self.rules if name == judge and fits(known)), "")
         self.findings.append(Finding(judge, text, seat.kind if seat else "harness", defect))
 
-    def of(self, version: int | None) -> list[Seat]:
+    def of(self, version: int | None) -> list[NodeController]:
         """Who has met in it."""
         return [seat for seat, met in self._met if met.version == version]
 
     # --- what the server holds ----------------------------------------------------------------------------------------
 
-    def saw(self, sight: Sight, now: float) -> None:
+    def saw(self, sight: RunSnapshot, now: float) -> None:
         """After a step. ``now``: monotonic seconds."""
         before, self.last = self.last, sight
         if sight.status == CLOSED:
@@ -119,7 +119,7 @@ class Judge:
 
     def forget(self) -> None:
         """The server has lost the run, and its closed mark with it."""
-        self.forgotten, self.last = True, Sight(ABSENT)
+        self.forgotten, self.last = True, RunSnapshot(ABSENT)
 
     def reused(self) -> None:
         """The closed mark's life time is over, and nobody is left who knew it."""
@@ -128,7 +128,7 @@ class Judge:
         else:
             self.closing = None
 
-    def waited(self, seats: list[Seat], keeps: Callable[[str], bool]) -> None:
+    def waited(self, seats: list[NodeController], keeps: Callable[[str], bool]) -> None:
         """A keep-alive's TTL has passed. ``keeps``: the server has this lease."""
         for seat in seats:
             if seat.kind == OURS and seat.left and keeps(seat.left):
@@ -136,21 +136,21 @@ class Judge:
 
     # --- what calls brought -------------------------------------------------------------------------------------------
 
-    def met(self, seat: Seat, met: Met) -> None:
+    def met(self, seat: NodeController, met: Met) -> None:
         """next_rendezvous returned."""
         before = [(other.number, theirs) for other, theirs in self._met]
-        for name, text in wrongly_returned((self.min_workers, self.max_workers), seat.number, met, before):
+        for name, text in find_rank_violations((self.min_workers, self.max_workers), seat.number, met, before):
             self._blame(name, text, seat, met)
         self._met.append((seat, met))
 
-    def _blame(self, judge: str, text: str, seat: Seat, met: Met) -> None:
+    def _blame(self, judge: str, text: str, seat: NodeController, met: Met) -> None:
         """Against whoever of the version is ours, unless it was spoilt."""
         if met.version in self.spoilt and seat.kind == OURS:
             return
         ours = (one for one in self.of(met.version) if one.kind == OURS)
         self.find(judge, text, next(ours, seat) if met.version not in self.spoilt else seat)
 
-    def raised(self, seat: Seat, error: dict[str, Any], sight: Sight) -> None:
+    def raised(self, seat: NodeController, error: dict[str, Any], sight: RunSnapshot) -> None:
         """A call ended with an error."""
         what = f"worker {seat.number}: {seat.call} raised {error['kind']}: {error['text']}"
         kind = error["kind"]
@@ -167,7 +167,7 @@ class Judge:
         elif kind == "RendezvousConnectionError" and seat.free and seat.kind == OURS and not self.disturbed:
             self.find("NoFatalRace", f"{what}, with nothing in its way", seat)
 
-    def proved(self, members: list[Seat], number: int) -> bool:
+    def proved(self, members: list[NodeController], number: int) -> bool:
         """The group has gathered what its members had been told: every rank once, one version, one world size."""
         world = len(members)
         expected = {"rows": [[number, rank, world] for rank in range(world)], "sum": world * (world + 1) // 2}
@@ -178,7 +178,7 @@ class Judge:
                 return False
         return True
 
-    def objection(self, seat: Seat, call: str, sight: Sight) -> tuple[str, str] | None:
+    def objection(self, seat: NodeController, call: str, sight: RunSnapshot) -> tuple[str, str] | None:
         """Which judge objects to the answer to "is_closed" or "look" while the server holds this, and why.
 
         A member is told to meet again when it must, and only then; one that does not get to the server goes on.

@@ -14,13 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Sight
+from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, RunSnapshot
 from rallypoint.live.machine.script import MOST, OURS, UPSTREAM, Step, dumps
-from rallypoint.live.machine.seat import Seat
-from rallypoint.live.machine.stage import Stage
+from rallypoint.live.machine.seat import NodeController
+from rallypoint.live.machine.stage import RunUnderTest
 from rallypoint.live.proxy import Exchange, Fault, is_write
 from rallypoint.live.record import Killed, Record
-from rallypoint.live.recorded import Deed, RecordedRun
+from rallypoint.live.recorded import InjectedEvent, RecordedRun
 from rallypoint.live.trace_file import read
 
 SWEEP = 0.8  # seconds by which etcd may be late to remove a key
@@ -35,7 +35,7 @@ ASKING = 0.1  # seconds between two questions to a member while the job heals
 UNRENEWED = "a lease is not renewed"
 
 
-class Player(Stage):
+class Player(RunUnderTest):
     """``take`` steps, then ``heal``, in the end ``close``. ``short``: the script of the steps that did something."""
 
     def __init__(self, *stage: Any) -> None:
@@ -56,7 +56,7 @@ class Player(Stage):
                 lanes.append(f"worker {seat.number}")
                 histories.append(history)
         deeds = tuple(
-            Deed(
+            InjectedEvent(
                 f"{step.do} {step.word}".strip(),
                 "" if step.worker is None else f"worker {step.worker}",
                 tuple(bisect_right(numbers, lengths.get(path, 0)) for path, numbers in lines.items()),
@@ -151,12 +151,12 @@ class Player(Stage):
 
     # --- steps of one worker ------------------------------------------------------------------------------------------
 
-    def _meet(self, seat: Seat) -> None:
+    def _meet(self, seat: NodeController) -> None:
         if not seat.call and seat.reachable:
             seat.order("meet")
             self._settle(seat)
 
-    def _advance(self, seat: Seat, how: str) -> None:
+    def _advance(self, seat: NodeController, how: str) -> None:
         if seat.isolated:
             return
         self._settle(seat)
@@ -171,7 +171,7 @@ class Player(Stage):
             if how == "request" or time.monotonic() - begun > PAUSE or self.failure:
                 return
 
-    def _lose_reply(self, seat: Seat, nth: str) -> None:
+    def _lose_reply(self, seat: NodeController, nth: str) -> None:
         def picked(exchange: Exchange) -> bool:
             return is_write(exchange) and seat.door.matters(exchange)
 
@@ -182,7 +182,7 @@ class Player(Stage):
         else:
             seat.dropping = True
 
-    def _lose_request(self, seat: Seat) -> None:
+    def _lose_request(self, seat: NodeController) -> None:
         if seat.held is not None:
             held = seat.held
             seat.forget_request()
@@ -191,31 +191,31 @@ class Player(Stage):
             self.counts["requests lost"] += 1
             self._settle(seat)
 
-    def _delay(self, seat: Seat) -> None:
+    def _delay(self, seat: NodeController) -> None:
         seat.door.order(Fault.DELAY_REPLY, seat.door.matters, seconds=0.4)
         self.counts["delays"] += 1
 
-    def _cut(self, seat: Seat) -> None:
+    def _cut(self, seat: NodeController) -> None:
         seat.cuts += 1
         self.counts["cuts"] += 1
         seat.forget_request()
         seat.door.cut()
         self._settle(seat)
 
-    def _isolate(self, seat: Seat) -> None:
+    def _isolate(self, seat: NodeController) -> None:
         seat.isolated = True
         seat.cuts += 1
         self.counts["cuts"] += 1
         seat.forget_request()
         seat.door.refuse()
 
-    def _reconnect(self, seat: Seat) -> None:
+    def _reconnect(self, seat: NodeController) -> None:
         if seat.isolated:
             seat.isolated = False
             seat.door.admit()
             self._settle(seat)
 
-    def _look(self, seat: Seat) -> None:
+    def _look(self, seat: NodeController) -> None:
         if seat.member and not seat.call and not seat.stopped and (seat.kind == OURS or not seat.isolated):
             self._ask(seat, "look")
 
@@ -224,7 +224,7 @@ class Player(Stage):
             if seat.kind == OURS and seat.reachable and not seat.call:
                 self._ask(seat, "is_closed")
 
-    def _ask(self, seat: Seat, call: str) -> None:
+    def _ask(self, seat: NodeController, call: str) -> None:
         """Its answer must fit what the server holds, if that has not changed for as long as answers may lag."""
         sight = self._see()
         since = time.monotonic()
@@ -240,39 +240,39 @@ class Player(Stage):
                 return
             self._pass(ASKING)
 
-    def _leave(self, seat: Seat) -> None:
+    def _leave(self, seat: NodeController) -> None:
         if not seat.call and seat.reachable:
             self._calls([seat], "leave")
 
-    def _close(self, seat: Seat) -> None:
+    def _close(self, seat: NodeController) -> None:
         if self._closes(seat, "close"):
             self._ask_closed()
 
-    def _shutdown(self, seat: Seat) -> None:
+    def _shutdown(self, seat: NodeController) -> None:
         if self._closes(seat, "shutdown") and seat.value is False:
             absent = self._see().status == ABSENT
             self.judge.find("ClosingCloses", f"worker {seat.number}: shutdown returned False", seat, absent=absent)
 
-    def _closes(self, seat: Seat, call: str) -> bool:
+    def _closes(self, seat: NodeController, call: str) -> bool:
         if seat.call or not seat.reachable:
             return False
         if self._see().status != CLOSED:
             self.judge.closing = time.monotonic()
         return self._calls([seat], call)
 
-    def _stop(self, seat: Seat) -> None:
+    def _stop(self, seat: NodeController) -> None:
         if not seat.stopped:
             seat.stopped = True
             self.counts["stops"] += 1
             seat.signal(signal.SIGSTOP)
 
-    def _resume(self, seat: Seat) -> None:
+    def _resume(self, seat: NodeController) -> None:
         if seat.stopped:
             seat.stopped = False
             seat.signal(signal.SIGCONT)
             self._settle(seat)
 
-    def _expire_lease(self, seat: Seat) -> None:
+    def _expire_lease(self, seat: NodeController) -> None:
         if seat.lease:
             self._expire(seat.lease)
 
@@ -291,7 +291,7 @@ class Player(Stage):
             self._resume(seat)
             self._reconnect(seat)
         deadline = time.monotonic() + HEALING + self.script.last_call
-        broken: dict[Seat, tuple[int, float]] = {}
+        broken: dict[NodeController, tuple[int, float]] = {}
         while not self.failure:
             if self._see().status != CLOSED:
                 for seat in self.seats:
@@ -309,7 +309,7 @@ class Player(Stage):
                 self.judge.find("EventuallyFinal", f"not healed within {HEALING} s: {state}", ours)
         self._rest()
 
-    def _untold(self, broken: dict[Seat, tuple[int, float]], asked: float) -> None:
+    def _untold(self, broken: dict[NodeController, tuple[int, float]], asked: float) -> None:
         """``broken``: by member, its version and since when it has a dead member. ``asked``: when all last looked."""
         for seat in self.living:
             if seat.member and seat.value == 0 and not all(one.alive for one in self.judge.of(seat.member.version)):
@@ -344,7 +344,7 @@ class Player(Stage):
                 seat.order("meet")
         return lacks
 
-    def _lacking(self, sight: Sight, seats: list[Seat]) -> str:
+    def _lacking(self, sight: RunSnapshot, seats: list[NodeController]) -> str:
         """To be at a version that is final, whose members live, keep their leases and have proved it."""
         if sight.status == CLOSED:
             return "a call has not ended" if any(seat.call for seat in seats) else ""

@@ -16,14 +16,14 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from rallypoint.live.coverage import Coverage
-from rallypoint.live.machine.draw import Jobs
+from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.script import KINDS, OURS, UPSTREAM, Script, dumps
 from rallypoint.live.machine.session import ROUND, VALIDATED, Session
 from rallypoint.live.network import isolated
-from rallypoint.live.nursery import Nursery
+from rallypoint.live.nursery import ForkServer
 from rallypoint.live.recorded import RecordedRun
-from rallypoint.live.shares import played
+from rallypoint.live.shares import run_in_processes
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
 
@@ -48,13 +48,13 @@ class Profile:
     steps: int
     floors: Mapping[str, int]
 
-    def floors_for(self, jobs: Jobs) -> dict[str, int]:
+    def floors_for(self, jobs: JobSpace) -> dict[str, int]:
         """Those that apply to such jobs."""
         uncounted = jobs.on.uncounted + OF_OURS * (UPSTREAM in jobs.kinds)
         return {name: least for name, least in self.floors.items() if name not in uncounted}
 
 
-def sample(examples: int) -> Profile:
+def sample_profile(examples: int) -> Profile:
     """A few jobs, for ``rallypoint check`` and ``matrix``."""
     return Profile(examples, 20, {"kills": 1, "replies lost": 1, "cuts": 1, "groups": 5, "requests replayed": 200})
 
@@ -125,13 +125,13 @@ COUNTED = (
 )
 
 
-def enough(counts: Mapping[str, int], examples: float, floors: Mapping[str, int]) -> bool:
+def has_played_enough(counts: Mapping[str, int], examples: float, floors: Mapping[str, int]) -> bool:
     """Need no more be played? What TLC has validated is not asked for: it is counted at the end."""
     low = any(counts[name] < least for name, least in floors.items() if name != VALIDATED)
     return counts["examples"] >= (PATIENCE * max(examples, 2 * ROUND) if low else examples)
 
 
-def judged(result: MachineResult, floors: Mapping[str, int]) -> MachineResult:
+def apply_floors(result: MachineResult, floors: Mapping[str, int]) -> MachineResult:
     """A run that did less than its floors is no pass."""
     short = [
         f"{result.counts[name]} {name}, not {least}" for name, least in floors.items() if result.counts[name] < least
@@ -142,7 +142,7 @@ def judged(result: MachineResult, floors: Mapping[str, int]) -> MachineResult:
 
 
 def in_session(
-    jobs: Jobs, work: Callable[[Session], Result], device: str = "cpu", environment: Mapping[str, str] | None = None
+    jobs: JobSpace, work: Callable[[Session], Result], device: str = "cpu", environment: Mapping[str, str] | None = None
 ) -> Result:
     """What ``work`` makes of a session, in a network of its own if the backend needs one. Nothing is left running.
 
@@ -152,7 +152,7 @@ def in_session(
 
     def inside() -> Result:
         with (
-            contextlib.closing(Nursery(device, environment or os.environ)) as nursery,
+            contextlib.closing(ForkServer(device, environment or os.environ)) as nursery,
             contextlib.closing(jobs.on.server_type(jobs.members, nursery)) as server,
         ):
             return work(Session(server, nursery, jobs))
@@ -177,37 +177,39 @@ def _result(work: Callable[[Session], object], session: Session) -> MachineResul
 
 
 def run_machine(
-    profile: Profile, jobs: Jobs, seed: int = 0, device: str = "cpu", environment: Mapping[str, str] | None = None
+    profile: Profile, jobs: JobSpace, seed: int = 0, device: str = "cpu", environment: Mapping[str, str] | None = None
 ) -> MachineResult:
     """Play the profile's examples; the same seed draws the same scripts. What went wrong is in the result."""
     floors = profile.floors_for(jobs)
 
     def draw(session: Session) -> None:
-        session.explore(seed, profile.steps, lambda: enough(session.counts, profile.examples, floors))
+        session.explore(seed, profile.steps, lambda: has_played_enough(session.counts, profile.examples, floors))
 
     try:
-        return judged(in_session(jobs, functools.partial(_result, draw), device, environment), floors)
+        return apply_floors(in_session(jobs, functools.partial(_result, draw), device, environment), floors)
     except UnusableError as error:
         return MachineResult(NOT_CHECKED, failure=str(error))
 
 
-def run_shares(profile: Profile, jobs: Jobs, seed: int, tell: Callable[[str], object]) -> MachineResult:
+def run_shares(profile: Profile, jobs: JobSpace, seed: int, tell: Callable[[str], object]) -> MachineResult:
     """As ``run_machine``, in several processes at once."""
     share = functools.partial(run_machine, replace(profile, examples=min(SHARE, profile.examples), floors={}), jobs)
     floors = profile.floors_for(jobs)
     whole, begun = MachineResult(HOLDS), 0
-    while whole.verdict == HOLDS and not enough(whole.counts, profile.examples, floors):
+    while whole.verdict == HOLDS and not has_played_enough(whole.counts, profile.examples, floors):
         more = math.ceil(max(profile.examples - begun * SHARE, profile.examples / 4) / SHARE)
-        for result in played(share, range(seed + begun * SEEDS, seed + (begun + more) * SEEDS, SEEDS), LONGEST):
+        for result in run_in_processes(
+            share, range(seed + begun * SEEDS, seed + (begun + more) * SEEDS, SEEDS), LONGEST
+        ):
             whole.add(result)
             tell(f"{whole.counts['examples']:,} jobs, {whole.counts['groups']:,} groups")
             if whole.verdict != HOLDS:
                 break
         begun += more
-    return judged(whole, floors)
+    return apply_floors(whole, floors)
 
 
 def replay_script(script: Script) -> MachineResult:
     """Play one script and judge it; no floor applies. Raises as ``in_session``."""
-    jobs = Jobs(script.backend, tuple(kind for kind in KINDS if kind in script.kinds) or (OURS,), script.members)
+    jobs = JobSpace(script.backend, tuple(kind for kind in KINDS if kind in script.kinds) or (OURS,), script.members)
     return in_session(jobs, functools.partial(_result, lambda session: session.check(script)))

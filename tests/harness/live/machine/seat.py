@@ -15,12 +15,12 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rallypoint.live.gate import Gate, Held, is_renewal, is_watch
+from rallypoint.live.gate import Gate, HeldRequest, is_renewal, is_watch
 from rallypoint.live.proxy import Exchange, Fault, is_write
 from rallypoint.live.record import Met
 
 
-class Wrote(NamedTuple):
+class AppliedWrite(NamedTuple):
     """A write that the server has carried out. ``lost``: if its reply was, ``Seat.lines`` at that time."""
 
     exchange: Exchange
@@ -28,17 +28,19 @@ class Wrote(NamedTuple):
     lost: dict[Path, int] | None = None
 
 
-Tell = Callable[["Seat", Held | Wrote | Exchange], None]
+Tell = Callable[["NodeController", HeldRequest | AppliedWrite | Exchange], None]
 
 
-class Door(Gate):
+class NodeGate(Gate):
     """The gate of one worker. It tells of each request that ``matters``, which it holds, of each long poll, and of each
     write that took effect.
 
     It answers for etcd where a client asks for other members: behind the door there is only the door.
     """
 
-    def __init__(self, upstream: tuple[str, int], seat: Seat, tell: Tell, matters: Callable[[Exchange], bool]) -> None:
+    def __init__(
+        self, upstream: tuple[str, int], seat: NodeController, tell: Tell, matters: Callable[[Exchange], bool]
+    ) -> None:
         self._seat = seat
         self._tell = tell
         self.matters = matters
@@ -49,7 +51,7 @@ class Door(Gate):
         self._upstream = upstream
         self.cut()
 
-    def _arrived(self, held: Held) -> None:
+    def _arrived(self, held: HeldRequest) -> None:
         if held.exchange.path == "/v2/machines":
             held.answer("200 OK", f"http://{self.endpoint}")
         elif is_watch(held.exchange):
@@ -64,16 +66,16 @@ class Door(Gate):
         super()._update(exchange, status, reply)
         if is_write(exchange) and status < 300 and not is_renewal(exchange):
             lost = exchange.fault is Fault.DROP_REPLY
-            self._tell(self._seat, Wrote(exchange, reply, self._seat.lines() if lost else None))
+            self._tell(self._seat, AppliedWrite(exchange, reply, self._seat.lines() if lost else None))
 
 
 @dataclass(eq=False, slots=True)
-class Seat:
+class NodeController:
     number: int
     kind: str
     traces: Path = Path()
     fate: str = ""  # when it is to be killed: a word of the step "start_doomed"
-    door: Door = field(init=False)
+    door: NodeGate = field(init=False)
     pid: int = 0
     pipe: Connection = field(init=False)
     alive: bool = True
@@ -84,7 +86,7 @@ class Seat:
     call: str = ""  # what it is doing, "" if idle
     calls: int = 0
     value: Any = None  # what the last one returned
-    held: Held | None = None
+    held: HeldRequest | None = None
     parked: Exchange | None = None  # its long poll
     request: Any = None  # of the model: what its machine has asked, and has no reply to
     stirred: float = 0.0  # when it was last given something to do

@@ -10,14 +10,14 @@ import time
 from multiprocessing.connection import Connection
 from typing import Any
 
-from rallypoint.impl.core.retry import answered
-from rallypoint.impl.etcd3.client import put
+from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.etcd3.client import put_fields
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Node
 from rallypoint.impl.transport.tcpstore import TcpStore, serve
-from rallypoint.live.nursery import Nursery
+from rallypoint.live.nursery import ForkServer
 from rallypoint.model.etcd3.store import Put
 
 ANSWER = 20.0  # seconds for a server to answer the harness, a new leader's election included
@@ -31,7 +31,7 @@ class LiveEtcd:
     client: Any = EtcdHttp
     _etcd: Any
 
-    def __init__(self, members: int, _: Nursery) -> None:
+    def __init__(self, members: int, _: ForkServer) -> None:
         self.members = members
         v2 = self.client is EtcdHttp
         self._etcd = EtcdServer(enable_v2=v2) if members == 1 else EtcdCluster(members, enable_v2=v2)
@@ -78,7 +78,7 @@ class LiveEtcd:
     def call(self, *request: Any) -> Any:
         """Repeated until it is answered: etcd may be electing. What it does it may do twice."""
         deadline = time.monotonic() + ANSWER
-        return answered(lambda: self._http.call(*request, deadline), deadline)
+        return retry_while_unavailable(lambda: self._http.call(*request, deadline), deadline)
 
     def _write(self) -> Any:
         return self.call("PUT", ASIDE, {"value": "x"})
@@ -93,7 +93,7 @@ class LiveEtcd3(LiveEtcd):
         self.call("/kv/compaction", {"revision": self._write().revision})
 
     def _write(self) -> Any:
-        return self.call("/kv/put", put(Put(ASIDE, "x", None)))
+        return self.call("/kv/put", put_fields(Put(ASIDE, "x", None)))
 
 
 class LiveStore:
@@ -102,7 +102,7 @@ class LiveStore:
     members = 1
     address = ("127.0.0.1", 29400)
 
-    def __init__(self, _: int, nursery: Nursery) -> None:
+    def __init__(self, _: int, nursery: ForkServer) -> None:
         self._nursery = nursery
         self.client = TcpStore(*self.address)
         self._start()

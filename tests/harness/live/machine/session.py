@@ -15,11 +15,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from rallypoint.live.coverage import Coverage
-from rallypoint.live.machine.draw import Jobs, explore
+from rallypoint.live.machine.draw import JobSpace, explore
 from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.player import Player
 from rallypoint.live.machine.script import OURS, UPSTREAM, Script
-from rallypoint.live.nursery import Nursery
+from rallypoint.live.nursery import ForkServer
 from rallypoint.live.recorded import RecordedRun
 from rallypoint.live.replay import RejectedError, replay
 from rallypoint.live.timeline import Timeline, timeline
@@ -35,7 +35,7 @@ class ViolationError(Exception):
     """Has hypothesis look for a smaller job."""
 
 
-class Over(BaseException):
+class StopSearch(BaseException):
     """Gets past hypothesis, which would go on for minutes drawing smaller jobs that nobody plays."""
 
 
@@ -49,8 +49,8 @@ class Session:
     """
 
     server: Any
-    nursery: Nursery
-    jobs: Jobs
+    nursery: ForkServer
+    jobs: JobSpace
     known: set[str] = field(default_factory=set)
     shrinking: float = 60.0
     counts: Counter[str] = field(default_factory=Counter)
@@ -125,7 +125,7 @@ class Session:
         def check(script: Script) -> None:
             late = time.monotonic() - self.failed_at > self.shrinking if self.failures else enough()
             if late or broken:
-                raise Over
+                raise StopSearch
             if script not in played:
                 played.add(script)
                 try:
@@ -136,7 +136,7 @@ class Session:
                 raise ViolationError
 
         while not (enough() or self.failures):
-            with contextlib.suppress(ViolationError, Over):
+            with contextlib.suppress(ViolationError, StopSearch):
                 explore(self.jobs, check, seed, ROUND, steps)
             if broken:
                 raise broken[0]

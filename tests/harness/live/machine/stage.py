@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.core import trace
-from rallypoint.live.gate import Held
+from rallypoint.live.gate import HeldRequest
 from rallypoint.live.machine import worker
 from rallypoint.live.machine.backend import Backend
-from rallypoint.live.machine.judge import Finding, Sight
+from rallypoint.live.machine.judge import Finding, RunSnapshot
 from rallypoint.live.machine.script import OURS, Script
-from rallypoint.live.machine.seat import Seat, Wrote
-from rallypoint.live.nursery import Nursery
+from rallypoint.live.machine.seat import AppliedWrite, NodeController
+from rallypoint.live.nursery import ForkServer
 from rallypoint.live.proxy import Exchange
 from rallypoint.live.record import Met
 
@@ -33,19 +33,19 @@ TICK = 0.2  # seconds between two looks at what nobody tells
 ONE_CALL = 15.0  # seconds for a call that does not wait for others
 
 
-class Stage:
+class RunUnderTest:
     """One run, traced in ``folder``. ``against``: the kind of workers whose findings count."""
 
-    def __init__(self, script: Script, backend: Backend, nursery: Nursery, against: str, folder: Path) -> None:
+    def __init__(self, script: Script, backend: Backend, nursery: ForkServer, against: str, folder: Path) -> None:
         self.script = script
         self.backend = backend
         self.judge = backend.judge
         self.nursery = nursery
         self.against = against
         self.folder = folder
-        self.seats: list[Seat] = []
+        self.seats: list[NodeController] = []
         self.counts: Counter[str] = Counter()
-        self._news: deque[tuple[Seat, Held | Wrote | Exchange]] = deque()
+        self._news: deque[tuple[NodeController, HeldRequest | AppliedWrite | Exchange]] = deque()
         self._bell, self._ring = Pipe(duplex=False)  # news wakes who waits for the workers
         self._numbers: dict[int, int] = {}  # by version, what its members call it
         self._proved: set[int] = set()
@@ -56,15 +56,15 @@ class Stage:
         return next((one for one in self.judge.findings if one.blame in (self.against, "harness")), None)
 
     @property
-    def living(self) -> list[Seat]:
+    def living(self) -> list[NodeController]:
         return [seat for seat in self.seats if seat.alive]
 
-    def _members(self, version: int | None) -> list[Seat]:
+    def _members(self, version: int | None) -> list[NodeController]:
         return [seat for seat in self.seats if seat.member and seat.member.version == version]
 
-    def _new(self, kind: str, fate: str = "") -> Seat:
+    def _new(self, kind: str, fate: str = "") -> NodeController:
         backend, script = self.backend, self.script
-        seat = Seat(len(self.seats), kind, self.folder / str(len(self.seats)), fate)
+        seat = NodeController(len(self.seats), kind, self.folder / str(len(self.seats)), fate)
         matters = functools.partial(backend.matters, seat)
         seat.door = backend.door_type(backend.server.address, seat, self._tell, matters)
         self.seats.append(seat)
@@ -74,7 +74,7 @@ class Stage:
             "fault": script.fault,
             "device": self.nursery.device,
             "environment": {
-                trace.VARIABLE: str(seat.traces),
+                trace.TRACE_VARIABLE: str(seat.traces),
                 "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(self.against == OURS)),  # as mixed groups need it
             },
             "parameters": {
@@ -91,17 +91,17 @@ class Stage:
         self.counts["processes"] += 1
         return seat
 
-    def _kill(self, seat: Seat) -> None:
+    def _kill(self, seat: NodeController) -> None:
         self.counts["kills"] += seat.alive
         self._end(seat)
 
-    def _end(self, seat: Seat) -> None:
+    def _end(self, seat: NodeController) -> None:
         if seat.alive:
             seat.killed = True
             seat.signal(signal.SIGKILL)
             self._until(lambda: not seat.alive, ONE_CALL)
 
-    def _calls(self, seats: list[Seat], call: str) -> bool:
+    def _calls(self, seats: list[NodeController], call: str) -> bool:
         """Have them call what waits for nobody else; all have come back."""
         for seat in seats:
             seat.order(call)
@@ -123,7 +123,7 @@ class Stage:
             self._bell.close()
             self._ring.close()
 
-    def _bury(self, seat: Seat) -> int:
+    def _bury(self, seat: NodeController) -> int:
         with seat.pipe:
             return self.nursery.end(seat.pid)
 
@@ -135,7 +135,7 @@ class Stage:
             if not self.failure:
                 self._prove(version)
 
-    def _see(self) -> Sight:
+    def _see(self) -> RunSnapshot:
         """Judge what the server holds now."""
         sight = self.backend.sight()
         self._take_news()
@@ -150,11 +150,11 @@ class Stage:
             if (seat.parked or seat.request) and not self._stands(seat):
                 self._settle(seat)
 
-    def _stands(self, seat: Seat) -> bool:
+    def _stands(self, seat: NodeController) -> bool:
         """One that is free, or cut off from the server, never would."""
         return not seat.reachable or seat.free or not seat.call or seat.held is not None or self.backend.waits(seat)
 
-    def _settle(self, seat: Seat) -> None:
+    def _settle(self, seat: NodeController) -> None:
         """Until the worker stands still."""
         seat.stirred = time.monotonic()
         if self._until(lambda: self._stands(seat), SETTLING) and seat.call and seat.held is None:
@@ -203,7 +203,7 @@ class Stage:
                 else:
                     self._reported(seat, *report)
 
-    def _tell(self, seat: Seat, about: Held | Wrote | Exchange) -> None:
+    def _tell(self, seat: NodeController, about: HeldRequest | AppliedWrite | Exchange) -> None:
         """For the doors' threads."""
         self._news.append((seat, about))
         self._ring.send_bytes(b"")
@@ -214,25 +214,25 @@ class Stage:
         while self._news:
             seat, about = self._news.popleft()
             match about:
-                case Wrote():
+                case AppliedWrite():
                     self.counts["replies lost"] += about.lost is not None
                     self.backend.wrote(seat, about)
                 case Exchange():
                     seat.held, seat.parked = None, about
-                case Held() if seat.call == "meet" and not seat.free:
+                case HeldRequest() if seat.call == "meet" and not seat.free:
                     seat.held, seat.parked = about, None
                 case _:
                     seat.parked = None
                     about.release()
 
-    def _gone(self, seat: Seat) -> None:
+    def _gone(self, seat: NodeController) -> None:
         code = self._bury(seat)
         seat.alive, seat.call, seat.member = False, "", None
         seat.ends.append(seat.lines())
         if not seat.killed:
             self.judge.find("OnlyDocumented", f"worker {seat.number} ended with exit code {code}", seat)
 
-    def _reported(self, seat: Seat, event: str, about: Any) -> None:
+    def _reported(self, seat: NodeController, event: str, about: Any) -> None:
         match event:
             case "asks":
                 seat.request = about
@@ -246,7 +246,7 @@ class Stage:
                 seat.forget_request()
                 seat.call = ""
 
-    def _returned(self, seat: Seat, value: Any) -> None:
+    def _returned(self, seat: NodeController, value: Any) -> None:
         if seat.call != "meet":
             seat.value = value
             if seat.call in ("leave", "shutdown"):
@@ -263,7 +263,7 @@ class Stage:
         else:
             seat.member, seat.renewed = met, False
 
-    def _raised(self, seat: Seat, error: dict[str, Any]) -> None:
+    def _raised(self, seat: NodeController, error: dict[str, Any]) -> None:
         if seat.call == "prove":
             seat.value = error["text"]
             return

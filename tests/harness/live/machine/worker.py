@@ -33,8 +33,8 @@ IN_VAIN = 1.0  # seconds for one that has lost a member
 BACKENDS = backends()
 
 
-def after(kind: type, method: str, then: Callable[..., object]) -> None:
-    """From now on ``then`` sees the result and the arguments of each call."""
+def observe_calls(kind: type, method: str, then: Callable[..., object]) -> None:
+    """Pass the result and the arguments of every later call to ``then``."""
     original = getattr(kind, method)
 
     def call(*arguments: Any) -> Any:
@@ -45,8 +45,8 @@ def after(kind: type, method: str, then: Callable[..., object]) -> None:
     setattr(kind, method, call)
 
 
-class Obedient:
-    """The worker of one process. ``job``: see ``main``."""
+class RemoteNode:
+    """A node in a process of its own that follows the player's commands. ``main`` describes ``job``."""
 
     def __init__(self, job: dict[str, Any], pipe: Connection) -> None:
         self.job = job
@@ -55,10 +55,10 @@ class Obedient:
         self.version = 0
         self._moments: Counter[str] = Counter()
         self._lock = threading.Lock()
-        after(trace.Trace, "asked", lambda _, traced, request: self._asks(traced, "before", request))
-        after(trace.Trace, "answered", lambda _, traced, *reply: self._asks(traced, "after", None))
-        after(trace.Trace, "met", lambda _, traced, version, *rest: self._note(version))
-        after(ProtocolDriver, "renew", self._renewed)
+        observe_calls(trace.Trace, "record_request", lambda _, traced, request: self._asks(traced, "before", request))
+        observe_calls(trace.Trace, "record_reply", lambda _, traced, *reply: self._asks(traced, "after", None))
+        observe_calls(trace.Trace, "record_joined", lambda _, traced, version, *rest: self._note(version))
+        observe_calls(ProtocolDriver, "renew", self._renewed)
 
     def tell(self, event: str, about: Any = None) -> None:
         with self._lock:
@@ -149,5 +149,5 @@ def main(job: dict[str, Any], pipe: Connection) -> None:
     """``job``: kind and fate (as of ``Seat``), device ("cpu" or "npu"), parameters (torch's), environment (what is
     added to it), fault (a name of ``faults.FAULTS`` or None, for ours)."""
     os.environ.update(job["environment"])
-    with faults.planted(None if job["kind"] == UPSTREAM else job["fault"]):
-        Obedient(job, pipe).run()
+    with faults.inject_fault(None if job["kind"] == UPSTREAM else job["fault"]):
+        RemoteNode(job, pipe).run()
