@@ -226,7 +226,7 @@ def normalize_config(config: Mapping[str, Any]) -> dict[str, Any]:
     last = next((name for name in reversed(list(config)) if quote and str(config[name]).endswith(quote)), None)
     normal = {
         name.removeprefix(quote).replace("-", "_"): value[:-1] if name == last else value
-        for name, value in config.items()
+        for name, value in sorted(config.items(), key=lambda item: item[0].startswith(quote))  # The user's value wins.
     }
     if unknown := sorted(normal.keys() - {*_NAMES, *UNUSED_OPTIONS}):
         near = difflib.get_close_matches(unknown[0], _NAMES, n=1)

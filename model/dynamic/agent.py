@@ -36,19 +36,19 @@ def _round(store: Store, worker: Worker) -> Round:
     return store.of_round(worker.version or 0)
 
 
-def moves(its: Any, rules: Any, store: Store, worker: Worker, should_abort: bool) -> Iterator[Move]:
-    """The steps of a member's agent. ``its``: the node's machine. ``should_abort``: what the agent waits for will not
+def moves(its: Any, rules: Any, store: Store, worker: Worker, in_vain: bool) -> Iterator[Move]:
+    """The steps of a member's agent. ``its``: the node's machine. ``in_vain``: what the agent waits for will not
     come, and the handler's store says so."""
     now, everybody = _round(store, worker), set(range(worker.world or 0))
     if worker.pc == EXCHANGE:
         if not store.away and (now.numbered if worker.rank else everybody.issubset(now.here)):
             yield Move("StartWorkers", store.with_round(now._replace(numbered=True)), replace(worker, pc=MEMBER))
-        elif should_abort:
+        elif in_vain:
             yield Move("BreakOff", store, rules.let_go(replace(worker, pc=MEMBER)))
     elif worker.pc == BARRIER:
         if not store.away and len(now.done) >= len(everybody):  # PyTorch's barrier only counts
             yield Move("End", store, its.start_closing(worker, SUCCEEDED))
-        elif should_abort:
+        elif in_vain:
             yield Move("BreakOff", store, its.start_closing(worker, SUCCEEDED))
     else:
         yield Move("Rejoin", store, its.reenter(rules, worker, worker.id), "rejoins")

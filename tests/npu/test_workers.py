@@ -11,6 +11,9 @@ import pytest
 from members import DIES
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.jobs.player import Setting
+from rallypoint.live.jobs.schedule import Event, NodeSpec, Schedule
+from rallypoint.live.jobs.search import replay_job
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.run import run_machine, sample_profile
@@ -37,6 +40,13 @@ def test_members_prove_their_group_while_others_die_and_come(script: Script, etc
     broken = [report for report in told if "broken" in report]
     assert {report["name"] for report in broken} <= {"a", "c"}
     assert broken, f"nobody noticed that one {DIES}"
+
+
+@pytest.mark.ci
+def test_a_whole_job_with_hccl_survives_a_killed_node(cann: Cann) -> None:
+    schedule = Schedule("rallypoint-c10d", 1, 2, (NodeSpec(),) * 2, (Event("kill"),))
+    result = replay_job(schedule, Setting("npu", cann.environment, patience_s=TORCHRUN))
+    assert result.verdict == "holds", result.failure
 
 
 ON_V3 = pytest.param("rallypoint-etcd3", marks=pytest.mark.v3)

@@ -57,6 +57,7 @@ def breaks(tree, owner, where, constants):
             elif isinstance(node, ast.ClassDef):
                 yield from breaks(node, getattr(owner, name), f"{where}.{name}", constants)
             elif isinstance(node, ast.FunctionDef) and inspect.isfunction(new := getattr(owner, name)):
+                node.args.args = [it for it in node.args.args if it.arg != "draw"]  # hypothesis supplies this one.
                 yield from [f"{where}.{name} has other arguments"] * lost_arguments(node, new)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from rallypoint.spec.protocols import PROTOCOLS
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config, load_manifest
 
@@ -16,7 +16,7 @@ def configurations() -> str:
     """One Markdown item for each configuration, in the order of the manifests and below their headings."""
     configs = {config.name: config for config in load_manifest()}
     lines = []
-    titles = {f"manifest_{protocol.name}": f"{protocol.title}: " for protocol in PROTOCOLS}
+    titles = {f"manifest_{protocol.name}": f"{protocol.title}: " for protocol in MODELLED}
     for file in sorted(SPEC_DIR.glob("manifest*.toml")):
         text = file.read_text(encoding="utf-8")
         for heading, name in re.findall(r'^(?:# --- (.+?) -+|name = "(.+)")$', text, re.M):

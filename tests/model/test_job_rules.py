@@ -1,0 +1,75 @@
+"""The job's pure functions at larger sizes, and in the cases that its state spaces leave out."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from rallypoint.model.job import planning
+from rallypoint.model.job.codec import decode, encode
+from rallypoint.model.job.identity import Launch, merge_launches, why_another_job
+from rallypoint.model.job.ranks import Offer, assign_ranks, order_nodes
+from rallypoint.model.job.record import Member, Record
+from rallypoint.model.job.rules import Rules
+
+LAST = Record("job", "last", 5, "interrupted", restarts=2)
+
+
+def offer(name, **more):
+    return Offer(Member(name, name, name, label=name), **more)
+
+
+def plan(record, *offers):
+    return planning.plan_round(Rules(1, 9), record, None, offers, "new")
+
+
+@given(st.lists(st.tuples(st.sampled_from("ab"), st.integers(1, 8)), min_size=1, max_size=64))
+def test_worker_ranks_are_exactly_0_to_world_size(nodes):
+    assigned = assign_ranks([offer(str(n), role=role, workers=count) for n, (role, count) in enumerate(nodes)])
+    workers = [(role, it, n) for (role, count), it in zip(nodes, assigned, strict=True) for n in range(count)]
+    assert [(it.first_rank + n, it.world_size) for _, it, n in workers] == [
+        (n, len(workers)) for n in range(len(workers))
+    ]
+    alike = [(it.first_role_rank + n, it.role_world_size) for role, it, n in workers if role == "a"]
+    assert alike == [(n, len(alike)) for n in range(len(alike))]
+
+
+@given(st.permutations(range(64)), st.sets(st.integers(0, 63), max_size=9), st.integers(0, 9))
+def test_survivors_keep_their_order_and_with_enough_newcomers_their_ranks(names, lost, newcomers):
+    old = [offer(f"n{name}", known=LAST, last_rank=rank) for rank, name in enumerate(names) if rank not in lost]
+    ordered = order_nodes([*(offer(f"a{n}") for n in range(newcomers)), *reversed(old)], "last")
+    assert [it for it in ordered if it in old] == old
+    assert newcomers < len(lost) or all(ordered[it.last_rank] == it for it in old)
+
+
+def test_nodes_restore_a_lost_record():
+    record = plan(Record(), offer("a"), offer("b", known=LAST, last_rank=0)).record
+    assert (record.job_id, record.round, record.restarts) == ("job", 6, 2)
+
+
+def test_a_new_job_starts_only_if_all_its_nodes_came_after_the_last_one():
+    ended = LAST._replace(phase="succeeded")
+    assert plan(ended, offer("a", predecessor="job"), offer("b")).action == planning.EXIT
+    record = plan(ended, offer("a", predecessor="job")).record
+    assert (record.job_id, record.round, record.restarts) == ("new", 6, 0)
+
+
+def test_a_newcomer_with_a_taken_rank_is_refused_alone():
+    member, newcomer = offer("a", node_rank=0, known=LAST, last_rank=0), offer("b", node_rank=0)
+    assert plan(LAST, member, newcomer) == planning.Plan(planning.REFUSE, LAST, (newcomer,))
+
+
+@pytest.mark.parametrize(("command", "is_same"), [("train 3", True), ("evaluate 1", False), ("train 1 x", False)])
+def test_only_arguments_that_differ_among_the_members_may_differ(command, is_same):
+    launches = merge_launches([Launch("r", ("train", "1")), Launch("r", ("train", "2"))])
+    why = why_another_job(Launch("r", tuple(command.split())), launches, came_late=True, ran_before=False)
+    assert (why == "") == is_same
+
+
+@pytest.mark.parametrize("text", [b"", b"{}", b"[1]", b'["a","b",true]', b"[" * 100_000, b"\xff"], ids=range(6))
+def test_an_invalid_record_is_refused(text):
+    with pytest.raises(ValueError, match="invalid job record"):
+        decode(Record, text)
+
+
+def test_the_fields_of_a_later_release_are_ignored():
+    record = LAST._replace(admitted=("a",), probed=0)
+    assert decode(Record, encode((*record, "later"))) == record
