@@ -34,7 +34,7 @@ help:
 	@echo 'make test    the quick tests, under 3 minutes   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=1 all'
 	@echo 'make lint    ruff, and mypy --strict on the package as it is installed'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
-	@echo 'make figures measure everything in docs/performance.md anew (it says first how long that takes) and draw it'
+	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
 	@echo 'make setup   only the set-up that the others do when it is due'
 	@echo 'make clean   remove everything that the others made'
 
@@ -59,7 +59,7 @@ lint: setup
 	@$(PIP) -q --no-deps --target build/typecheck .
 	MYPYPATH=build/typecheck $(BIN)/python -m mypy --strict -p rallypoint
 
-# Not in CI: an environment of its own for each version, in .matrix (see docs/matrix.md).
+# Not in CI: an environment of its own for each version, in .matrix (see docs/verification/conformance.md).
 matrix: setup
 	@$(BIN)/python -m rallypoint.cli.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 

@@ -1,4 +1,4 @@
-"""Plots, docs/performance.md and the README's figures, from the stored results: ``python benchmarks/report.py``.
+"""Plots, docs/reference/benchmarks.md and the README's figures, from the stored results: ``python benchmarks/report.py``.
 
 May live here: how results are shown. Must not live here: measuring, and any figure that is not in a result file.
 """
@@ -16,7 +16,7 @@ from results import EVENTS, ON_TCPSTORE, OURS, RESULTS, Results, digits, spread
 from targets import judged
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs/reference/benchmarks.md"
 PLOTS = ROOT / "docs" / "performance"
 BLOCK = re.compile(r"(<!-- figures: .*? -->\n).*?(<!-- end of figures -->)", re.S)
 
@@ -31,7 +31,7 @@ CHINESE = {
     "an agent ends": "agent 退出",
     "stalled after {} s": "{} 秒后仍停滞",
     "With default settings, on {} cores ({}):": "默认设置\uff0c{} 核\uff08{}\uff09\uff1a",
-    "[How it is measured, and all backends](docs/performance.md).": "[测量方法及所有后端](docs/performance.md)。",
+    "[How it is measured, and all backends](docs/reference/benchmarks.md).": "[测量方法及所有后端](docs/reference/benchmarks.md)。",
 }
 READMES: dict[Path, Callable[[str], str]] = {ROOT / "README.md": str, ROOT / "README.zh.md": CHINESE.__getitem__}
 """Each with what translates its words."""
@@ -284,7 +284,7 @@ def _validation(scale: Any) -> str:
 
 
 def page(results: Results, scale: Any) -> str:
-    """docs/performance.md."""
+    """docs/reference/benchmarks.md."""
     breaks = "\n".join(f"* `{backend}` fails {told['breaks']}." for backend, told in scale["predictions"].items())
     site = scale["cluster"]
     costs = {"memory, kB": "kilobytes", "threads": "threads", "requests in 10 s": "requests"}
@@ -429,7 +429,7 @@ def summary(results: Results, say: Callable[[str], str]) -> str:
     cases = {say(text): (event, 2, "seconds") for event, text in EVENTS.items()}
     cases |= {say("{} nodes meet").format(size): ("processes", size, "seconds") for size in (16, 64)}
     head = say("With default settings, on {} cores ({}):").format(results.machine["cores"], results.date)
-    more = say("[How it is measured, and all backends](docs/performance.md).")
+    more = say("[How it is measured, and all backends](docs/reference/benchmarks.md).")
     return f"{head}\n\n{_rivals(results, say('seconds'), cases, say)}\n\n{more}\n"
 
 

@@ -83,7 +83,7 @@ def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | No
 
     A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, upstream, upstream-dynamic, walks or
     mutants. The default is all parts of the profile. Each reports what it did, and fails if that was too little.
-    Exit code 0: all hold, 1: one does not. docs/live.md says what to do then.
+    Exit code 0: all hold, 1: one does not. docs/verification/tests.md says what to do then.
     """
     started = time.monotonic()
     seen = Coverage() if coverage is None else Coverage.load(coverage)

@@ -46,7 +46,7 @@ ABOUT = {
 }
 """What each part of a check is, for who sees the page first."""
 DRAWN_RUNS = 60  # live runs in one page: hypothesis plays many more when it makes a failing one smaller
-MEASURED = ROOT / "docs" / "performance.md"  # in a checkout
+MEASURED = ROOT / "docs/reference/benchmarks.md"  # in a checkout
 
 
 @dataclass

@@ -195,7 +195,7 @@ def test_a_command_in_the_text_exists(page: Path) -> None:
 
 
 def test_every_command_is_listed() -> None:
-    named = set(re.findall(r"^\| `rallypoint ([a-z]+)", (ROOT / "docs/commands.md").read_text(), re.M))
+    named = set(re.findall(r"^\| `rallypoint ([a-z]+)", (ROOT / "docs/reference/commands.md").read_text(), re.M))
     assert named == set(SUB_COMMANDS)
 
 
@@ -340,7 +340,7 @@ def test_the_picture_is_the_one_drawn_from_the_transition_table() -> None:
 
 
 def test_the_track_record_gives_the_steps_that_the_manifest_expects() -> None:
-    text = (ROOT / "docs/track_record.md").read_text()
+    text = (ROOT / "docs/verification/track_record.md").read_text()
     rows = re.findall(r"^\| (.+?) \| .+? \| (\d+) \| `rallypoint explore (\S+)` \|$", text, re.M)
     assert len(rows) >= 5
     assert {name: int(steps) for _, steps, name in rows} == {name: CONFIGS[name].expected.steps for _, _, name in rows}
@@ -362,7 +362,7 @@ def test_the_chinese_page_has_the_commands_of_the_english_ones() -> None:
     def scripts(page: str) -> list[str]:
         return [block.text for block in BLOCKS if block.page == page and block.language == "sh"]
 
-    assert scripts("README.zh.md") == scripts("README.md") + scripts("docs/npu.md")
+    assert scripts("README.zh.md") == scripts("README.md") + scripts("docs/guides/npu.md")
 
 
 def test_the_readme_counts_the_defects() -> None:

@@ -39,7 +39,7 @@ def test_every_option_is_documented_with_unit_and_default() -> None:
 
 
 def test_the_documentation_is_drawn_from_the_table() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "options.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/options.md").read_text(encoding="utf-8")
     assert options_table() in page
 
 

@@ -53,7 +53,7 @@ def test_there_are_enough_mutants_and_each_changes_its_module() -> None:
 
 
 def test_the_documented_example_plants_something() -> None:
-    page = Path(__file__).parents[2] / "docs/protocol_change.md"
+    page = Path(__file__).parents[2] / "docs/verification/review.md"
     [wanted] = re.findall(r"benchmarks/mutation.py --only (\S+)", page.read_text(encoding="utf-8"))
     assert any(wanted in mutant.name for mutant in every_mutant())
 

@@ -1,6 +1,6 @@
 """The operations that are emulated, each as a function of the device. As a script: what they give on an NPU, as JSON.
 
-docs/npu.md lists them by these names.
+docs/guides/npu.md lists them by these names.
 """
 
 from __future__ import annotations

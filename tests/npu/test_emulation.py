@@ -14,7 +14,7 @@ from rallypoint.npu.cann import Cann
 
 Script = Callable[..., Any]
 
-DOCS = Path(__file__).parents[2] / "docs" / "npu.md"
+DOCS = Path(__file__).parents[2] / "docs/guides/npu.md"
 
 
 @pytest.fixture(scope="module")

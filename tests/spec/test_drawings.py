@@ -30,7 +30,7 @@ def test_the_configurations_are_drawn_from_the_manifest() -> None:
 
 
 def test_the_specification_in_an_hour_begins_with_the_definition() -> None:
-    page = (ROOT / "docs" / "specification.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/verification/specification.md").read_text(encoding="utf-8")
     assert f"\n```tla\n{(SPEC_DIR / 'Meeting.tla').read_text(encoding='utf-8')}```\n" in page
 
 

@@ -1,4 +1,4 @@
-"""How a job ends, by real torchrun agents: what the end of one means to the others (docs/operation.md)."""
+"""How a job ends, by real torchrun agents: what the end of one means to the others (docs/guides/troubleshooting.md)."""
 
 from __future__ import annotations
 

@@ -1,0 +1,45 @@
+# The example training on two to four pods. Use your own image, with rallypoint and examples/train.py in it.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: checkpoints
+spec:
+  accessModes: [ReadWriteMany]
+  resources:
+    requests: {storage: 1Gi}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: train
+spec:
+  parallelism: 4
+  completions: 4
+  completionMode: Indexed
+  backoffLimit: 8
+  template:
+    spec:
+      restartPolicy: Never
+      containers:
+        - name: agent
+          image: registry.example/train:1
+          env:
+            - name: RUN_ID  # a new id for each job, even if its name is the same
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}
+          command: [torchrun]
+          args:
+            - --nnodes=2:4
+            - --nproc-per-node=1
+            - --rdzv-backend=rallypoint-etcd3
+            - --rdzv-endpoint=etcd:2379
+            - --rdzv-id=$(RUN_ID)
+            - --rdzv-conf=last_call_timeout=15
+            - --max-restarts=3
+            - examples/train.py
+            - --checkpoints=/checkpoints/$(RUN_ID)
+          volumeMounts:
+            - {name: checkpoints, mountPath: /checkpoints}
+      volumes:
+        - name: checkpoints
+          persistentVolumeClaim: {claimName: checkpoints}
