@@ -169,7 +169,7 @@ class EtcdV2:
     ) -> tuple[model.Snapshot, int, int]:
         """Read all that the wait is about. Also return etcd's index, and one at which the key held its value.
 
-        ``since``: as ``_since`` says. A keep-alive that is gone never comes back.
+        ``since``: as ``_known_index`` says. A keep-alive that is gone never comes back.
         """
         value, index = (request.seen, since) if since is not None else self._read(request.key, deadline)
         missing: tuple[str, ...] = ()

@@ -148,7 +148,8 @@ HEAD = "strict digraph DiskGraph {\n"
         (f"{HEAD}{NODE}\nsomething new\n}}\n", "line 3 of graph.dot: 'something new'"),
         (f'{HEAD}{NODE}\n1 -> 2 [label="Up",color="black",fontcolor="black"];\n}}\n', "no state for node '2'"),
         (f'{HEAD}1 [label="x = @"];\n}}\n', "'@' where 'a value' was due"),
-        (f'{HEAD}1 -> 1 [label="Up"];\n}}\n', "line 2 of graph.dot"),
+        (f'{HEAD}1 -> 1 [label="Up"];\n}}\n', "no state for node '1'"),
+        (f'{HEAD}1 -> 1 [color="black"];\n}}\n', "line 2 of graph.dot"),
     ],
 )
 def test_an_unknown_dump_is_refused(tmp_path: Path, text: str, reason: str) -> None:

@@ -1,6 +1,7 @@
 """The output of a TLC of 2026 for our own configurations is read, and so are all keys of the first manifests."""
 
 import gzip
+import re
 from pathlib import Path
 
 import pytest
@@ -18,13 +19,18 @@ def stored(name):
 
 
 def test_its_graph_is_that_of_the_model(tmp_path):
-    (tmp_path / "graph.dot").write_text(stored("MCCrash.dot"))
+    """MCCrash.tla adds one stuttering step to each state, which the model does not have."""
+    dump, stuttering = re.subn(r'(?m)^(-?\d+) -> \1 \[label="UnnamedAction".*\n', "", stored("MCCrash.dot"))
+    assert stuttering == CONFIGS["crash"].counts.states
+    (tmp_path / "graph.dot").write_text(dump)
     assert compare(read_dot(tmp_path / "graph.dot"), spaces.graph(CONFIGS["crash"])) == ""
 
 
 def test_its_verdicts_and_its_version():
     holds, violated = judged(stored("MCCrash.out")), judged(stored("MCLostReplyUpstream.out"), 13)
-    assert (CONFIGS["crash"].surprises(holds), holds.version[:5]) == ([], "2026.")
+    counts = CONFIGS["crash"].counts
+    assert (holds.verdict, holds.version[:5]) == ("holds", "2026.")
+    assert (holds.states, holds.edges, holds.depth) == (counts.states, counts.edges + counts.states, counts.depth)
     assert (violated.verdict, violated.violates, violated.reason) == ("violated", "temporal", "")
 
 

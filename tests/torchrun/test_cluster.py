@@ -42,7 +42,7 @@ class Assassin:
 
     def shadow(self, handler: EtcdRendezvousHandler) -> None:
         rendezvous = handler._rdzv_impl
-        note, pc = rendezvous._note, ""
+        note, pc = rendezvous._on_step, ""
 
         def on_step(worker: Any) -> None:
             nonlocal pc
@@ -60,7 +60,7 @@ class Assassin:
                 self._strike(pc)
             return reply
 
-        rendezvous._note = on_step  # type: ignore[method-assign]
+        rendezvous._on_step = on_step  # type: ignore[method-assign]
         client.perform = performed  # type: ignore[method-assign]
 
     def _strike(self, pc: str) -> None:

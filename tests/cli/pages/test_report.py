@@ -211,7 +211,7 @@ def test_the_plots_of_a_page_are_in_it(tmp_path: Path) -> None:
 def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command itself, with little to check: the parts that take minutes are left out."""
     monkeypatch.setattr(check, "load_manifest", lambda: select(load_manifest(), NAMES))
-    for part in ("_tla", "_torchrun", "_live"):
+    for part in ("_tla", "_torchrun", "_live", "_whole_jobs"):
         monkeypatch.setattr(check, part, lambda *_: iter(()))
     assert main(["check", "--html", str(tmp_path / "report.html")]) == 0
     text = (tmp_path / "report.html").read_text(encoding="utf-8")

@@ -145,7 +145,7 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
     """It ends the connection, as for each request that it does not know."""
 
     def unknown(self):
-        with self._asking(99, b"") as line:
+        with self._request(99, b"") as line:
             line.receive("=q")
 
     monkeypatch.setattr(tcpstore.TcpStore, "list_keys", unknown)

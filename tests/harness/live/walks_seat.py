@@ -77,7 +77,7 @@ def controlled_clocks() -> Iterator[None]:
             if name.startswith(IMPL) and hasattr(module, "time") and module is not leases:  # that renews in real time
                 patches.enter_context(mock.patch.object(module, "time", clocks))
         patches.enter_context(mock.patch.object(etcd_run, "new_identity", _identity))
-        for trusting in ("_since", "_change"):
+        for trusting in ("_known_index", "_watch_next_value"):
             patches.enter_context(mock.patch.object(etcd_client.EtcdV2, trusting, return_value=None))
         patches.enter_context(mock.patch.object(etcd_client, "FIRST", 60.0))
         yield

@@ -105,7 +105,7 @@ def test_a_childs_end_is_not_its_parents(
 def test_what_a_child_keeps_its_own_keeper_renews(member: EtcdRendezvous) -> None:
     def held() -> bool:
         driver = member._driver
-        driver._keep(tuple(driver._tickets))
+        driver._hold_leases(tuple(driver._tickets))
         return bool(driver._tickets) and set(driver._tickets.values()) <= set(KEEPER._held)
 
     assert in_fork(held) == "True"

@@ -261,7 +261,7 @@ def test_the_pause_after_a_refusal_does_not_outlast_the_deadline(make: Make) -> 
     driver._refusals = 8
     started = time.monotonic()
     for _ in range(20):
-        driver._pace(started)
+        driver._back_off(started)
     assert time.monotonic() - started < 0.3
 
 

@@ -68,7 +68,7 @@ def test_an_empty_version_with_other_bounds_is_named_in_the_time_out(make: Make,
 
 def test_an_interrupted_worker_leaves_no_ghost(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     alone = make(2, 2)
-    note = EtcdRendezvous._note
+    note = EtcdRendezvous._on_step
 
     def interrupt(self: EtcdRendezvous, worker: Worker) -> None:
         note(self, worker)
@@ -76,7 +76,7 @@ def test_an_interrupted_worker_leaves_no_ghost(make: Make, monkeypatch: pytest.M
             raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(EtcdRendezvous, "_note", interrupt)
+        patch.setattr(EtcdRendezvous, "_on_step", interrupt)
         with pytest.raises(KeyboardInterrupt):
             alone.next_rendezvous()
     others = [Attempt(make(2, 2).next_rendezvous) for _ in range(2)]
