@@ -237,7 +237,7 @@ Step(x, reply) ==
 Addressed(x) == IF x.pc = "publish" /\ x.address = None THEN [x EXCEPT !.address = <<x.id, x.version>>] ELSE x
 
 InLastCall(x, d) == ~d.complete /\ d.last_call /\ x.id \in Inside(d)
-OwnsLastCall(x) == x.pc = "wait" /\ InLastCall(x, x.seen.document)
+OwnsLastCall(x) == x.pc = "wait" /\ InLastCall(x, x.seen.document) /\ Count(x.seen.document) >= MinOf(x.id)
 
 \* Nodes with other bounds may be dead; a plain rank 0 may keep an earlier address, and publish none.
 AwaitsOthers(x) == IF x.pc = "find" THEN IsPlain(x.roster[1]) ELSE x.pc = "foreign"

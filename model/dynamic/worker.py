@@ -351,11 +351,15 @@ def addressed(worker: Worker, address: str) -> Worker:
 
 
 def owns_last_call(rules: Rules, worker: Worker) -> bool:
-    """Every participant of a round with min nodes waits out the last call."""
+    """Every participant of a round with min nodes waits out the last call.
+
+    It counts them itself, because a node with a lower minimum may have removed one and left the last call running.
+    """
     if worker.pc != "wait" or worker.seen is None:
         return False
     now = worker.seen.document
-    return not now.complete and now.last_call and worker.id in docs.inside(now)
+    has_enough = len(now.participants) >= rules.min_workers
+    return not now.complete and now.last_call and worker.id in docs.inside(now) and has_enough
 
 
 def last_call_over(worker: Worker) -> Worker:
