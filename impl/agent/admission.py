@@ -8,7 +8,9 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job import planning
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
@@ -21,9 +23,10 @@ RESERVATION_TIMEOUT_S = 40.0  # torchrun gives workers 30 s to stop.
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep."""
 
-    def __init__(self, rendezvous: AnyRendezvous, job: JobStore) -> None:
+    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, options: Options) -> None:
         self._rendezvous = rendezvous
         self._job = job
+        self._options = options
         self.round_id = ""
 
     def is_everyone_here(self, joined: int) -> bool:
@@ -33,6 +36,9 @@ class Admission:
         return False
 
     def wait_for_turn(self, *, is_standby: bool) -> None:
+        """Return when this node may join. Raises UnhealthyNodeError if its health command fails."""
+        if self._options.health_command:
+            check_health(self._options.health_command, self._options.health_timeout)
         started = certain = time.monotonic()
         with suppress(RendezvousConnectionError):
             first = record = self._job.read_record()

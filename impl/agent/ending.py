@@ -11,8 +11,8 @@ from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.record import ENDED, Record
+from rallypoint.model.job.identity import Launch, has_finished_and_left
+from rallypoint.model.job.record import ENDED, FINISHING, Record
 from rallypoint.model.job.rules import Rules
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousError
 
@@ -24,7 +24,7 @@ _runs_of_this_process: set[str] = set()
 class JobEnding:
     """Create it when the node starts. ``predecessor`` is the id of a job that had ended or died out by then."""
 
-    def __init__(self, handler: AnyHandler, job: JobStore, rules: Rules, launch: Launch) -> None:
+    def __init__(self, handler: AnyHandler, job: JobStore, rules: Rules, launch: Launch, label: str) -> None:
         self._handler = handler
         self._rendezvous = handler.rendezvous
         self._job = job
@@ -33,13 +33,17 @@ class JobEnding:
         self._started = time.monotonic()
         self._ran_before = handler.run_id in _runs_of_this_process
         _runs_of_this_process.add(handler.run_id)
-        self._came_late = False
+        self._came_late = self._finished_before = False
         self.predecessor = ""
         with suppress(RendezvousConnectionError):  # The store's host may start later.
             record = job.read_record()
             self._came_late = self._rendezvous.is_closed()
             if record.job_id and (record.phase in ENDED or not self._rendezvous.living_nodes()):
                 self.predecessor = record.job_id
+            elif record.phase == FINISHING:
+                living = self._rendezvous.living_nodes()
+                call = job.call_roll(job.read_roster(record.round_id), living)
+                self._finished_before = call is not None and has_finished_and_left(label, call, living)
 
     def conclude(self, record: Record) -> str:
         """Close the run of a job that has ended, and log and return the summary."""
@@ -76,7 +80,11 @@ class JobEnding:
             raise RendezvousClosedError(f"{closed}, and the workers of this node have failed") from None
         launches = roster.launches if outcome else ()
         why = self._rules.why_another_job(
-            self._launch, launches, came_late=self._came_late, ran_before=self._ran_before
+            self._launch,
+            launches,
+            came_late=self._came_late,
+            ran_before=self._ran_before,
+            finished_before=self._finished_before,
         )
         if why:
             advice = "Give this job its own --rdzv-id (run_id in a LaunchConfig)"

@@ -30,7 +30,8 @@ def read_launch_line() -> LaunchLine:
     host, port = args.master_addr, int(args.master_port)
     has_port = port != DEFAULT_MASTER[1] or _is_given("master-port", args)
     has_master = host != DEFAULT_MASTER[0] or has_port
-    has_rank = args.node_rank != 0 or _is_given("node-rank", args)
+    # Beside an endpoint PyTorch ignores the rank, so working scripts give 0 to all nodes. A vacant 0 is filled anyway.
+    has_rank = args.node_rank != 0 or (not args.rdzv_endpoint and _is_given("node-rank", args))
     if ":" in host and not host.startswith("["):
         host = f"[{host}]"
     return LaunchLine(f"{host}:{port}" * has_master, port if has_port else None, args.node_rank if has_rank else None)

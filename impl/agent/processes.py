@@ -13,14 +13,16 @@ from contextlib import suppress
 logger = logging.getLogger(__name__)
 
 GUARD_VARIABLE = "RALLYPOINT_GUARD"
+SHELL_SIGNAL_BASE = 128  # A wrapper script exits with this plus the number of the signal that ended its worker.
 
 # The guard reads lists of process ids until its input ends, which it does when the agent dies, and then kills those of
-# the last list with their process groups. If the agent dies while it starts them, their environment identifies them.
+# the last list with their process groups. It finds by their environment those that no list or group covers.
 _GUARD = """
 trap '' HUP INT QUIT TERM USR1 USR2
-read -r pids || pids=$(grep -lsF "$0" /proc/[0-9]*/environ | cut -d/ -f3)
+pids=
 while read -r line; do pids=$line; done
 for pid in $pids; do kill -9 "-$pid" || kill -9 "$pid"; done
+kill -9 $(grep -lsF "$0" /proc/[0-9]*/environ | cut -d/ -f3)
 """
 
 
@@ -86,7 +88,7 @@ class WorkerProcesses:
             return True
         if status is not None and status.si_status:
             self.failed = True
-            self.killed |= status.si_code != os.CLD_EXITED
+            self.killed |= status.si_code != os.CLD_EXITED or status.si_status > SHELL_SIGNAL_BASE
         return status is not None
 
     def _tell_guard(self) -> None:

@@ -19,7 +19,6 @@ from rallypoint.impl.agent import story
 from rallypoint.impl.agent.admission import Admission
 from rallypoint.impl.agent.ending import JobEnding
 from rallypoint.impl.agent.exchange import Address, Application, Assignment, RankExchange, coordinate
-from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.liveness import LivenessSocket
 from rallypoint.impl.agent.monitor import GRACE_S, RoundMonitor
 from rallypoint.impl.agent.record import JobStore
@@ -80,8 +79,9 @@ class Supervisor:
         self._spec = spec
         self._rules = Rules(*self._rendezvous.bounds)
         self._job = JobStore(self._rendezvous.job_store())
-        self._admission = Admission(self._rendezvous, self._job)
-        self.ending = JobEnding(handler, self._job, self._rules, spec.launch)
+        self._admission = Admission(self._rendezvous, self._job, handler.options)
+        self._label = handler.local_addr or socket.gethostname()
+        self.ending = JobEnding(handler, self._job, self._rules, spec.launch, self._label)
         self.monitor: RoundMonitor | None = None
         self.restarts = 0
         self._name = secrets.token_hex(6)
@@ -102,8 +102,6 @@ class Supervisor:
             story.tell("the workers of this node keep failing first, so it gives its place to a standby")
             self._rendezvous.leave()
             self._stands_down, self._admission.round_id = False, ""
-        if self._handler.options.health_command:
-            check_health(self._handler.options.health_command, self._handler.options.health_timeout)
         self._admission.wait_for_turn(is_standby=False)
         deadline, attempts = None, itertools.count()
         while True:
@@ -227,8 +225,7 @@ class Supervisor:
         return exchange.wait_for_assignment()
 
     def _member(self) -> Member:
-        label = self._handler.local_addr or socket.gethostname()
-        return Member(self._name, self._tickets[-1], self._rendezvous.node_id, self._spec.max_restarts, label)
+        return Member(self._name, self._tickets[-1], self._rendezvous.node_id, self._spec.max_restarts, self._label)
 
     def _monitor_round(self, assignment: Assignment) -> RoundMonitor:
         timeout, was_killed = self._spec.barrier_timeout, self._spec.was_worker_killed

@@ -265,7 +265,7 @@ class Rendezvous(ABC, Generic[W]):
         if ended.pc == "closed":
             return errors.closed_run_error(self._run_id, ended.outcome)
         if ended.pc == "timed_out":
-            return self._timeout_error(f"run {self._run_id!r}: not met within {self._timeout:g} s")
+            return self._timeout_error(f"run {self._run_id!r}: rendezvous timed out after {self._timeout:g} s")
         return RendezvousStateError(f"run {self._run_id!r}: {self._driver.reason(ended)}")
 
     def _timeout_error(self, message: str) -> RendezvousError:

@@ -36,7 +36,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 logger = logging.getLogger(__name__)
 
 STANDBY_WARNING = (
-    "run %r has all its nodes: this one is a spare, until one of them is lost. "
+    "run %r has all its nodes: this one is a standby, until one of them is lost. "
     "If it belongs to another job, give that an --rdzv-id of its own"
 )
 STORE_LINGER_S = (
@@ -162,7 +162,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
         if self._timeout <= self._last_call_timeout and self.rules.min_workers < self.rules.max_workers:
             todo += ", and a join_timeout above last_call_timeout"
         if self._place.is_kept_here():
-            todo += f". This node keeps {self.where} itself: on all nodes, that name must lead to this machine"
+            todo += f". This node hosts {self.where} itself: on all nodes, that name must resolve to this machine"
         return RendezvousTimeoutError(f"{message}, last seen {self._waited_for}: {todo}")
 
     @property

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
+
+from rallypoint.model.job.record import RollCall
 
 ANY = "*"
 
@@ -26,13 +28,18 @@ def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
     return tuple(merged.values())
 
 
-def why_another_job(mine: Launch, launches: Iterable[Launch], *, came_late: bool, ran_before: bool) -> str:
+def why_another_job(
+    mine: Launch, launches: Iterable[Launch], *, came_late: bool, ran_before: bool, finished_before: bool = False
+) -> str:
     """Return why this node does not belong to the job with these ``launches``, or "" if it does.
 
     ``came_late``: the job was over when the node started. ``ran_before``: an earlier call in this process was part of
     it. ``launches`` is empty if the job left no record, because it had a node of PyTorch or of an earlier release.
+    ``finished_before`` is what ``has_finished_and_left`` said when the node started.
     """
     known = tuple(launches)
+    if finished_before:
+        return "this node had finished its part before this launch"
     if came_late and ran_before:
         return "this process has run it before"
     if not known:
@@ -43,6 +50,12 @@ def why_another_job(mine: Launch, launches: Iterable[Launch], *, came_late: bool
     if came_late and not any(_matches(launch.slurm, mine.slurm) for launch in alike):
         return "it ran in another Slurm job or step"
     return ""
+
+
+def has_finished_and_left(label: str, call: RollCall, living: Collection[str]) -> bool:
+    """Has a member with this label finished and exited? Whatever starts there while the job goes on is the next job."""
+    finished = (call.members[rank] for rank in call.finished)
+    return any(member.label == label and member.rendezvous_id not in living for member in finished)
 
 
 def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> bool:

@@ -73,9 +73,19 @@ class Rules:
         is_full = expected >= self.max_nodes
         return record._replace(expected=expected, admitted=call.waiting[:vacant] if is_full else None)
 
-    def why_another_job(self, mine: Launch, launches: Sequence[Launch], *, came_late: bool, ran_before: bool) -> str:
+    def why_another_job(
+        self,
+        mine: Launch,
+        launches: Sequence[Launch],
+        *,
+        came_late: bool,
+        ran_before: bool,
+        finished_before: bool = False,
+    ) -> str:
         """A node exits with 0 without work only if the job that has succeeded is its own."""
-        return why_another_job(mine, launches, came_late=came_late, ran_before=ran_before)
+        return why_another_job(
+            mine, launches, came_late=came_late, ran_before=ran_before, finished_before=finished_before
+        )
 
     def address_unreachable(self, record: Record, others: int) -> Record:
         """A node that cannot reach rank 0 leaves. If the job cannot even start without it, the job fails at once."""

@@ -123,13 +123,15 @@ def test_a_static_launch_line_keeps_its_node_ranks(by_variables):
     job.trains("cba").finishes("abc")
 
 
+@pytest.mark.parametrize(("place", "rank"), [("--master-addr", 0), ("--rdzv-endpoint", 1)])
 @on_hosts
-def test_two_nodes_with_one_rank_are_both_named():
-    hosts = create_hosts("a", "b")
-    job = launch(hosts, hosts[0].address, "--node-rank=0")
+def test_two_nodes_with_one_rank_are_both_named(place, rank):
+    hosts, job = create_hosts("a", "b"), Job(C10D, "2")
+    for host in hosts:
+        job.launch(host.name, [f"{place}={hosts[0].address}", f"--node-rank={rank}"], host.enter)
     job.ends(a=1, b=1)
     for node in "ab":
-        job.says(node, "a and b both have --node-rank=0")
+        job.says(node, f"a and b both have --node-rank={rank}")
     assert job.events() == []
 
 

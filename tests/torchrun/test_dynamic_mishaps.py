@@ -88,7 +88,7 @@ def test_no_host_ever_comes():
 def test_each_machine_takes_itself_for_the_host():
     """This network is one of them: it cannot reach the other."""
     said = error_of(started("A", conf="join_timeout=2"), "A")
-    assert f"This node keeps the store at 127.0.0.1:{PORT} itself: on all nodes, that name must lead to" in said
+    assert f"This node hosts the store at 127.0.0.1:{PORT} itself: on all nodes, that name must resolve to" in said
 
 
 @isolated(200)

@@ -20,7 +20,7 @@ def test_who_gives_up_may_come_back_and_who_comes_after_the_success_is_not_neede
     with Crew(backend, etcd_server.get_endpoint(), nodes="2", conf="timeout=4,last_call_timeout=1") as alone:
         alone.start("A")
         assert alone.agents["A"].wait(60) == 1
-        assert "not met within 4 s" in alone.log()
+        assert "rendezvous timed out after 4 s" in alone.log()
         with Crew(backend, etcd_server.get_endpoint(), nodes="2", run=alone.path.name) as crew:
             crew.start("A")
             crew.start("B")

@@ -32,6 +32,7 @@ def saving(job, node):
 
 
 def short_barrier():
+    os.environ["TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT"] = "1"  # A launcher that reads this overrides the argument below.
     launcher.LocalElasticAgent = partial(LocalElasticAgent, exit_barrier_timeout=1)
 
 
@@ -46,6 +47,16 @@ def test_a_finished_node_leaves_without_disturbing_the_one_that_saves(backend):
     (job.path / "saving-B").unlink()
     job.finishes("BD")
     assert job.rounds() == 1
+
+
+@isolated(300)
+def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backend):
+    job = saving(Job(backend, "2").started("AB", prepare=short_barrier), "A")
+    job.ends(B=0)
+    job.add_standby("B2")
+    (job.path / "saving-A").unlink()
+    job.ends(A=0, B2=1)
+    job.says("B2", "this node had finished its part before this launch")
 
 
 @isolated(300)

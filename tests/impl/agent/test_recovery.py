@@ -1,5 +1,6 @@
 """What a failure, a lost node or a newcomer costs, with real agents and workers that communicate."""
 
+import os
 import signal
 import socket
 
@@ -171,3 +172,43 @@ def share_a_job(job):
     job.ends(A=0, B=0)
     assert sorted(event.number("RANK") for event in job.events("finished")) == [0, 1]
     assert "PyTorch's rules apply" in job.log("A") + job.log("B")
+
+
+@isolated(300)
+def test_a_standby_that_has_become_sick_gets_no_rank(backend):
+    job = Job(backend, "2", "--max-restarts=1", conf="health_command=test ! -e sick-$JOB_NODE").started("AB")
+    job.add_standby("C")
+    job.touch("sick-C")
+    job.kill("B")
+    job.until(lambda: "C" in {*job.exit_codes(), *(event.node for event in job.events())})
+    assert job.exit_codes().get("C") == 1
+    job.start("D")
+    job.trains("AD").finishes("AD")
+
+
+@isolated(300)
+def test_a_node_whose_wrapped_worker_is_killed_just_before_its_agent_costs_no_restart():
+    monitor.SIGNAL_SETTLE_S = 10  # The machine may be busy.
+    job = Job(C10D, "2:3")
+    job.command = ["sh", "-c", '"$@"; exit $?', "sh", *job.command]
+    os.kill(job.started("ABC").running_workers("C")[0], signal.SIGKILL)
+    assert not wait_until(job.exit_codes, 3)
+    job.kill("C")
+    job.trains("AB").finishes("AB")
+
+
+@isolated(300)
+def test_a_worker_in_a_process_group_of_its_own_does_not_outlive_its_agent():
+    job = Job(C10D, "1")
+    job.command = ["sh", "-c", 'timeout 500 "$@"; exit $?', "sh", *job.command]
+    job.started("A").send_signal("A", signal.SIGKILL)
+    assert wait_until(lambda: not job.running_workers("A"), 20)
+
+
+@isolated(300)
+def test_node_rank_0_beside_an_endpoint_may_be_given_to_all_nodes():
+    job = Job(C10D, "2")
+    for node in "AB":
+        job.start(node, "--node-rank=0")
+    job.until(lambda: job.exit_codes() or job.training_nodes())
+    job.finishes("AB")

@@ -235,7 +235,8 @@ def test_E_G_an_etcd_without_v2_starts(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_data_of_the_v2_api_can_go_to_etcd_36(tmp_path: Path) -> None:
-    """By the steps in docs/guides/migration.md. The option of ``like_36`` has etcd 3.5 refuse the data that 3.6 refuses."""
+    """By the steps in docs/guides/migration.md. The option of ``like_36`` has etcd 3.5 refuse the data that 3.6
+    refuses."""
     snapshots, like_36 = ["--snapshot-count=1"], ["--v2-deprecation=write-only"]
 
     def write_keys(server: EtcdServer) -> None:
