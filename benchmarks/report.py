@@ -1,4 +1,4 @@
-"""Plots, docs/reference/benchmarks.md and the README's figures, from the stored results: ``python benchmarks/report.py``.
+"""Plots, the page of benchmarks and the README's figures, from the stored results: ``python benchmarks/report.py``.
 
 May live here: how results are shown. Must not live here: measuring, and any figure that is not in a result file.
 """
@@ -17,7 +17,7 @@ from targets import judged
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/benchmarks.md"
-PLOTS = ROOT / "docs" / "performance"
+PLOTS = PAGE.with_name("performance")
 BLOCK = re.compile(r"(<!-- figures: .*? -->\n).*?(<!-- end of figures -->)", re.S)
 
 CHINESE = {
@@ -30,8 +30,12 @@ CHINESE = {
     "not checked": "未检查",
     "an agent ends": "agent 退出",
     "stalled after {} s": "{} 秒后仍停滞",
-    "With default settings, on {} cores ({}):": "默认设置\uff0c{} 核\uff08{}\uff09\uff1a",
-    "[How it is measured, and all backends](docs/reference/benchmarks.md).": "[测量方法及所有后端](docs/reference/benchmarks.md)。",
+    "Release 1e64590 and ft_launcher 0.4.1, with `--max-restarts=3`, on {} cores ({}):": (
+        "1e64590 版本与 ft_launcher 0.4.1\uff0c`--max-restarts=3`\uff0c{} 核\uff08{}\uff09\uff1a"
+    ),
+    "[How it is measured, and all backends](docs/reference/benchmarks.md).": (
+        "[测量方法及所有后端](docs/reference/benchmarks.md)。"
+    ),
 }
 READMES: dict[Path, Callable[[str], str]] = {ROOT / "README.md": str, ROOT / "README.zh.md": CHINESE.__getitem__}
 """Each with what translates its words."""
@@ -293,6 +297,7 @@ def page(results: Results, scale: Any) -> str:
 <!-- `python benchmarks/report.py` writes this page from benchmarks/results. Change the program, not the page. -->
 
 This page compares rallypoint's backends with PyTorch's `c10d`, `etcd` and `etcd-v2`, and with NVIDIA's `ft_launcher`.
+The figures are those of release 1e64590, which used PyTorch's agent, with workers that do not fail when a peer dies.
 
 Each figure is a median. If a measurement was repeated, the lowest and the highest value follow in brackets. Every
 measurement has a network of its own and a new store, which keeps its data in memory. The backends take turns.
@@ -428,7 +433,9 @@ def summary(results: Results, say: Callable[[str], str]) -> str:
     """A README's paragraph."""
     cases = {say(text): (event, 2, "seconds") for event, text in EVENTS.items()}
     cases |= {say("{} nodes meet").format(size): ("processes", size, "seconds") for size in (16, 64)}
-    head = say("With default settings, on {} cores ({}):").format(results.machine["cores"], results.date)
+    head = say("Release 1e64590 and ft_launcher 0.4.1, with `--max-restarts=3`, on {} cores ({}):").format(
+        results.machine["cores"], results.date
+    )
     more = say("[How it is measured, and all backends](docs/reference/benchmarks.md).")
     return f"{head}\n\n{_rivals(results, say('seconds'), cases, say)}\n\n{more}\n"
 

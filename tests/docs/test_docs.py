@@ -35,7 +35,8 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(sys.executable).parent
-PAGES = sorted(page for folder in ("", "docs", "spec", "model", "tla") for page in (ROOT / folder).glob("*.md"))
+PAGES = sorted(page for folder in (".", "docs/**", "spec", "model", "tla") for page in ROOT.glob(f"{folder}/*.md"))
+MANIFESTS = sorted((ROOT / "examples/kubernetes").glob("*.yaml"))
 HERE = "localhost:2379"  # where the pages have their etcd
 CONFIGS = {config.name: config for config in load_manifest()}
 
@@ -143,7 +144,9 @@ PARSERS: dict[str, Callable[[Sequence[str]], None]] = {
     "etcd": _etcd,
     "pip": _pip,
     **dict.fromkeys(("cd", "do", "done", "export", "for", "kill", "source", "wait"), _foreign),
-    **dict.fromkeys(("curl", "etcdctl", "etcdutl", "git", "java", "kubectl"), _foreign),
+    **dict.fromkeys(
+        ("accelerate", "sbatch", "torchx", "curl", "etcdctl", "etcdutl", "git", "java", "kubectl"), _foreign
+    ),
 }
 
 
@@ -282,7 +285,7 @@ def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], 
 
 def test_every_language_has_a_test() -> None:
     """But for output and grammars, which are plain text."""
-    assert {one.language for one in BLOCKS} <= {"sh", "python", "yaml", "tla", "mermaid", "text", ""}
+    assert {one.language for one in BLOCKS} <= {"sh", "python", "tla", "mermaid", "text", ""}
 
 
 @pytest.mark.parametrize("block", in_language("tla"))
@@ -301,10 +304,10 @@ def containers(value: object) -> Iterator[dict[str, Any]]:
             yield from containers(one)
 
 
-@pytest.mark.parametrize("block", in_language("yaml"))
-def test_a_manifest_is_one(block: Block) -> None:
+@pytest.mark.parametrize("file", MANIFESTS, ids=lambda file: file.name)
+def test_a_manifest_is_one(file: Path) -> None:
     """By the schemas of Kubernetes, where they are installed; its commands by their programs' parsers."""
-    manifests = list(yaml.safe_load_all(block.text))
+    manifests = list(yaml.safe_load_all(file.read_text()))
     for manifest in manifests:
         assert {"apiVersion", "kind", "metadata", "spec"} <= manifest.keys()
         for container in containers(manifest):
@@ -320,7 +323,7 @@ def test_a_manifest_is_one(block: Block) -> None:
 @pytest.mark.v3
 def test_workers_meet_on_the_etcd_of_the_manifest() -> None:
     """With its options, but for places, which are those of a cluster."""
-    [page] = [block.text for block in BLOCKS if block.language == "yaml" and "command: [etcd]" in block.text]
+    [page] = [file.read_text() for file in MANIFESTS if file.stem == "etcd"]
     [etcd] = [one for manifest in yaml.safe_load_all(page) for one in containers(manifest)]
     options = [option for option in etcd["args"] if not re.match(r"--(data-dir|\S+-urls)=", option)]
     assert options
@@ -335,7 +338,9 @@ def test_workers_meet_on_the_etcd_of_the_manifest() -> None:
 
 
 def test_the_picture_is_the_one_drawn_from_the_transition_table() -> None:
-    [block] = [block for block in BLOCKS if block.language == "mermaid"]
+    [block] = [
+        block for block in BLOCKS if block.language == "mermaid" and block.text.split()[0] == mermaid().split()[0]
+    ]
     assert block.text == mermaid() + "\n"
 
 
@@ -373,4 +378,4 @@ def test_the_readme_counts_the_defects() -> None:
 
 def test_every_page_is_in_the_index() -> None:
     index = (ROOT / "README.md").read_text()
-    assert [page.name for page in (ROOT / "docs").glob("*.md") if f"(docs/{page.name}" not in index] == []
+    assert [page.name for page in (ROOT / "docs").rglob("*.md") if f"({page.relative_to(ROOT)}" not in index] == []
