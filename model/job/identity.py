@@ -55,7 +55,8 @@ def why_another_job(
 def has_finished_and_left(label: str, call: RollCall, living: Collection[str]) -> bool:
     """Has a member with this label finished and exited? Whatever starts there while the job goes on is the next job."""
     finished = (call.members[rank] for rank in call.finished)
-    return any(member.label == label and member.rendezvous_id not in living for member in finished)
+    gone = (member.label for member in finished if member.rendezvous_id not in living)
+    return any(other == label or other.startswith(f"{label}[") for other in gone)  # Nodes on one host add "[pid]".
 
 
 def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> bool:

@@ -49,10 +49,14 @@ def test_a_finished_node_leaves_without_disturbing_the_one_that_saves(backend):
     assert job.rounds() == 1
 
 
+@pytest.mark.parametrize("nodes", [["A", "B"], ["A", "B", "B1"]], ids=["own host", "shared host"])
 @isolated(300)
-def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backend):
-    job = saving(Job(backend, "2").started("AB", prepare=short_barrier), "A")
-    job.ends(B=0)
+def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backend, nodes):
+    job = Job(backend, str(len(nodes)))
+    for node in nodes:
+        job.start(node, prepare=short_barrier)
+    job.until(job.training_nodes)
+    saving(job, "A").ends(**dict.fromkeys(nodes[1:], 0))
     job.add_standby("B2")
     (job.path / "saving-A").unlink()
     job.ends(A=0, B2=1)
