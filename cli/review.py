@@ -109,7 +109,7 @@ def command(
     """Show each requirement: its TLA+ property, its predicate, the code that keeps it, the tests, the evidence.
 
     A CLAUSE is an id of spec/clauses.toml, or a property such as FinalAllConfirmed; with one, all of it is shown. Every
-    name is looked up: ends with 1 if one leads nowhere.
+    name is looked up: ends with 1 if one is not found.
     """
     chosen = _chosen(clauses.load_clauses(), ids, code)
     console = wide_console()

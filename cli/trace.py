@@ -35,7 +35,7 @@ RULES = ("recorded", "hardened", "upstream")
 @file_option("--svg", "svg_file", "Draw the first rejected run, up to the refused event, into this file.")
 @json_option
 def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None) -> int:
-    """Judge the runs in FILE..., files or folders that workers with RALLYPOINT_TRACE=DIRECTORY have written.
+    """Judge the runs in FILE..., files or folders that nodes with RALLYPOINT_TRACE=DIRECTORY have written.
 
     Each run is replayed in the model, and TLC searches a behaviour of the specification that explains it; all runs in
     one JVM for each protocol. Exit code 0: all hold, 1: a run is violated or could not be judged, 2: a FILE is no

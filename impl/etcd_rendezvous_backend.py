@@ -108,13 +108,13 @@ class EtcdRendezvousBackend(RendezvousBackend):
         """
         with _rendezvous_errors():
             deadline = self._deadline()
-            was = self._vacancy(deadline) if token is None else _meant_by(token)
+            was = self._find_absence(deadline) if token is None else _parse_token(token)
             if was is not None and isinstance(reply := self._write(state, was, deadline), Answer):
                 return state, reply.node.modified, True
             current = self._read(deadline)
             return None if current is None else (*current, False)
 
-    def _vacancy(self, deadline: float) -> tuple[int, int] | None:
+    def _find_absence(self, deadline: float) -> tuple[int, int] | None:
         """The absence of a state, as ``write_once`` takes it; None: there is one."""
         before = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
         if not is_absent(before):
@@ -168,7 +168,7 @@ def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend,
         raise ValueError(f"The ttl must be a positive integer, and at most {LONGEST} s.")
     backend = EtcdRendezvousBackend(http, params.run_id, STATE_PREFIX, ttl)
     store = EtcdStore(http, STORE_PREFIX)
-    backend.before_creation = _sweeper(KeyValue(http, STORE_PREFIX), params.run_id)
+    backend.before_creation = _old_key_remover(KeyValue(http, STORE_PREFIX), params.run_id)
     with _rendezvous_errors():
         try:
             backend.check_access()
@@ -192,7 +192,7 @@ def _open(params: RendezvousParameters) -> EtcdHttp:
         return EtcdHttp(access, attempt_timeout=min(ATTEMPT_TIMEOUT, timeout), read_timeout=timeout)
 
 
-def _sweeper(space: KeyValue, run_id: str) -> Callable[[int, float], None]:
+def _old_key_remover(space: KeyValue, run_id: str) -> Callable[[int, float], None]:
     """Removes what an earlier run of this id left in the store, as upstream's handler names it (defect S-C).
 
     Called while there is no state, so no round of this run is open: only keys that are older than that are removed, and
@@ -202,7 +202,7 @@ def _sweeper(space: KeyValue, run_id: str) -> Callable[[int, float], None]:
     return partial(space.remove_older, lambda key: of_this_run.match(key) is not None)
 
 
-def _meant_by(token: object) -> tuple[int, int] | None:
+def _parse_token(token: object) -> tuple[int, int] | None:
     """The state that a token stands for, as ``write_once`` takes it; None for what cannot be a modifiedIndex."""
     if isinstance(token, int | str | bytes) and not isinstance(token, bool):
         with suppress(ValueError):

@@ -240,7 +240,7 @@ class EtcdStore(Store):
             if slot.value is not None:
                 return slot.value
             if should_abort:
-                raise dist.DistStoreError(f"{_format_keys(key)} is awaited in vain: its version of the run is over")
+                raise dist.DistStoreError(f"the round ended while this node waited for {_format_keys(key)}")
             self._wait_on(slot, wait, key)
             should_abort = self.should_abort()
 

@@ -313,11 +313,11 @@ def _then(now: Document, ends: str, *, alive: bool) -> str:
     if not alive:
         return "nothing: no heartbeat is recent by the clock of this machine"
     if now.last_call:
-        return f"they start when the most that --nnodes allows are in, or the last call is over{ends}"
+        return f"the round starts with the most nodes that --nnodes allows, or after the last call{ends}"
     if not now.complete:
-        return "they wait for more, and give up after their timeout"
+        return "the nodes wait for more, and time out after join_timeout"
     if any(is_plain(node) for node, _ in now.participants):
-        return "members with PyTorch's handler meet again if a worker waits to be let in, but not if a member is lost"
+        return "nodes with PyTorch's handler start a new round if a node joins, but not if one is lost"
     return ""
 
 

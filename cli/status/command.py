@@ -92,7 +92,7 @@ def _show_all(reports: Mapping[str, Report], sight: RunInspector) -> None:
     """What needs somebody first: broken, then with somebody missing, then the rest. A line each, also of thousands."""
     rows = [("run", "state", "missing", "since")]
     for name, one in sorted(reports.items(), key=lambda item: (not item[1].doubts, not item[1].missing)):
-        state = f"{one.state}: cannot be reached" if one.doubts and not one.broken else one.state
+        state = f"{one.state}: impossible state" if one.doubts and not one.broken else one.state
         since = "" if one.since is None else clock(one.since)
         rows.append((name, state, str(len(one.missing) or ""), since))
     shows = "; --run-id shows one" if reports else ""
@@ -109,7 +109,7 @@ def _shown(sight: RunInspector, run_id: str, report: Report) -> Group:
     if prospects := report.prospects():
         parts.append(_table("what can happen next", ("who", "what", "when"), _next(report, prospects)))
     if report.doubts:
-        parts += [Text.assemble(("cannot be reached: ", "bold red"), printable(doubt)) for doubt in report.doubts]
+        parts += [Text.assemble(("impossible state: ", "bold red"), printable(doubt)) for doubt in report.doubts]
         parts.append(Text(_advice(report), "bold"))
     elif report.doubts is not None:
         parts.append(Text("the model can be in this state", "green"))
@@ -132,16 +132,16 @@ def _facts(sight: RunInspector, run_id: str, report: Report) -> Table:
         rest = f"\nand {more} more (--json FILE has all)" if more > 0 else ""
         facts.add_row("missing", Text("\n".join(map(printable, report.missing[:10])) + rest, "bold red"))
     if report.awaited:
-        facts.add_row("awaited", printable(report.awaited))
+        facts.add_row("waiting for", printable(report.awaited))
     if report.since is not None:
         facts.add_row("since", f"{clock(report.since)}, for {span(time.time() - report.since)}")
     if report.then:
-        facts.add_row("then", printable(report.then))
+        facts.add_row("next", printable(report.then))
     if report.directory_left is not None:
-        goes = f"all of it goes in {report.directory_left} s (L-A)"
-        facts.add_row("directory", f"one of PyTorch's workers has made it: {goes}")
+        expires = f"all its keys expire in {report.directory_left} s (defect L-A)"
+        facts.add_row("directory", f"a node of PyTorch has created it, so {expires}")
     if report.versions is not None:
-        facts.add_row("versions", f"{report.versions} so far")
+        facts.add_row("rendezvous", f"{report.versions} so far")
     text = report.document  # of a large run the beginning
     facts.add_row("document", printable(text if len(text) < 400 else f"{text[:400]}..."))
     return facts
@@ -150,7 +150,7 @@ def _facts(sight: RunInspector, run_id: str, report: Report) -> Table:
 def _members(members: tuple[Member, ...]) -> Table:
     first = sorted(members, key=lambda one: one.alive)[:ROWS]  # the lost ones
     rows = ((one.who, one.role, _lease(one), "" if one.since is None else clock(one.since)) for one in first)
-    made = _table("who takes part", ("who", "role", "lease", "here since"), rows)
+    made = _table("nodes", ("node", "role", "lease", "joined at"), rows)
     if len(members) > ROWS:
         made.caption = f"and {len(members) - ROWS} more (--json FILE has all)"
     return made
@@ -187,8 +187,8 @@ def _names(names: list[str]) -> str:
 def _advice(report: Report) -> str:
     if report.broken:
         return (
-            "Workers of this run get a RendezvousStateError, and somebody else has written to "
-            f"{report.key}; once no worker is left, remove that key."
+            "Nodes of this run get a RendezvousStateError, and somebody else has written to "
+            f"{report.key}; once no node is left, remove that key."
         )
     return "Somebody else has written here, keys were lost, or a defect of PyTorch's class has struck."
 

@@ -18,6 +18,7 @@ from rallypoint.model.etcd.outlook import Prospect
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.roster import Roster
+from rallypoint.model.text import count_nodes, describe_joined
 
 TIMEOUT = 900  # seconds that torchrun gives a rendezvous where its user says nothing
 LAST_CALL = 30  # seconds of a last call by default
@@ -110,8 +111,8 @@ class Report:
         lost = [one for one in self.members if not one.alive]
         missing = [f"{one.who} ({one.role}; its lease has run out, or it has left)" for one in lost]
         if self.met is not None and self.status != FINAL:
-            missing += _not_back(*self.met, [one.who for one in self.members])
-        return (*missing, *["a former member (it has left, or was lost)"] * min(self.nameless, MOST))
+            missing += _describe_missing_nodes(*self.met, [one.who for one in self.members])
+        return (*missing, *["a former node (it has left, or was lost)"] * min(self.nameless, MOST))
 
     @property
     def ended(self) -> str:
@@ -125,18 +126,15 @@ class Report:
         if self.broken:
             return f"broken: {self.broken}"
         if self.status == CLOSED:
-            return "closed: nobody can meet under this run id" + (f"; its job has {self.ended}" if self.ended else "")
+            return "closed: no node can join this run" + (f"; its job has {self.ended}" if self.ended else "")
         size, lost = len(self._inside), sum(not one.alive for one in self._inside)
-        workers = "1 worker" if size == 1 else f"{size} workers"
-        wanted = f"{self.lowest}" if self.lowest == self.highest else f"{self.lowest} to {self.highest}"
+        nodes = count_nodes(size)
         return {
-            ABSENT: "nobody meets here now",
-            SETUP: "a version is being opened",
-            JOINABLE: f"{size} of {wanted} workers are in"
-            if size < self.lowest
-            else f"{workers} in" + (f", enough for {wanted}" if self.lowest else ""),
-            FROZEN: f"{workers} in, {self.confirmed} confirmed",
-            FINAL: f"version {self.version} runs with {workers}",
+            ABSENT: "no node is here",
+            SETUP: "a round is being opened",
+            JOINABLE: describe_joined(size, self.lowest, self.highest) if self.lowest else f"{nodes} joined",
+            FROZEN: f"{nodes} joined, {self.confirmed} confirmed",
+            FINAL: f"running on {nodes}",
         }[self.status] + (f", {lost} of them lost" if lost else "")
 
     @property
@@ -146,27 +144,27 @@ class Report:
             return self.own_then
         inside, left = self._inside, self.left.get(self.key)
         if self.status == ABSENT:
-            return "the next worker that comes opens a version"
+            return "the next node that joins opens a round"
         if self.status == SETUP:
-            return f"another worker opens one if this one has not within {left} s"
+            return f"another node opens the round if this one has not done so within {left} s"
         if self.status == JOINABLE and len(inside) < self.lowest:
             at = "" if self.since is None else f", the first at {clock(self.since + TIMEOUT)}"
-            return f"waiting workers give up after their timeout (torchrun's default is {TIMEOUT} s{at})"
+            return f"waiting nodes time out after join_timeout (torchrun's default is {TIMEOUT} s{at})"
         if self.status == JOINABLE:
             at = "" if self.called is None else f", about {clock(self.called + LAST_CALL)}"
-            return f"they start when all {self.highest} are in, or the last call is over (by default after 30 s{at})"
+            return f"the round starts with {self.highest} nodes, or after the last call (30 s by default{at})"
         if self.status == FROZEN:
             limit = "" if left is None else f" within {left} s"
-            return f"all meet anew if somebody is lost or has not confirmed{limit}"
+            return f"all nodes join again if one is lost or has not confirmed{limit}"
         if self.status == CLOSED:
             if left is None:
-                return "PyTorch's class has closed it for good"
+                return "PyTorch's handler has closed the run, so its id cannot be used again"
             return f"the id is free again in {span(left)}, at {clock(int(time.time() + left))}"
         if self.nameless or not all(one.alive for one in inside):
-            return "the other members are told when their agents ask, and meet again without the missing"
+            return "the other nodes restart their workers in a new round without the missing ones"
         if self.waiting and len(inside) < self.highest:
-            return "the members are told when their agents ask, restart their workers and let the newcomers in"
-        return "it goes on until a member is lost or a worker waits to be let in"
+            return "the nodes restart their workers in a new round with the waiting ones"
+        return "the round goes on until a node is lost or joins"
 
 
 def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -> Member:
@@ -174,7 +172,7 @@ def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -
     return Member(name, role, alive, join_time_of(name), left, None if left is None or left > ttl else ttl - left)
 
 
-def _not_back(version: int, met: RoundMembers, here: Sequence[str]) -> Iterator[str]:
+def _describe_missing_nodes(version: int, met: RoundMembers, here: Sequence[str]) -> Iterator[str]:
     """Who met in that version, and has nobody in its place among those who are here now."""
     missing, now = dict(sorted(met.members.items())), list(here)
     for part in (process_of, host_of):  # whose agent was started again has another process on the same host
@@ -183,7 +181,7 @@ def _not_back(version: int, met: RoundMembers, here: Sequence[str]) -> Iterator[
                 now.remove(same)
                 del missing[rank]
     for rank, name in missing.items():
-        yield f"{host_of(name)} (was member {rank} of version {version}, which met at {clock(met.at)})"
+        yield f"{host_of(name)} (had rank {rank} in rendezvous {version}, at {clock(met.at)})"
 
 
 def clock(seconds: int) -> str:

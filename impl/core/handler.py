@@ -172,8 +172,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
                     bootstrap = self.rendezvous.bootstrap(version, rank, store)
                     break
                 except SupersededError as ended:
-                    logger.warning("run %r: meeting again: %s", self.run_id, ended)
-                    self._record_event("next_rendezvous", f"meeting again: {ended}", rank=rank)
+                    logger.warning("run %r: joining again: %s", self.run_id, ended)
+                    self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
                     version, rank, world_size = self.rendezvous.join_by_deadline()
         self._logged_reason, self.has_joined = "", True
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"

@@ -246,7 +246,7 @@ class Rendezvous(ABC, Generic[W]):
             raise self._join_error(ended)
         assert ended.rank is not None
         assert ended.world is not None
-        logger.info("run %r: rank %d of %d in version %s", self._run_id, ended.rank, ended.world, ended.version)
+        logger.info("run %r: rank %d of %d in rendezvous %s", self._run_id, ended.rank, ended.world, ended.version)
         return str(ended.version), ended.rank, ended.world
 
     def _run_machine(self, name: str) -> W:
@@ -269,7 +269,7 @@ class Rendezvous(ABC, Generic[W]):
         return RendezvousStateError(f"run {self._run_id!r}: {self._driver.reason(ended)}")
 
     def _timeout_error(self, message: str) -> RendezvousError:
-        return RendezvousTimeoutError(f"{message}; last seen {self._waited_for}")
+        return RendezvousTimeoutError(f"{message} while {self._waited_for}")
 
     def _revoke_lease(self, lease: str, request: object) -> None:
         try:

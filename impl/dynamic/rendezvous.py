@@ -163,7 +163,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
             todo += ", and a join_timeout above last_call_timeout"
         if self._place.is_kept_here():
             todo += f". This node hosts {self.where} itself: on all nodes, that name must resolve to this machine"
-        return RendezvousTimeoutError(f"{message}, last seen {self._waited_for}: {todo}")
+        return RendezvousTimeoutError(f"{message} while {self._waited_for}; {todo}")
 
     @property
     def hosts_store(self) -> bool:

@@ -205,7 +205,7 @@ class EtcdV2:
             if len(crowd) >= request.crowd.most or len(crowd) == before:
                 return (), crowd, index
             before = len(crowd)
-            _rest((request.crowd.most - before) * BATCH_WAIT_S, deadline)
+            _pause_watch((request.crowd.most - before) * BATCH_WAIT_S, deadline)
 
     def _keys(self, request: model.Await, deadline: float) -> tuple[dict[str, str | None], int]:
         """The keys next to those that an Await is about, with their values, and etcd's index."""
@@ -235,12 +235,12 @@ class EtcdV2:
         while time.monotonic() < slice_end:
             event = self.http.watch(place, index, slice_end, recursive=True)
             if event is None:
-                _rest(REWATCH_PAUSE_S, slice_end)
+                _pause_watch(REWATCH_PAUSE_S, slice_end)
                 return
             if isinstance(event, Refusal) or _event_affects(event.node, wanted):
                 return
             if come is not None and request.crowd is not None and event.node.key.startswith(come):
-                _rest(request.crowd.most * BATCH_WAIT_S, slice_end)
+                _pause_watch(request.crowd.most * BATCH_WAIT_S, slice_end)
                 return
             index = event.node.modified + 1
 
@@ -256,7 +256,7 @@ def _event_affects(node: Node, keys: list[str]) -> bool:
     return any(key == node.key or key.startswith(node.key + "/") for key in keys)
 
 
-def _rest(seconds: float, deadline: float) -> None:
+def _pause_watch(seconds: float, deadline: float) -> None:
     sleep_within(min(seconds, REWATCH_PAUSE_S), deadline)
 
 

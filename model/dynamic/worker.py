@@ -37,6 +37,7 @@ from rallypoint.model.dynamic.store import (
     View,
 )
 from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus, check_bounds
+from rallypoint.model.text import count_nodes, describe_joined, describe_other_bounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,10 +298,8 @@ class Row(NamedTuple):
 
 TABLE: dict[str, Row] = {
     "wait": Row("Wait", lambda r, w: Await(w.seen), _on_view, "waiting"),
-    "foreign": Row("AwaitOthers", lambda r, w: Await(w.seen), _on_view, "waiting whether the other nodes are alive"),
-    "enter": Row(
-        "Enter", lambda r, w: _swap(w, _with_node(r, w, _seen_document(r, w))), _on_view, "asking to take part"
-    ),
+    "foreign": Row("AwaitOthers", lambda r, w: Await(w.seen), _on_view, "checking whether the other nodes are alive"),
+    "enter": Row("Enter", lambda r, w: _swap(w, _with_node(r, w, _seen_document(r, w))), _on_view, "asking to join"),
     "leave": Row("Leave", _want_leave, _on_view, "leaving a round"),
     "complete": Row(
         "Complete", lambda r, w: _swap(w, _completed(_seen_document(r, w))), _on_view, "completing the round"
@@ -432,7 +431,7 @@ def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipSta
     if now.closed or rules.tell_loss(worker, now):
         return MembershipStatus(1, True, _describe_loss(worker, now))
     waiting = rules.spares(now)
-    return MembershipStatus(waiting, False, f"{waiting} nodes wait to be let in" if waiting else "")
+    return MembershipStatus(waiting, False, f"{count_nodes(waiting)} waiting to join" if waiting else "")
 
 
 def _describe_loss(worker: Worker, now: Document) -> str:
@@ -478,11 +477,7 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
 def reason(rules: Rules, worker: Worker) -> str:
     """Say what the node waits for, for logs, errors and status pages."""
     if worker.pc in ("foreign", "mismatch") and worker.seen is not None:
-        low, high = worker.seen.document.bounds
-        return (
-            f"the run is for --nnodes={low}:{high}, and this node has --nnodes={rules.min_workers}:{rules.max_workers}"
-            ": give all nodes the same, or another job an --rdzv-id of its own"
-        )
+        return describe_other_bounds(worker.seen.document.bounds, (rules.min_workers, rules.max_workers))
     if worker.pc == "mismatch":
         return "PyTorch's handler, as rank 0, has given no address: set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 there"
     if worker.pc in ENDED:
@@ -494,11 +489,7 @@ def reason(rules: Rules, worker: Worker) -> str:
         return about
     now = worker.seen.document
     if now.complete:
-        full = worker.id in now.spares
-        return (
-            f"waiting until a member of round {now.round} is lost"
-            if full
-            else f"waiting until the members of round {now.round} let this node in"
-        )
-    low, high = rules.min_workers, rules.max_workers
-    return f"waiting for nodes: {len(now.participants)} of {low} to {high} are in"
+        if worker.id in now.spares:
+            return "waiting as a standby until a node is lost"
+        return f"waiting until the running round of {count_nodes(len(now.participants))} admits this node"
+    return f"waiting for nodes: {describe_joined(len(now.participants), rules.min_workers, rules.max_workers)}"

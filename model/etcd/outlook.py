@@ -97,9 +97,9 @@ def awaited(rules: Rules, store: Store) -> str:
     """For whom or for what the run waits, in words; "" if for nobody."""
     document = system.document(rules, store)
     if document is None:
-        return "a worker that starts a version"
+        return "a node that opens a round"
     if document.status == SETUP:
-        return f"{document.creator or 'the creator'}, to open the version for joining"
+        return f"{document.creator or 'the creator'}, to open the round"
     if document.status == JOINABLE:
         return _awaited_to_join(rules, document)
     if document.status == FROZEN:
@@ -108,16 +108,16 @@ def awaited(rules: Rules, store: Store) -> str:
         return f"{', '.join(late)}, to confirm"
     parked = not machine.has_room(rules, document)
     if document.status == FINAL and document.num_workers_waiting and not parked:
-        return f"the members, to meet again and let {document.num_workers_waiting} in"
+        return f"the running nodes, to admit {document.num_workers_waiting} more"
     return ""
 
 
 def _awaited_to_join(rules: Rules, document: Document) -> str:
     missing = rules.min_workers - docs.size(document)
     if missing > 0:
-        return f"{missing} more {'worker' if missing == 1 else 'workers'} to join"
+        return f"{missing} more {'node' if missing == 1 else 'nodes'} to join"
     owner = dict(document.owners or ()).get(rules.min_workers - 1, f"rank {rules.min_workers - 1}")
-    return f"late workers, until {owner} ends the last call"
+    return f"more nodes, until {owner} ends the last call"
 
 
 def kept_by(rules: Rules, store: Store) -> str:
@@ -137,7 +137,7 @@ def kept_by(rules: Rules, store: Store) -> str:
     if node.ttl:
         return f"{document.status}: somebody has just written"
     if document.status == JOINABLE and len(document.owners or ()) < docs.size(document):
-        return "one of PyTorch's workers may wait there: it has no lease yet"
+        return "a node of PyTorch may wait there: it has no lease yet"
     return ""
 
 
@@ -149,12 +149,12 @@ def outlook(rules: Rules, store: Store) -> tuple[Prospect, ...]:
     for one in actors(rules, store):
         if not one.ours or not one.alive:
             continue
-        found.append(_course(rules, store, one.name, Worker(one.name, "read", lease=one.key)))
+        found.append(_predict_next_step(rules, store, one.name, Worker(one.name, "read", lease=one.key)))
     leader = None if document is None else docs.leader(document)
     lets_in = next(
         (Worker(one.name, "read", lease=one.key) for one in actors(rules, store) if one.name == leader), None
     )
-    found.append(_course(rules, store, NEWCOMER, Worker("newcomer"), lets_in))
+    found.append(_predict_next_step(rules, store, NEWCOMER, Worker("newcomer"), lets_in))
     found += _by_last_call(rules, store)
     if document is not None and document.status != CLOSED:
         found.append(Prospect("anybody", "closes the run", docs.render(docs.close(document))))
@@ -168,16 +168,18 @@ def outlook(rules: Rules, store: Store) -> tuple[Prospect, ...]:
 
 
 def _loss(one: Actor) -> str:
-    return "it is counted no more" if one.role == "waiting" else "the version becomes void"
+    return "it no longer counts as waiting" if one.role == "waiting" else "the round ends"
 
 
-def _course(rules: Rules, store: Store, name: str, worker: Worker, lets_in: Worker | None = None) -> Prospect:
+def _predict_next_step(
+    rules: Rules, store: Store, name: str, worker: Worker, lets_in: Worker | None = None
+) -> Prospect:
     """One worker alone, until it changes the document, ends, or has to wait; if for ``lets_in``, then with it."""
     active = machine.active(rules)
     before = store.value(active)
     for _ in range(MOST):
         if worker.pc == machine.MEMBER:
-            return Prospect(name, "works on, or leaves and meets again", before)
+            return Prospect(name, "goes on, or leaves and joins again", before)
         if worker.pc in machine.ENDED:
             return Prospect(name, f"is turned away: {machine.reason(rules, worker)}", before)
         request, about = machine.want(rules, worker), machine.table(rules)[worker.pc].about

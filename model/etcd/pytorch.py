@@ -258,14 +258,14 @@ TABLE: dict[str, Row] = {
         "Create",
         lambda r, w: Create(active(r), docs.render(docs.setup(None)), r.setup_ttl),
         _create,
-        "trying to start a new version",
+        "trying to open a new round",
     ),
-    "read": Row("Read", _get, _read, "looking at the current version"),
+    "read": Row("Read", _get, _read, "reading the current round"),
     "wait": Row(
         "Wait",
         lambda r, w: Await(active(r), seen_text(w)),
         _wait,
-        "waiting until the version in the making can be joined",
+        "waiting until the new round can be joined",
     ),
     "counter": Row("ReadCounter", lambda r, w: Get(counter(r)), _counter, "reading the version counter"),
     "bump": Row(
@@ -274,11 +274,11 @@ TABLE: dict[str, Row] = {
     "mkdir": Row(
         "MakeDirectory", lambda r, w: Mkdir(directory(r, w.version)), _mkdir, "making the version's directory"
     ),
-    "publish": Row("Publish", _want_publish, _publish, "opening the version for joining"),
+    "publish": Row("Publish", _want_publish, _publish, "opening the round"),
     "join_read": Row("JoinRead", _get, _join_read, "reading before joining"),
     "join": Row("Join", _want_join, _join, "joining"),
     "peers_read": Row("PeersRead", _get, _peers, "looking for peers"),
-    "peers": Row("AwaitPeers", _watched, _peers, "waiting for peers"),
+    "peers": Row("AwaitPeers", _watched, _peers, "waiting for nodes"),
     "freeze": Row(
         "Freeze",
         lambda r, w: _swap(r, w, docs.freeze(docs.parse(seen_text(w))), r.frozen_ttl),
@@ -300,21 +300,23 @@ TABLE: dict[str, Row] = {
         "Announce",
         lambda r, w: _swap(r, w, docs.announce(docs.parse(seen_text(w)), None)),
         _announce,
-        "asking the members to let this worker in",
+        "asking the running round to admit this node",
     ),
     "monitor_read": Row("MonitorRead", _get, _monitor, "looking at the running version"),
     "alive": Row(
         "CheckAlive", lambda r, w: List(directory(r, w.version)), _alive, "checking that all members are alive"
     ),
-    "monitor": Row("Monitor", _watched, _monitor, "waiting for the running version to end"),
-    "destroy": Row("Destroy", lambda r, w: Cad(active(r), seen_text(w)), _destroy, "removing a version that is void"),
+    "monitor": Row("Monitor", _watched, _monitor, "waiting for the running round to end"),
+    "destroy": Row(
+        "Destroy", lambda r, w: Cad(active(r), seen_text(w)), _destroy, "removing a round that has lost a node"
+    ),
     "publish_address": Row(
         "PublishAddress", lambda r, w: Put(address(r, w), ""), _publish_address, "publishing the address of rank 0"
     ),
     "await_address": Row(
         "AwaitAddress", lambda r, w: Await(address(r, w), None), _await_address, "waiting for the address of rank 0"
     ),
-    "close_read": Row("CloseRead", _get, _close_read, "looking at the current version to close it"),
+    "close_read": Row("CloseRead", _get, _close_read, "reading the run to close it"),
     "close": Row("Close", lambda r, w: _swap(r, w, docs.close(docs.parse(seen_text(w)))), _close, "closing the run"),
 }
 

@@ -12,6 +12,7 @@ from rallypoint.model.etcd.document import CLOSED, FINAL, Document
 from rallypoint.model.etcd.participant import Worker, document_ttl, is_mixed, leads, owns_last_call, setup_text
 from rallypoint.model.etcd.rules import Rules, active, directory
 from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
+from rallypoint.model.text import count_nodes
 
 
 class Lease(NamedTuple):
@@ -64,7 +65,7 @@ def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tupl
     if document is None or document.status != FINAL or not has_room(rules, document):
         return MembershipStatus(0, False, "")
     count = waiting(rules, document, keys)
-    return MembershipStatus(count, False, f"{count} workers wait to be let in" if count else "")
+    return MembershipStatus(count, False, f"{count_nodes(count)} waiting to join" if count else "")
 
 
 def _stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:

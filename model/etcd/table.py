@@ -14,7 +14,7 @@ from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.participant import ENDED, Worker
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import NOT_FOUND, Done, Failed, Reply, Request, Snapshot
-from rallypoint.model.text import is_number
+from rallypoint.model.text import describe_joined, is_number
 
 
 class Row(NamedTuple):
@@ -70,6 +70,6 @@ def progress(rules: Rules, worker: Worker, table: Mapping[str, Row]) -> str:
         return about
     document = docs.parse(worker.seen)
     if worker.pc == "peers":
-        return f"{about}: {docs.size(document)} of {rules.min_workers} to {rules.max_workers} are in"
+        return f"{about}: {describe_joined(docs.size(document), rules.min_workers, rules.max_workers)}"
     confirmed = len(set(document.keep_alives or ()))
-    return f"{about}: {confirmed} of {docs.size(document)} have confirmed version {document.version}"
+    return f"{about}: {confirmed} of {docs.size(document)} nodes have confirmed the round"

@@ -56,6 +56,7 @@ from rallypoint.model.etcd.store import (
 )
 from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
 from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
+from rallypoint.model.text import describe_other_bounds
 
 # What the drivers call, and the names of the files beside this one that they need.
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
@@ -341,14 +342,14 @@ TABLE: dict[str, Row] = {
         "Create",
         lambda r, w: Create(active(r), setup_text(w), r.setup_ttl),
         _create,
-        "trying to start a new version",
+        "trying to open a new round",
     ),
-    "read": Row("Read", wants.get, _read, "looking at the current version"),
+    "read": Row("Read", wants.get, _read, "reading the current round"),
     "wait": Row(
         "Wait",
         lambda r, w: Await(active(r), seen_text(w)),
         _read,
-        "waiting until the version in the making can be joined",
+        "waiting until the new round can be joined",
     ),
     "counter": Row("ReadCounter", lambda r, w: Get(counter(r)), _counter, "reading the version counter"),
     "recount": Row(
@@ -358,7 +359,7 @@ TABLE: dict[str, Row] = {
         "making the version counter, above every number that was ever used",
     ),
     "bump": Row("Bump", wants.bump, _bump, "taking the next version number"),
-    "publish": Row("Publish", wants.publish, _swapped, "opening the version for joining"),
+    "publish": Row("Publish", wants.publish, _swapped, "opening the round"),
     "register": Row(
         "Register",
         lambda r, w: Put(keep_alive(r, w), w.id, r.keep_alive_ttl),
@@ -366,23 +367,25 @@ TABLE: dict[str, Row] = {
         "leasing a keep-alive before joining",
     ),
     "join": Row("Join", wants.join, _join, "joining"),
-    "peers": Row("AwaitPeers", wants.await_change, _woken, "waiting for peers"),
+    "peers": Row("AwaitPeers", wants.await_change, _woken, "waiting for nodes"),
     "freeze": Row("Freeze", wants.freeze, _swapped, "ending the last call"),
-    "ready": Row("Ready", wants.ready, _ready, "saying that it has seen the version frozen"),
+    "ready": Row("Ready", wants.ready, _ready, "acknowledging the frozen round"),
     "confirm": Row("Confirm", wants.confirm, _confirm, "confirming"),
     "wait_final": Row("AwaitFinal", wants.await_change, _woken, "waiting for confirmations"),
     "queue": Row(
         "Queue", lambda r, w: Put(waiter_key(r, w), w.id, r.keep_alive_ttl), _queue, "leasing a place in the queue"
     ),
-    "announce": Row("Announce", wants.announce, _announce, "asking the members to let this worker in"),
+    "announce": Row("Announce", wants.announce, _announce, "asking the running round to admit this node"),
     "alive": Row(
         "CheckAlive", lambda r, w: List(directory(r, w.version)), _alive, "checking that all members are alive"
     ),
-    "monitor": Row("Monitor", wants.await_change, _on_monitor, "waiting for the running version to end"),
+    "monitor": Row("Monitor", wants.await_change, _on_monitor, "waiting for the running round to end"),
     "foreign": Row(
-        "AwaitOthers", wants.await_change, _on_foreign, "waiting whether workers with other bounds are alive"
+        "AwaitOthers", wants.await_change, _on_foreign, "checking whether nodes with another --nnodes are alive"
     ),
-    "destroy": Row("Destroy", lambda r, w: Cad(active(r), seen_text(w)), _destroy, "removing a version that is void"),
+    "destroy": Row(
+        "Destroy", lambda r, w: Cad(active(r), seen_text(w)), _destroy, "removing a round that has lost a node"
+    ),
     "publish_address": Row(
         "PublishAddress",
         lambda r, w: Put(address(r, w), ""),
@@ -392,7 +395,7 @@ TABLE: dict[str, Row] = {
     "await_address": Row("AwaitAddress", wants.await_address, _await_address, "waiting for the address of rank 0"),
     "leave": Row("Leave", wants.delete, _leave, "giving up the old lease"),
     "withdraw": Row("Withdraw", wants.delete, _withdraw, "giving up after the timeout"),
-    "close_read": Row("CloseRead", wants.get, _close_read, "looking at the current version to close it"),
+    "close_read": Row("CloseRead", wants.get, _close_read, "reading the run to close it"),
     "close": Row("Close", wants.close, _close, "closing the run"),
     "close_create": Row("CloseCreate", wants.close_empty, _close, "closing an empty run"),
 }
@@ -502,11 +505,7 @@ def crash(worker: Worker) -> Worker:
 
 
 def _wrong_bounds(rules: Rules, document: Document) -> str:
-    lowest, highest = document.bounds or (0, 0)
-    return (
-        f"version {document.version} is for {lowest} to {highest} workers, this one asks for "
-        f"{rules.min_workers} to {rules.max_workers}"
-    )
+    return describe_other_bounds(document.bounds or (0, 0), (rules.min_workers, rules.max_workers))
 
 
 def reason(rules: Rules, worker: Worker) -> str:

@@ -34,6 +34,7 @@ from rallypoint.model.etcd3.wants import (
     unchanged,
 )
 from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
+from rallypoint.model.text import count_nodes
 
 
 def may_finish(worker: Worker, closed: Mark | None) -> bool:
@@ -62,7 +63,7 @@ def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipSta
     now = found[1]
     if worker.id not in now.members[worker.rank : (worker.rank or 0) + 1]:
         return MembershipStatus(1, True, f"version {worker.version} is another one of this number: etcd was set back")
-    return MembershipStatus(now.waiting, False, f"{now.waiting} workers wait to be let in" if now.waiting else "")
+    return MembershipStatus(now.waiting, False, f"{count_nodes(now.waiting)} waiting to join" if now.waiting else "")
 
 
 def _over(worker: Worker) -> MembershipStatus:

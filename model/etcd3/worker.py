@@ -67,6 +67,7 @@ from rallypoint.model.etcd3.standing import (
 from rallypoint.model.etcd3.store import Await, Compacted, Done, Grant, NoLease, Reply, Request, View
 from rallypoint.model.etcd3.wants import CLOSED, closing_lease
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.text import count_nodes, describe_joined, describe_other_bounds
 
 # What the drivers call, and the names of the files beside this one that they need.
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
@@ -201,19 +202,19 @@ class Row(NamedTuple):
 
 TABLE: dict[str, Row] = {
     "grant": Row("Grant", lambda r, w: Grant(w.id, r.keep_alive_ttl), _on_granted, "getting a lease"),
-    "join": Row("Join", wants.join, _on_joined, "asking to take part"),
+    "join": Row("Join", wants.join, _on_joined, "asking to join"),
     "wait": Row("Wait", lambda r, w: Await(run(r), w.seen), _on_change, "waiting for the leader"),
     "foreign": Row(
-        "AwaitOthers", lambda r, w: Await(run(r), w.seen), _on_change, "waiting whether the leader is alive"
+        "AwaitOthers", lambda r, w: Await(run(r), w.seen), _on_change, "checking whether the leader is alive"
     ),
     "confirm": Row("Confirm", wants.confirm, _on_confirmed, "confirming"),
-    "gather": Row("Gather", lambda r, w: Await(everything(r), w.seen), _on_change, "waiting for workers"),
-    "look": Row("Look", lambda r, w: Await(everything(r), w.seen), _on_change, "looking what has become of it"),
+    "gather": Row("Gather", lambda r, w: Await(everything(r), w.seen), _on_change, "waiting for nodes"),
+    "look": Row("Look", lambda r, w: Await(everything(r), w.seen), _on_change, "reading the state of the round"),
     "freeze": Row("Freeze", wants.freeze, _on_written, "naming the members"),
     "thaw": Row("Thaw", wants.thaw, _on_written, "looking for another member"),
     "finalise": Row("Finalise", wants.finalise, _on_written, "telling the members that all have confirmed"),
     "leave": Row("Leave", wants.leave, _on_left, "giving up the lease"),
-    "close_read": Row("CloseRead", lambda r, w: Await(run(r)), _close_read, "looking at the version to close it"),
+    "close_read": Row("CloseRead", lambda r, w: Await(run(r)), _close_read, "reading the run to close it"),
     "close_grant": Row(
         "CloseGrant", lambda r, w: Grant(closing_lease(w), r.closed_ttl), _close_grant, "closing the run"
     ),
@@ -312,10 +313,7 @@ def reason(rules: Rules, worker: Worker) -> str:
     """Say what the node waits for, for logs, errors and status pages."""
     found = None if worker.seen is None else document(rules, worker.seen)
     if worker.pc in ("foreign", "mismatch") and found:
-        return (
-            f"version {worker.version} is for {found[1].min} to {found[1].max} workers, this one asks for "
-            f"{rules.min_workers} to {rules.max_workers}"
-        )
+        return describe_other_bounds((found[1].min, found[1].max), (rules.min_workers, rules.max_workers))
     if worker.pc in ENDED:
         return worker.pc
     about = TABLE[worker.pc].about
@@ -323,11 +321,11 @@ def reason(rules: Rules, worker: Worker) -> str:
         return about
     node, now = found
     if now.status == FINAL:
-        return f"waiting until the {len(now.members)} members of version {node.created} let this worker in"
+        return f"waiting until the running round of {count_nodes(len(now.members))} admits this node"
     if worker.pc == "wait":
-        return f"{about} {now.leader}: version {node.created} is {now.status}"
+        return f"{about} {now.leader}: the round is {now.status}"
     if now.status == FROZEN:
         late = unconfirmed(rules, worker.seen, now, node.modified)
         return f"waiting for {', '.join(late[:3])}{' and others' * (len(late) > 3)} to confirm"
     count = 1 + len(others(rules, worker.seen, worker.id))
-    return f"{about}: {count} of {rules.min_workers} to {rules.max_workers} are in"
+    return f"{about}: {describe_joined(count, rules.min_workers, rules.max_workers)}"

@@ -263,7 +263,7 @@ def test_what_nobody_will_write_is_awaited_no_longer(etcd_store: Any, monkeypatc
     answers = iter([False, True])
     monkeypatch.setattr(rallypoint.impl.etcd_store, "LOOK", 0.1)
     etcd_store.should_abort = lambda: next(answers)
-    with pytest.raises(DistStoreError, match="k is awaited in vain"):
+    with pytest.raises(DistStoreError, match="the round ended while this node waited for k"):
         etcd_store.wait(["k"], timedelta(seconds=60))
 
 

@@ -133,8 +133,8 @@ def test_every_state_has_words() -> None:
                 machine.reason(system3.rules_of(config, worker), worker) for worker in state.workers
             ),
         )
-    assert {"waiting for workers: 1 of 2 to 2 are in", "waiting for 1.0 to confirm"} <= told
-    assert "version 1 is for 1 to 2 workers, this one asks for 2 to 2" in told
+    assert {"waiting for nodes: 1 of 2 nodes joined", "waiting for 1.0 to confirm"} <= told
+    assert any("is for --nnodes=1:2, and this node has --nnodes=2:2" in reason for reason in told)
 
 
 @pytest.mark.ci

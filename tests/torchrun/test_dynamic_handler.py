@@ -240,7 +240,7 @@ def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None
     with stage(backend) as run:
         alone = run.make(nodes=(2, 2), join_timeout=2)
         with pytest.raises(
-            RendezvousTimeoutError, match=r"rendezvous timed out after 2 s, last seen .* 1 of 2 .*same --rdzv-id"
+            RendezvousTimeoutError, match=r"rendezvous timed out after 2 s while .* 1 of 2 .*same --rdzv-id"
         ) as gone:
             alone.next_rendezvous()
         end(alone, gone.value)

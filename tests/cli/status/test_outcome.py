@@ -33,4 +33,4 @@ def test_how_a_job_has_ended(
     code, told, printed = status()
     assert (code, told["status"], told["outcome"]) == (0, "closed", outcome)
     ended = f"; its job has {outcome}" if outcome else ""
-    assert f"closed: nobody can meet under this run id{ended} then the id is free again in " in printed
+    assert f"closed: no node can join this run{ended} next the id is free again in " in printed

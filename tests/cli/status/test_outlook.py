@@ -93,10 +93,10 @@ def test_a_healthy_final_state_is_not_doubted() -> None:
 def test_the_outlook_of_a_version_that_is_filling() -> None:
     text = '{"status":"joinable","version":"1","participants":[0],"owners":{"0":"w"}}'
     store = stored(text, "/v_1/alive_w")
-    assert awaited(FIXED, store) == "1 more worker to join"
+    assert awaited(FIXED, store) == "1 more node to join"
     assert [one.role for one in actors(FIXED, store)] == ["participant 0"]
     told = {(one.who, one.what): one.after for one in outlook(FIXED, store)}
-    assert told["w", "waiting for peers: 1 of 2 to 2 are in"] == text
+    assert told["w", "waiting for nodes: 1 of 2 nodes joined"] == text
     joined = told["a newcomer", "joining"]
     assert joined is not None
     assert docs.parse(joined).status == docs.FROZEN
@@ -110,7 +110,7 @@ def test_the_outlook_of_a_version_that_is_filling() -> None:
 def test_who_is_awaited_in_a_final_version() -> None:
     waiting = FINAL.replace('waiting":0', 'waiting":1')
     elastic = Rules(2, 3)
-    assert awaited(elastic, stored(waiting, rules=elastic)) == "the members, to meet again and let 1 in"
+    assert awaited(elastic, stored(waiting, rules=elastic)) == "the running nodes, to admit 1 more"
     assert awaited(FIXED, stored(waiting)) == "", "it is full: who waits is a spare"
     assert awaited(FIXED, stored(FINAL)) == ""
 

@@ -39,7 +39,7 @@ def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) ->
         becomes(lambda: member.num_nodes_waiting() == 1)
         code, told, printed = status()
         assert [one["role"] for one in told["members"]] == ["member 0", "waiting"]
-        assert "the members, to meet again and let 1 in" in printed
+        assert "the running nodes, to admit 1 more" in printed
         assert {"a newcomer", "anybody", "time"} <= {one["who"] for one in told["next"]}
         member.shutdown()
         with pytest.raises(RendezvousClosedError):
@@ -54,7 +54,7 @@ def test_a_run_that_waits_for_a_worker(make: Make, status: Status) -> None:
     first, second = make(2, 2), make(2, 2)
     with ThreadPoolExecutor(1) as pool:
         meeting = pool.submit(first.next_rendezvous)
-        becomes(lambda: "1 more worker to join" in status()[1].get("awaited", ""))
+        becomes(lambda: "1 more node to join" in status()[1].get("awaited", ""))
         second.next_rendezvous()
         assert meeting.result(10).world_size == 2
     assert status()[1]["awaited"] == ""
@@ -75,7 +75,7 @@ def test_who_is_missing_and_since_when(make: Make, status: Status) -> None:
         _, told, printed = status()
         [missing] = told["missing"]
         assert re.fullmatch(
-            rf"{re.escape(host_of(new_identity()))} \(was member [01] of version \d+, which met at .+\)", missing
+            rf"{re.escape(host_of(new_identity()))} \(had rank [01] in rendezvous \d+, at .+\)", missing
         )
         assert missing in printed
         assert told["since"] >= began
@@ -114,7 +114,7 @@ def test_all_runs_are_listed_and_measured(
     command = ["status", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix]
     assert main([*command, "--json", str(file)]) == 1
     shown = capsys.readouterr().out
-    assert shown.index("broken") < shown.index("runs with 1 worker")
+    assert shown.index("broken") < shown.index("running on 1 node")
     assert {name: one["broken"] for name, one in json.loads(file.read_text())["runs"].items()} == {
         "a/b": True,
         "broken": True,
@@ -146,7 +146,7 @@ def test_the_missing_are_found_by_process_and_then_by_host() -> None:
     store = stored(text, *(f"{directory(rules, 2)}/alive_{name}" for name in now), count="2", rules=rules)
     seen = Report("", "/active_version", "(absent)", text, text, (), 0, met=(1, RoundMembers(0, old)))
     missing = [one.partition(",")[0] for one in judged(rules, store, seen).missing]
-    assert missing == ["c (was member 2 of version 1", "d (was member 3 of version 1"]
+    assert missing == ["c (had rank 2 in rendezvous 1", "d (had rank 3 in rendezvous 1"]
 
 
 def test_a_broken_document_is_explained(make: Make, status: Status, http: EtcdHttp, prefix: str) -> None:
@@ -156,7 +156,7 @@ def test_a_broken_document_is_explained(make: Make, status: Status, http: EtcdHt
     code, told, printed = status()
     assert (code, told["broken"], told["reachable"]) == (1, True, False)
     assert "broken: not a rendezvous document: no JSON" in printed
-    assert "once no worker is left, remove that key" in printed
+    assert "once no node is left, remove that key" in printed
     assert "\x1b" not in printed
     http.call("DELETE", key, {}, time.monotonic() + 5)
     http.call("PUT", key, {"dir": "true"}, time.monotonic() + 5)

@@ -48,9 +48,9 @@ def test_a_run_from_its_first_worker_to_its_close(make3: Make3, status: Status) 
         becomes(lambda: status()[1].get("status") == "joinable")
         code, told, printed = status()
         assert code == 0
-        assert "state 1 of 2 workers are in" in printed
+        assert "state 1 of 2 nodes joined" in printed
         assert re.search(r"document version \d+ joinable, leader", printed)
-        assert told["awaited"] == "waiting for workers: 1 of 2 to 2 are in"
+        assert told["awaited"] == "waiting for nodes: 1 of 2 nodes joined"
         assert told["missing"] == []
         assert told["reachable"] is None, "nobody has judged that"
         second.next_rendezvous()
@@ -58,7 +58,7 @@ def test_a_run_from_its_first_worker_to_its_close(make3: Make3, status: Status) 
     _, told, printed = status()
     assert [(one["role"], one["alive"]) for one in told["members"]] == [("member 0", True), ("member 1", True)]
     assert 0 <= told["members"][0]["renewed_ago"] <= 10
-    assert "runs with 2 workers" in printed
+    assert "running on 2 nodes" in printed
     second.shutdown()
     code, told, printed = status()
     assert "the id is free again in 1 h 59 min" in printed
@@ -81,7 +81,7 @@ def test_who_has_not_come_back(lives: bool, make3: Make3, status: Status) -> Non
         becomes(lambda: status()[1].get("status") == "joinable")
         _, told, printed = status()
         [missing] = told["missing"]
-        assert missing.startswith(f"{host_of(lost)} (was member 1 of version ")
+        assert missing.startswith(f"{host_of(lost)} (had rank 1 in rendezvous ")
         assert missing in printed
         make3().next_rendezvous()
         again.result(20)

@@ -61,7 +61,7 @@ def test_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
         first, second, spare = (node(side, backend, at) for _ in range(3))
         meeting = Attempt(first.next_rendezvous)
         becomes(lambda: job(at).get("status") == "joinable", 30)
-        assert job(at)["state"] == ("1 of 2 workers are in" if side == OURS else "1 worker in")
+        assert job(at)["state"] == ("1 of 2 nodes joined" if side == OURS else "1 node joined")
         assert job(at)["missing"] == []
         second.next_rendezvous()
         assert meeting.returned(30)
@@ -72,7 +72,7 @@ def test_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
         assert {one["who"].endswith("/plain") for one in members} == {side == UPSTREAM}
         code, told, printed = said("status", at)
         assert (code, list(told["runs"])) == (0, ["job"])
-        assert "version 0 runs with 2 workers" in printed
+        assert "running on 2 nodes" in printed
         metrics = said("status", at, "--metrics")[2]
         for name, value in {"members": 2, "waiting": 1, "missing": 0, "versions": 1}.items():
             assert f'rallypoint_{name}{{run_id="job"}} {value}.0' in metrics

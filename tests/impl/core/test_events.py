@@ -138,8 +138,8 @@ def test_each_not_yet_is_said_once_per_change(make: Make, caplog: pytest.LogCapt
     first, second = make(2, 3, last_call_timeout=0.5), make(2, 3, last_call_timeout=0.5)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda handler: handler.next_rendezvous(), (first, second)))
-    assert len(lines(caplog, "waiting for peers: 1 of 2")) <= 2, "the second one waits to be let in"
-    assert len(lines(caplog, "waiting for peers: 2 of 2")) == 2, "one line per worker"
+    assert len(lines(caplog, "waiting for nodes: 1 of 2")) <= 2, "the second one waits to be let in"
+    assert len(lines(caplog, "waiting for nodes: 2 of 2")) == 2, "one line per worker"
     assert len(lines(caplog, "in version")) == 2
     said = [(record.threadName, record.getMessage()) for record in caplog.records]
     for name in {name for name, _ in said}:
@@ -151,9 +151,9 @@ def test_a_waiting_worker_says_once_what_it_waits_for(make: Make, caplog: pytest
     caplog.set_level(logging.INFO, logger="rallypoint")
     member, late = make(1, 2), make(1, 2, timeout=1.5)
     member.next_rendezvous()
-    with pytest.raises(RendezvousTimeoutError, match="waiting for the running version to end"):
+    with pytest.raises(RendezvousTimeoutError, match="waiting for the running round to end"):
         late.next_rendezvous()
-    assert len(lines(caplog, "waiting for the running version to end")) == 1
+    assert len(lines(caplog, "waiting for the running round to end")) == 1
 
 
 def test_a_member_is_told_once_why_it_must_meet_again(make: Make, caplog: pytest.LogCaptureFixture) -> None:
@@ -169,7 +169,7 @@ def test_a_member_is_told_once_why_it_must_meet_again(make: Make, caplog: pytest
             time.sleep(0.02)
         for _ in range(5):
             assert member.num_nodes_waiting() == 1
-        assert len(lines(caplog, "1 workers wait to be let in")) == 1
+        assert len(lines(caplog, "1 node waiting to join")) == 1
         member.shutdown()
         with pytest.raises(RendezvousClosedError):
             waiting.result(10)

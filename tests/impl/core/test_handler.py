@@ -214,7 +214,7 @@ def test_shutdown_closes_for_everybody_and_frees_the_keep_alive(make: Make) -> N
 def test_timeout_is_kept_and_says_what_was_waited_for(make: Make, leases: Leases) -> None:
     handler = make(2, 2, timeout=1)
     started = time.monotonic()
-    with pytest.raises(RendezvousTimeoutError, match=r"waiting for (peers|workers): 1 of 2 to 2 are in"):
+    with pytest.raises(RendezvousTimeoutError, match=r"while waiting for nodes: 1 of 2 nodes joined"):
         handler.next_rendezvous()
     assert time.monotonic() - started < 2.5
     assert leases() == [], "the worker that gave up left a keep-alive"

@@ -54,7 +54,7 @@ def test_a_job_that_was_killed_can_start_again_with_other_bounds(make: Make) -> 
 def test_other_bounds_beside_living_members_are_an_error_after_one_ttl(make: Make) -> None:
     make(1, 1).next_rendezvous()
     started = time.monotonic()
-    with pytest.raises(RendezvousStateError, match="is for 1 to 1 workers, this one asks for 1 to 2"):
+    with pytest.raises(RendezvousStateError, match="is for --nnodes=1:1, and this node has --nnodes=1:2"):
         make(1, 2).next_rendezvous()
     assert 2 <= time.monotonic() - started < 6
 
@@ -63,7 +63,7 @@ def test_an_empty_version_with_other_bounds_is_named_in_the_time_out(make: Make,
     put(http, prefix, "active_version", docs.render(docs.publish(7, (1, 1))))
     waiting = Attempt(make(1, 2, timeout=2).next_rendezvous)
     assert waiting.ended(6)
-    assert "version 7 is for 1 to 1 workers, this one asks for 1 to 2" in str(waiting.error)
+    assert "is for --nnodes=1:1, and this node has --nnodes=1:2" in str(waiting.error)
 
 
 def test_an_interrupted_worker_leaves_no_ghost(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
