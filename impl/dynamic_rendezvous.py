@@ -52,7 +52,9 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             raise ValueError(f"invalid host name {host!r}: correct --rdzv-endpoint") from None
         timeout = options.read_timeout
         with rendezvous_errors(f"run {params.run_id!r}"):
-            store = TcpStoreBackend(host, port, params.run_id, timeout, is_host=options.is_host)
+            if params.max_nodes == 1 and not params.endpoint:
+                port = 0  # No other node can be meant, so the job needs no well-known port.
+            store = TcpStoreBackend(host, port, params.run_id, timeout, is_host=options.is_host if port else True)
             is_alone = params.max_nodes == 1 and params.run_id.startswith(f"{NO_ID}-")
             if is_alone and not store.serves() and store.may_host():
                 store = TcpStoreBackend(
@@ -61,6 +63,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             retry_while_unavailable(store.check_endpoint, time.monotonic() + min(timeout, options.timeout))
             if not store.serves():
                 store.wait_for_previous_job(min(HOST_SHUTDOWN_TIMEOUT_S, options.timeout))
+        port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (
             "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port. "

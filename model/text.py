@@ -1,8 +1,11 @@
-"""Text that others have written, as it is shown to people."""
+"""Text for people: what others have written, made safe to show, and the phrases that all protocols share."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from unicodedata import category
+
+MAX_NAMES = 5
 
 
 def printable(text: str, kept: str = "") -> str:
@@ -24,6 +27,12 @@ def is_number(text: str) -> bool:
 def count_nodes(count: int) -> str:
     """Return "1 node", "2 nodes", and so on."""
     return f"{count} node{'s' * (count != 1)}"
+
+
+def list_names(names: Sequence[str]) -> str:
+    """Return the first few names, and how many more there are."""
+    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+    return ", ".join(names[:MAX_NAMES]) + more
 
 
 def describe_joined(count: int, min_nodes: int, max_nodes: int) -> str:

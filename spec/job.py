@@ -129,6 +129,13 @@ def idle_exit_is_earned(config: Config, state: State) -> bool:
     return all((int(node.id) in config.others) in ran for node in state.workers if node.pc == "not needed")
 
 
+def no_foreign_node(config: Config, state: State) -> bool:
+    """A newcomer gets into a later round only with a command that ran in the round before."""
+    ran = {int(member.node) in config.others for member in state.history.members}
+    newcomers = (name for name in _members(state) if not state.workers[int(name)].given.round)
+    return not ran or all((int(name) in config.others) in ran for name in newcomers)
+
+
 INVARIANTS: dict[str, Check] = {
     "WorkerRanksUnique": worker_ranks_unique,
     "WorkerRanksDense": worker_ranks_dense,
@@ -143,6 +150,7 @@ INVARIANTS: dict[str, Check] = {
     "HostStaysOrEnds": host_stays_or_ends,
     "SuccessIsComplete": success_is_complete,
     "IdleExitIsEarned": idle_exit_is_earned,
+    "NoForeignNode": no_foreign_node,
 }
 
 NEVER: dict[str, Check] = {

@@ -99,6 +99,7 @@ ShouldReplace(streak, call) == streak >= 2 /\ call.available > Max
 IsDisturbed(call) == call.missing # {}
 HasSucceeded(call) == call.finished = Members
 IsOwnJob(i) == \E j \in Members : (j \in Others) = (i \in Others)
+RunsOtherCommand(i) == Members # {} /\ \A j \in Members : (j \in Others) # (i \in Others)
 
 ReservePlaces(r, call) ==
     LET expected == call.available - (IF r.replace_suspect THEN 1 ELSE 0)
@@ -110,6 +111,8 @@ StoreHostLeaves(r) == IF r.phase \in Ended THEN r ELSE [r EXCEPT !.phase = "fail
 
 -----------------------------------------------------------------------------
 (* What the coordinator decides. *)
+
+Foreign(offers) == {o.node : o \in {p \in offers : p.round = 0 /\ RunsOtherCommand(p.node)}}
 
 PlanRound(offers) ==
     LET r == Record
@@ -124,6 +127,7 @@ PlanRound(offers) ==
              THEN Planned("resume", [r EXCEPT !.phase = "running", !.expected = 0, !.full = FALSE], store.members)
         ELSE IF r.phase = "regrouping" THEN Planned("retry", Interrupted(r), <<>>)
         ELSE IF attended \/ \E o \in offers : o.workers_running THEN Planned("retry", r, <<>>)
+        ELSE IF Foreign(offers) # {} THEN Planned("refuse", r, <<>>)
         ELSE Planned("start", [NoRecord EXCEPT !.round = r.round + 1, !.phase = "running", !.restarts = r.restarts,
                                                !.suspect = r.suspect, !.streak = r.streak], OrderNodes(offers))
 
@@ -203,8 +207,10 @@ Offer(i) ==
     IN  Become(i, [Without(store, i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
                [w[i] EXCEPT !.pc = "joining"])
 
+Gone(s, i) == Without([s EXCEPT !.record = IF i \in Host THEN StoreHostLeaves(@) ELSE @], i)
+
 Perform(i, action) ==
-    LET gone == Without([store EXCEPT !.record = IF i \in Host THEN StoreHostLeaves(@) ELSE @], i)
+    LET gone == Gone(store, i)
     IN  CASE action.kind = "write" -> Become(i, [store EXCEPT !.record = action.record], w[i])
           [] action.kind = "report" ->
                 Become(i, Reported(store, i, Record.round, DueReport(w[i])), [w[i] EXCEPT !.report = DueReport(w[i])])
@@ -226,6 +232,8 @@ StartWorkers(i) ==
 Resume(i) ==
     /\ Exchanges(i) /\ store.mail[i].action = "resume" /\ Free
     /\ Become(i, Delivered(i), [w[i] EXCEPT !.pc = "member"])
+
+Refused(i) == Exchanges(i) /\ store.mail[i].action = "refuse" /\ Free /\ Stop(i, Gone(Delivered(i), i), "exited")
 
 \* An interrupted exchange starts no workers.  The node says so, and joins again.
 Withdraw(i) ==
@@ -282,7 +290,8 @@ Plan ==
     /\ UNCHANGED w
     /\ LET plan == PlanRound(store.group)
            Assignment(i) ==
-               IF Len(plan.ordered) = 0 THEN [NoAssignment EXCEPT !.action = plan.action]
+               IF plan.action = "refuse" /\ i \notin Foreign(store.group) THEN [NoAssignment EXCEPT !.action = "retry"]
+               ELSE IF Len(plan.ordered) = 0 THEN [NoAssignment EXCEPT !.action = plan.action]
                ELSE [action |-> plan.action, round |-> plan.record.round, restarts |-> plan.record.restarts,
                      master |-> plan.ordered[1], ranks |-> AssignRanks(plan.ordered, i)]
            told == Names(store.group) \ store.withdrawn
@@ -298,8 +307,8 @@ Plan ==
 Next ==
     \/ Meet \/ Plan \/ AbandonPlan
     \/ \E i \in Slots :
-          \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Withdraw(i) \/ LearnOfEnd(i) \/ Decide(i) \/ TimeOut(i)
-          \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersFailWithPeer(i)
+          \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Refused(i) \/ Withdraw(i) \/ LearnOfEnd(i)
+          \/ Decide(i) \/ TimeOut(i) \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersFailWithPeer(i)
           \/ Signal(i) \/ Crash(i) \/ Expire(i) \/ ExpireEarly(i)
 
 Spec == Init /\ [][Next]_vars
@@ -364,6 +373,10 @@ SuccessIsComplete ==
 IdleExitIsEarned ==
     \A i \in Slots : w[i].pc = "not needed" =>
         Record.phase = "succeeded" /\ \E j \in Members : (j \in Others) = (i \in Others)
+
+NoForeignNode ==
+    \A i \in Members : Len(hist.members) > 0 /\ w[i].given.round = 0 =>
+        \E j \in Elements(hist.members) : (j \in Others) = (i \in Others)
 
 \* These must be violated: the situations that the properties are about can be reached.
 NeverResumes == \A i \in Slots : store.mail[i].action # "resume"

@@ -6,6 +6,7 @@
 EXTENDS Job
 
 Always(x) == TRUE
+Never(x) == FALSE
 NoReplacement(streak, call) == FALSE
 AsItIs(r) == r
 OrderByName(offers) == SortedBy(Names(offers), [i \in Slots |-> i])

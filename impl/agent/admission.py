@@ -37,7 +37,7 @@ class Admission:
 
     def wait_for_turn(self, *, is_standby: bool) -> None:
         """Return when this node may join. Raises UnhealthyNodeError if its health command fails."""
-        if self._options.health_command:
+        if self._options.health_command and (not is_standby or self._was_round_full()):
             check_health(self._options.health_command, self._options.health_timeout)
         started = certain = time.monotonic()
         with suppress(RendezvousConnectionError):
@@ -52,3 +52,9 @@ class Admission:
                     return
                 time.sleep(POLL_INTERVAL_S)
                 record = self._job.read_record()
+
+    def _was_round_full(self) -> bool:
+        """A round with room admits a node at once. Another slow check would make it miss every last call."""
+        with suppress(RendezvousConnectionError):
+            return len(self._job.read_roster(self._job.read_record().round_id).members) >= self._rendezvous.bounds[1]
+        return True

@@ -102,7 +102,7 @@ class JobEnding:
             with suppress(RendezvousError):
                 if self._rendezvous.hosts_store and not self._rendezvous.is_closed():
                     record = self._job.update_record(self._rules.store_host_leaves)
-                    if record.phase in ENDED or self._handler.has_joined:
+                    if record.phase in ENDED or self._handler.has_joined is not False:  # A timeout closes nothing.
                         self.close_run(SUCCEEDED if record.phase == SUCCEEDED else FAILED)
             self._rendezvous.close()
 

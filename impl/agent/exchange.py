@@ -21,7 +21,7 @@ from rallypoint.impl.agent.record import JobStore, decode_stored
 from rallypoint.impl.agent.story import describe_changes
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.identity import Launch, merge_launches
-from rallypoint.model.job.planning import REFUSE, RESUME, RETRY, START, Plan, plan_round
+from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, plan_round
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, Member, Record
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
@@ -37,7 +37,6 @@ class Application(NamedTuple):
     """A node's offer, with the facts that no decision depends on. ``down_s``: how long it has had no workers."""
 
     offer: Offer
-    launch: Launch
     pid: int
     host: str
     liveness_port: int
@@ -69,6 +68,7 @@ class Assignment(NamedTuple):
     neighbour: Neighbour | None = None
     summary: RoundSummary = RoundSummary()
     refusal: str = ""
+    launches: tuple[Launch, ...] = ()
 
 
 class RankExchange:
@@ -126,7 +126,7 @@ def coordinate(
         if any(offer.member.rendezvous_id not in living for offer in offers):
             raise DistStoreError("a node was lost after it had made its offer")
         call = job.call_roll(before, living) if record.phase in ACTIVE else None
-        plan = plan_round(rules, record, call, offers, new_id)
+        plan = plan_round(rules, record, call, offers, new_id, before)
         roster = before._replace(members=tuple(offer.member for offer in plan.nodes))
         if plan.action == START:
             roster = _next_roster(job, record, before, plan, applications)
@@ -169,25 +169,33 @@ def _next_roster(
     )
     return Roster(
         members,
-        merge_launches(application.launch for application in applications),
+        merge_launches(application.offer.launch for application in applications),
         (*before.history, summary)[-MAX_HISTORY_ROUNDS:],
         max(before.largest_size, len(members)),
         before.total_down_s + down_s,
     )
 
 
+def _explain_refusal(offers: Sequence[Offer]) -> str:
+    if (conflict := find_rank_conflict(offers)) is not None:
+        names = " and ".join(offer.member.label for offer in conflict)
+        return f"{names} both have --node-rank={conflict[0].node_rank}: give every node its own rank"
+    return (
+        "a job with another command is running under this id: give this job its own --rdzv-id, "
+        "or this node its own --role if it belongs to that job"
+    )
+
+
 def _assignments(plan: Plan, roster: Roster, applications: Sequence[Application]) -> list[Assignment]:
     by_node = {application.offer.member.node: application for application in applications}
-    assignments = dict.fromkeys(by_node, Assignment(RETRY if plan.action == REFUSE else plan.action, plan.record))
-    if plan.action == REFUSE:
-        conflict = find_rank_conflict([application.offer for application in applications])
-        assert conflict is not None
-        names = " and ".join(offer.member.label for offer in conflict)
-        refusal = f"{names} both have --node-rank={conflict[0].node_rank}: give every node its own rank"
-        assignments |= {offer.member.node: Assignment(REFUSE, plan.record, refusal=refusal) for offer in plan.nodes}
+    offers = [application.offer for application in applications]
+    refusal = _explain_refusal(offers) if plan.action == REFUSE else ""
+    assignments = {it.member.node: Assignment(plan.action_of(it), plan.record, refusal=refusal) for it in offers}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
         rank = (ranks.group_rank + 1) % ranks.group_world_size
         other = by_node[plan.nodes[rank].member.node]
         neighbour = Neighbour(rank, other.offer.member, other.host, other.liveness_port if len(by_node) > 1 else 0)
-        assignments[offer.member.node] = Assignment(plan.action, plan.record, ranks, neighbour, roster.history[-1])
+        assignments[offer.member.node] = Assignment(
+            plan.action, plan.record, ranks, neighbour, roster.history[-1], launches=roster.launches
+        )
     return list(assignments.values())

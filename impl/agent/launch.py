@@ -15,8 +15,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 def describe_launch(role: str, entrypoint: object, args: Iterable[object]) -> Launch:
     """Describe a launch by short digests, because a command line may hold secrets."""
-    program = os.path.basename(entrypoint) if isinstance(entrypoint, str) else getattr(entrypoint, "__qualname__", "")
-    words = (repr(word).encode(errors="replace") for word in (program, *args))
+    words = (repr(word).encode(errors="replace") for word in _split_command(entrypoint, list(args)))
     return Launch(role, tuple(hashlib.blake2b(word, digest_size=4).hexdigest() for word in words), _slurm_launch())
 
 
@@ -29,6 +28,17 @@ def successor_run_id(handler: AnyHandler) -> str:
             if is_later_slurm_launch(slurm, job.read_roster(job.read_record().round_id).launches):
                 return f"{handler.run_id}-restart{slurm[1]}-step{slurm[2]}"
     return ""
+
+
+def _split_command(entrypoint: object, args: list[object]) -> list[object]:
+    """Return the program's name, its folder, and its arguments. torchrun runs a script as ``python -u SCRIPT``."""
+    if not isinstance(entrypoint, str):
+        return [getattr(entrypoint, "__qualname__", ""), "", *args]
+    program, words = entrypoint, [str(word) for word in args]
+    if words[:1] == ["-u"] and words[1:]:
+        program, *words = words[2:] if words[1] == "-m" and words[2:] else words[1:]
+    folder, name = os.path.split(os.path.abspath(program))
+    return [name, folder, *words]
 
 
 def _slurm_launch() -> tuple[str, ...]:

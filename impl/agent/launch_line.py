@@ -12,6 +12,7 @@ import traceback
 from typing import NamedTuple
 
 DEFAULT_MASTER = ("127.0.0.1", 29500)
+MAX_PORT = 65535
 
 
 class LaunchLine(NamedTuple):
@@ -28,6 +29,8 @@ def read_launch_line() -> LaunchLine:
     if args is None:
         return LaunchLine()
     host, port = args.master_addr, int(args.master_port)
+    if not 0 <= port <= MAX_PORT:
+        raise ValueError(f"--master-port={port}: it must be a port from 0 to {MAX_PORT}")
     has_port = port != DEFAULT_MASTER[1] or _is_given("master-port", args)
     has_master = host != DEFAULT_MASTER[0] or has_port
     # Beside an endpoint PyTorch ignores the rank, so working scripts give 0 to all nodes. A vacant 0 is filled anyway.

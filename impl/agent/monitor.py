@@ -13,12 +13,13 @@ from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.model.job import SUCCEEDED, MembershipStatus
 from rallypoint.model.job import node as model
-from rallypoint.model.job.record import ACTIVE, PRESENT, SUSPECTED, Member, Record, RollCall
+from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, SUSPECTED, Member, Record, RollCall
 from rallypoint.model.job.rules import Rules
 
 GRACE_S = 60.0  # Healthy workers keep running for this long without a node that nobody could replace.
 STORE_GRACE_S = 10.0  # A node that is ready to exit waits this long for an unreachable store.
 PROBE_TIMEOUT_S = 0.2  # Beyond one poll, a node whose socket is gone has this long to show that it lives.
+FINISHING_PROBE_TIMEOUT_S = 5.0
 SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its agent, which then must not have answered.
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 1.0
@@ -58,6 +59,7 @@ class RoundMonitor:
         self._neighbour = assignment.neighbour
         self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port)
         self._has_evicted = False
+        self._has_lost_contact = False
         self._since: dict[str, float] = {}
 
     def step(self, workers: str, *, leaving: bool = False) -> str:
@@ -125,12 +127,29 @@ class RoundMonitor:
         is_suspected, is_news = seen.record.phase == SUSPECTED, "missing" not in self._since
         suspected_for = self._duration("suspected", is_suspected)
         missing_for = self._duration("missing", bool(call.missing))
+        if seen.record.phase == FINISHING and missing_for > GRACE_S and not self._has_lost_contact:
+            self._probe_missing(call)
+            return model.Action(model.WAIT)
         grace_over = (suspected_for if is_suspected else missing_for) > GRACE_S
         action = model.decide(self._rules, self.node, seen._replace(call=call, grace_over=grace_over))
-        if action.kind == model.WAIT and call.missing and is_news and not is_suspected:
+        if (
+            action.kind == model.WAIT
+            and call.missing
+            and is_news
+            and not is_suspected
+            and self.node.rank not in call.missing
+        ):
             missing = list_nodes([call.members[rank] for rank in call.missing])
             tell(f"lost {missing}, and too few nodes remain for a new round; the workers go on for {GRACE_S:g} s")
         return action
+
+    def _probe_missing(self, call: RollCall) -> None:
+        """Renew the grace period if all missing nodes answer: a round with finished nodes cannot regroup."""
+        for rank in call.missing:
+            if rank != self.node.rank and not (answered := self.probe(rank, FINISHING_PROBE_TIMEOUT_S)):
+                self._has_lost_contact = answered is False
+                return
+        self._since["missing"] = time.monotonic()
 
     def _evict_neighbour(self) -> None:
         """Let the neighbour's heartbeat expire now, unless it answers through the store."""

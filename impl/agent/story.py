@@ -21,10 +21,10 @@ from rallypoint.model.job.record import (
     Record,
 )
 from rallypoint.model.job.roster import Roster
+from rallypoint.model.text import list_names
 
 logger = logging.getLogger("rallypoint.job")
 
-MAX_NAMES = 5
 PROGRESS_INTERVAL_S = 2.0
 FIRST_REMINDER_S = 30.0
 
@@ -71,8 +71,7 @@ def progress_logged(describe_wait: Callable[[], str]) -> Iterator[None]:
 
 def list_nodes(members: Sequence[Member]) -> str:
     """Return the names of the first few nodes, and how many more there are."""
-    more = f" and {len(members) - MAX_NAMES} more" if len(members) > MAX_NAMES else ""
-    return ", ".join(member.label for member in members[:MAX_NAMES]) + more
+    return list_names([member.label for member in members])
 
 
 def describe_changes(job: JobStore, record: Record, roster: Roster, members: Sequence[Member]) -> tuple[str, ...]:

@@ -43,6 +43,7 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 ADDRESS_TIMEOUT_S = 3.0
+OWN_ADDRESS_TIMEOUT_S = 10.0  # The name in --local-addr may appear a moment after its node.
 RETRY_PAUSE_S = 0.2
 MAX_RETRY_PAUSE_S = 2.0
 
@@ -87,6 +88,7 @@ class Supervisor:
         self._name = secrets.token_hex(6)
         self._tickets: list[str] = []
         self._known = Record()
+        self._known_launches: tuple[Launch, ...] = ()
         self._last_rank: int | None = None
         self._down_since: float | None = None
         self._stands_down = False
@@ -186,8 +188,8 @@ class Supervisor:
             exchange.publish_address(address)
         else:
             address = exchange.wait_for_address()
-            if self._handler.use_agent_store:
-                self._check_address(address, monitor)
+        if self._handler.use_agent_store:
+            self._check_address(address, monitor)
         while len(self._tickets) > 1:
             self._job.delete_reports(self._tickets.pop(0))
         self._rendezvous.forget_earlier_rounds()
@@ -209,11 +211,13 @@ class Supervisor:
             self._last_rank,
             workers_running,
             self.ending.predecessor,
+            spec.launch,
+            self._known_launches,
         )
         down_s = 0.0 if self._down_since is None else time.monotonic() - self._down_since
         self._liveness.drop_connections()
         host, port = self._worker_store.host(), self._liveness.port
-        exchange.publish_offer(Application(offer, spec.launch, os.getpid(), host, port, down_s))
+        exchange.publish_offer(Application(offer, os.getpid(), host, port, down_s))
         ranks = spec.exchange_as_pytorch(info)
         if exchange.is_mixed():
             return ranks
@@ -231,22 +235,25 @@ class Supervisor:
         timeout, was_killed = self._spec.barrier_timeout, self._spec.was_worker_killed
         member = self._member()
         self.monitor = RoundMonitor(self._handler, self._job, self._rules, member, assignment, timeout, was_killed)
-        self._admission.round_id = assignment.record.round_id
+        self._admission.round_id, self._known_launches = assignment.record.round_id, assignment.launches
         return self.monitor
 
     def _check_address(self, address: Address, monitor: RoundMonitor) -> None:
         """Raises RendezvousStateError if rank 0 lives and cannot be reached, and DistError if the round ends first."""
-        rank_0_lives, deadline = False, time.monotonic() + GRACE_S
+        rank_0_lives, started = False, time.monotonic()
         while True:
             try:
                 connect(*address, ADDRESS_TIMEOUT_S).close()
                 return
             except OSError as error:
                 problem = f"cannot reach the workers' store at {address.host}:{address.port} ({error})"
-            answered = monitor.probe(0, ADDRESS_TIMEOUT_S)
+            if monitor.node.rank:
+                answered = monitor.probe(0, ADDRESS_TIMEOUT_S)
+            else:
+                answered = time.monotonic() > started + OWN_ADDRESS_TIMEOUT_S
             if (answered and rank_0_lives) or self._job.read_record().phase == FAILED:
                 break
-            if self._handler.membership_status().stale or time.monotonic() > deadline:
+            if self._handler.membership_status().stale or time.monotonic() > started + GRACE_S:
                 raise DistStoreError(problem)
             rank_0_lives = bool(answered)
             time.sleep(RETRY_PAUSE_S)

@@ -20,6 +20,8 @@ from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job.ranks import natural_key
+from rallypoint.model.text import list_names, printable
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
@@ -77,6 +79,7 @@ class Rendezvous(ABC, Generic[W]):
         self._deadline = 0.0
         self._waited_for = "waiting for the store"
         self._waits_as_standby = False
+        self._was_standby_at = 0.0
         self._has_own_timeout = False
         self.policy: JoinPolicy | None = None
 
@@ -107,7 +110,8 @@ class Rendezvous(ABC, Generic[W]):
     @property
     def waiting_for(self) -> str:
         """What this node is waiting for while it joins."""
-        return self._driver.cut_off or self._waited_for
+        hosts = printable(list_names(sorted(self._joined_hosts(self._worker), key=natural_key)))
+        return self._driver.cut_off or self._waited_for + f": {hosts}" * bool(hosts)
 
     @property
     def hosts_store(self) -> bool:
@@ -194,6 +198,10 @@ class Rendezvous(ABC, Generic[W]):
         """Return the store of the keys that outlive rounds. Its requests time out within seconds."""
 
     @abstractmethod
+    def _joined_hosts(self, worker: W) -> list[str]:
+        """Return the hosts of the nodes that are known to have joined the round for which this node waits."""
+
+    @abstractmethod
     def _is_standby(self, worker: W) -> bool:
         """Does the node wait behind a complete round?"""
 
@@ -237,7 +245,7 @@ class Rendezvous(ABC, Generic[W]):
         self._driver.reset_after_fork()
         try:
             with self._translated_errors():
-                ended = self._attempt_join()
+                ended = self._join_or_wait_as_standby()
         except BaseException:  # Ctrl-C, too: nobody is to wait for this worker
             self.leave()
             raise
@@ -249,6 +257,26 @@ class Rendezvous(ABC, Generic[W]):
         logger.info("run %r: rank %d of %d in rendezvous %s", self._run_id, ended.rank, ended.world, ended.version)
         return str(ended.version), ended.rank, ended.world
 
+    def _join_or_wait_as_standby(self) -> W:
+        """Try to join. The time as a standby does not count towards the timeout, as long as the store answers."""
+        while (ended := self._attempt_join()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
+            if self._waits_as_standby:
+                self._waits_as_standby, self._was_standby_at = False, self._last_contact
+            if not self._was_standby_at or time.monotonic() >= self._was_standby_at + self._timeout:
+                break
+            self._deadline = self._was_standby_at + self._timeout
+        return ended
+
+    @property
+    def _standby_waits(self) -> bool:
+        """A handler without our agent times out as PyTorch's handler of its protocol does."""
+        return self.policy is not None
+
+    @property
+    def _last_contact(self) -> float:
+        """When the store last answered, or a later time."""
+        return time.monotonic()
+
     def _run_machine(self, name: str) -> W:
         start = self._driver.machine.reenter(self._driver.rules, self._worker, name)
         self._driver.is_everyone_here = None if self.policy is None else self.policy.is_everyone_here
@@ -258,8 +286,10 @@ class Rendezvous(ABC, Generic[W]):
         if worker.pc not in (*self._driver.machine.ENDED, "withdraw", "leave"):
             self._waited_for = self._driver.reason(worker)
             was_standby, self._waits_as_standby = self._waits_as_standby, self._is_standby(worker)
-            if was_standby and not self._waits_as_standby and self.policy is not None:
-                self.policy.wait_for_turn(is_standby=True)
+            if was_standby and not self._waits_as_standby:
+                self._was_standby_at = time.monotonic()
+                if self.policy is not None:
+                    self.policy.wait_for_turn(is_standby=True)
 
     def _join_error(self, ended: W) -> RendezvousError:
         if ended.pc == "closed":

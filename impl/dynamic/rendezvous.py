@@ -132,25 +132,29 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self._ending = weakref.finalize(self, self._driver.withdraw)
 
     def _attempt_join(self) -> Worker:
-        """Try to join. A standby waits without a limit, as long as the store answers."""
         if self._pid != os.getpid() or not self._ending.alive:
             store = self._driver.agent_store
             self._create_identity()
             self._driver.agent_store = store
-        while (
-            (ended := self._run_machine(self.node)).pc == "timed_out"
-            and self._waits_as_standby
-            and not self._has_own_timeout
-        ):
-            self._deadline = self._driver.client.looked + self._timeout
-            if time.monotonic() >= self._deadline:
-                break
-        return ended
+        return self._run_machine(self.node)
+
+    @property
+    def _standby_waits(self) -> bool:
+        return True
+
+    @property
+    def _last_contact(self) -> float:
+        return self._driver.client.looked
 
     def _on_step(self, worker: Worker) -> None:
-        if not self._waits_as_standby and self._is_standby(worker):
+        if not (self._waits_as_standby or self._was_standby_at) and self._is_standby(worker):
             logger.warning(STANDBY_WARNING, self._run_id)
         super()._on_step(worker)
+
+    def _joined_hosts(self, worker: Worker) -> list[str]:
+        if worker.pc != "wait" or worker.seen is None or worker.seen.document.complete:
+            return []
+        return [node_of(name).addr for name, _ in worker.seen.document.participants]
 
     def _is_standby(self, worker: Worker) -> bool:
         return worker.pc == "wait" and worker.seen is not None and self.node in worker.seen.document.spares

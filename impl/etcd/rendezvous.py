@@ -17,7 +17,7 @@ import torch.distributed as dist
 from rallypoint.impl.core import errors, trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
 from rallypoint.impl.core.errors import SupersededError
-from rallypoint.impl.core.identity import encode_members, new_identity
+from rallypoint.impl.core.identity import encode_members, host_of, new_identity
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezvous_errors
@@ -144,6 +144,11 @@ class EtcdRendezvous(Rendezvous[Worker]):
     def _on_step(self, worker: Worker) -> None:
         self._seen = worker.seen or self._seen
         super()._on_step(worker)
+
+    def _joined_hosts(self, worker: Worker) -> list[str]:
+        if worker.pc != "peers" or worker.seen is None:
+            return []
+        return [host_of(owner) for _, owner in docs.parse(worker.seen).owners or ()]
 
     def _is_standby(self, worker: Worker) -> bool:
         is_queued = worker.lease == machine.waiter_key(self.rules, worker)

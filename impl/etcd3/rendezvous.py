@@ -11,7 +11,7 @@ from typing import Any
 
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
-from rallypoint.impl.core.identity import encode_members, new_identity
+from rallypoint.impl.core.identity import encode_members, host_of, new_identity
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
@@ -176,6 +176,10 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         if rank == 0:
             self._record_members()
         return super().bootstrap(version, rank, store)
+
+    def _joined_hosts(self, worker: Worker) -> list[str]:
+        is_leader = worker.pc == "gather"  # The others do not watch who joins.
+        return list(map(host_of, machine.candidates(self.rules, worker.seen or (), worker.id))) if is_leader else []
 
     def _is_standby(self, worker: Worker) -> bool:
         found = machine.document(self.rules, worker.seen or ())

@@ -1,4 +1,4 @@
-"""Whether a node that finds its job succeeded belongs to that very job, and so may exit with 0 without any work."""
+"""Whether a node belongs to the job that it finds under its id. Only then may it join, or exit with 0 without work."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ ANY = "*"
 
 
 class Launch(NamedTuple):
-    """How a node was started: its role, a digest of each word of its command, and its Slurm job, restart and step."""
+    """How a node was started: its role, its command, and its Slurm job, restart and step.
+
+    ``command`` holds digests: of the program's name, of its folder, and of each argument.
+    """
 
     role: str
     command: tuple[str, ...]
@@ -52,11 +55,26 @@ def why_another_job(
     return ""
 
 
+def runs_other_command(mine: Launch, launches: Iterable[Launch], *, is_relaunch: bool) -> bool:
+    """Is a newcomer part of another job than the running one with these ``launches``?
+
+    It needs the program of its role, and may have its own arguments. But a relaunch on the host of a member that is
+    gone needs the same arguments, too: a script has otherwise gone on to its next command.
+    """
+    commands = [launch.command for launch in launches if launch.role == mine.role]
+    words = None if is_relaunch else 1
+    return bool(commands) and not any(_matches(command[:words], mine.command[:words]) for command in commands)
+
+
+def host_of(label: str) -> str:
+    """Return a member's label without the "[pid]" that tells the nodes of one host apart."""
+    return label.partition("[")[0]
+
+
 def has_finished_and_left(label: str, call: RollCall, living: Collection[str]) -> bool:
     """Has a member with this label finished and exited? Whatever starts there while the job goes on is the next job."""
     finished = (call.members[rank] for rank in call.finished)
-    gone = (member.label for member in finished if member.rendezvous_id not in living)
-    return any(other == label or other.startswith(f"{label}[") for other in gone)  # Nodes on one host add "[pid]".
+    return any(host_of(member.label) == label and member.rendezvous_id not in living for member in finished)
 
 
 def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> bool:

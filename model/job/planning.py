@@ -10,8 +10,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, ENDED, INTERRUPTED, REGROUPING, RUNNING, Record, RollCall, interrupted
+from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 
 START = "start"  # Start new workers.
@@ -19,6 +21,8 @@ RESUME = "resume"  # The running workers go on.
 RETRY = "retry"  # Stop any workers and join again.
 REFUSE = "refuse"  # The ``nodes`` exit with an error, and the others join again.
 EXIT = "exit"  # The job has ended.
+
+NO_ROSTER = Roster()
 
 
 class Plan(NamedTuple):
@@ -29,13 +33,25 @@ class Plan(NamedTuple):
     nodes: tuple[Offer, ...] = ()
     ranks: tuple[Ranks, ...] = ()
 
+    def action_of(self, offer: Offer) -> str:
+        """Return what the node with this offer is to do."""
+        return RETRY if self.action == REFUSE and offer not in self.nodes else self.action
 
-def plan_round(rules: Rules, record: Record, call: RollCall | None, offers: Sequence[Offer], new_id: str) -> Plan:
+
+def plan_round(
+    rules: Rules,
+    record: Record,
+    call: RollCall | None,
+    offers: Sequence[Offer],
+    new_id: str,
+    roster: Roster = NO_ROSTER,
+) -> Plan:
     """Plan the round of the nodes that made these offers.
 
-    ``call`` is the roll call of the recorded round, if that is still active. ``new_id`` has never been used.
+    ``roster`` is that of the recorded round, and ``call`` its roll call, if it is still active. ``new_id`` has never
+    been used.
     """
-    is_new_job = bool(record.job_id) and all(offer.predecessor == record.job_id for offer in offers)
+    is_new_job = _is_new_job(record, offers)
     if record.phase in ENDED and not is_new_job:
         return Plan(EXIT, record)
     if record.phase in ACTIVE and call is not None and rules.has_succeeded(call) and not is_new_job:
@@ -55,6 +71,8 @@ def plan_round(rules: Rules, record: Record, call: RollCall | None, offers: Sequ
         return Plan(REFUSE, record, _refused(conflict, offers, last))
     if is_new_job:
         last = Record(round=last.round)
+    elif foreign := _find_foreign_nodes(rules, last.job_id, roster, offers):
+        return Plan(REFUSE, record, foreign)
     opened = Record(
         last.job_id or new_id, new_id, last.round + 1, RUNNING, last.restarts, suspect=last.suspect, streak=last.streak
     )
@@ -83,6 +101,26 @@ def is_place_reserved(record: Record, rendezvous_id: str) -> bool:
 def is_undecided(record: Record) -> bool:
     """Have the members yet to say which standbys they need?"""
     return record.phase in ACTIVE
+
+
+def _is_new_job(record: Record, offers: Sequence[Offer]) -> bool:
+    """Of the nodes that follow a job that has died out, only the first can see that: the others see the first."""
+    came_after = [offer.predecessor == record.job_id for offer in offers]
+    has_died_out = record.phase not in ENDED and all(offer.known.job_id != record.job_id for offer in offers)
+    return bool(record.job_id) and (any(came_after) if has_died_out else all(came_after))
+
+
+def _find_foreign_nodes(rules: Rules, job_id: str, roster: Roster, offers: Sequence[Offer]) -> tuple[Offer, ...]:
+    """Return the newcomers that run another command. If the store has lost the roster, its host is a relaunch."""
+    launches = roster.launches or next((it.known_launches for it in offers if it.known.job_id == job_id), ())
+    here = {offer.member.node for offer in offers}
+    vacated = {host_of(member.label) for member in roster.members if member.node not in here}
+
+    def is_foreign(offer: Offer) -> bool:
+        is_relaunch = host_of(offer.member.label) in vacated if roster.members else offer.hosts_store
+        return rules.runs_other_command(offer.launch, launches, is_relaunch=is_relaunch)
+
+    return tuple(offer for offer in offers if offer.known.job_id != job_id and is_foreign(offer))
 
 
 def _are_all_back(record: Record, call: RollCall, offers: Sequence[Offer]) -> bool:

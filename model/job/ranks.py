@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import Member, Record
 
 
@@ -16,7 +17,8 @@ class Offer(NamedTuple):
 
     ``node_rank`` is the rank that the user asked for. ``known`` is the record as the node last saw it in a round of its
     own, and ``last_rank`` its rank there. ``workers_running`` is true if the workers of that round still run.
-    ``predecessor`` is the id of a job that was already over when the node started.
+    ``predecessor`` is the id of a job that was already over when the node started. ``launch`` is how it was started,
+    and ``known_launches`` how the nodes of its last round were.
     """
 
     member: Member
@@ -28,6 +30,8 @@ class Offer(NamedTuple):
     last_rank: int | None = None
     workers_running: bool = False
     predecessor: str = ""
+    launch: Launch = Launch("default", ())
+    known_launches: tuple[Launch, ...] = ()
 
 
 class Ranks(NamedTuple):

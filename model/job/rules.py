@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from rallypoint.model.job import FAILED, check_bounds
-from rallypoint.model.job.identity import Launch, why_another_job
+from rallypoint.model.job.identity import Launch, runs_other_command, why_another_job
 from rallypoint.model.job.ranks import Offer, Ranks, assign_ranks, order_nodes
 from rallypoint.model.job.record import (
     ACTIVE,
@@ -73,6 +73,10 @@ class Rules:
         is_full = expected >= self.max_nodes
         return record._replace(expected=expected, admitted=call.waiting[:vacant] if is_full else None)
 
+    def runs_other_command(self, mine: Launch, launches: Sequence[Launch], *, is_relaunch: bool) -> bool:
+        """A running job takes in no node of another job."""
+        return runs_other_command(mine, launches, is_relaunch=is_relaunch)
+
     def why_another_job(
         self,
         mine: Launch,
@@ -95,7 +99,7 @@ class Rules:
 
     def store_host_stays(self, others: int, *, is_early: bool) -> bool:
         """A host that has left the job keeps the store while the others can run it, or may still come to run it."""
-        return others >= self.min_nodes or (is_early and self.min_nodes < self.max_nodes)
+        return others >= self.min_nodes or (is_early and self.max_nodes > 1)
 
     def store_host_leaves(self, record: Record) -> Record:
         """The node that hosts the store ends the job for all before it takes the store away."""

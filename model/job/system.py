@@ -18,10 +18,12 @@ from rallypoint.model.job import FAILED, SUCCEEDED, node, planning
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import ACTIVE, ENDED, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
+from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.relation import Event, Move
 
 STOPPED = "stopped"
+FIRST_ROUND_ID = "1"
 NO_RANKS = Ranks(0, 0, 0, 0, 0, 0)
 NO_RECORD = Record()
 ALIVE = ("idle", "joining", "member")
@@ -80,6 +82,7 @@ class Store(NamedTuple):
     intact: frozenset[str] = frozenset()
     mail: frozenset[tuple[str, Assignment]] = frozenset()
     collapsed: bool = False
+    launches: tuple[Launch, ...] = ()
 
 
 class Worker(NamedTuple):
@@ -130,14 +133,14 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     if worker.pc == "member":
         yield from _member_moves(config, store, worker)
     elif store.record.phase in ENDED:
-        launches = merge_launches(_launch(config, member.node) for member in store.members)
-        foreign = config.rules.why_another_job(_launch(config, worker.id), launches, came_late=True, ran_before=False)
+        launch = _launch(config, worker.id)
+        foreign = config.rules.why_another_job(launch, store.launches, came_late=True, ran_before=False)
         pc = "not needed" if store.record.phase == SUCCEEDED and not foreign else "exited"
         yield Move("LearnOfEnd", *_stopped(_without(store, worker.id), worker, pc))
     elif worker.pc == "idle":
         yield Move("Join", *_joined(config, store, worker))
     elif worker.id not in _names(store.joining):
-        yield from _exchange_moves(store, worker)
+        yield from _exchange_moves(config, store, worker)
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
@@ -196,6 +199,12 @@ def _stopped(store: Store, worker: Worker, pc: str) -> tuple[Store, Worker]:
     return store._replace(collapsed=collapsed), worker._replace(pc=pc, workers=STOPPED)
 
 
+def _exited(config: Config, store: Store, worker: Worker, pc: str) -> tuple[Store, Worker]:
+    if int(worker.id) in config.host:
+        store = store._replace(record=config.rules.store_host_leaves(store.record))
+    return _stopped(_without(store, worker.id), worker, pc)
+
+
 def _reported(store: Store, name: str, round_number: int, report: str) -> Store:
     is_first = round_number == store.record.round and name not in dict(store.reports)
     return store._replace(reports=store.reports | {(name, report)}) if is_first else store
@@ -207,9 +216,10 @@ def _joined(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker
         Member(name, name, name, config.max_restarts, name),
         role_of(name),
         worker_count(name),
-        known=Record(round_id=str(given.round), round=given.round),
+        known=Record(FIRST_ROUND_ID if given.round else "", str(given.round), given.round),
         last_rank=given.ranks.group_rank,
         workers_running=worker.pc == "member",
+        launch=_launch(config, name),
     )
     store = _without(store, name)
     return store._replace(living=store.living | {name}, joining=store.joining | {offer}), worker._replace(pc="joining")
@@ -221,9 +231,10 @@ def _roll_call(store: Store) -> RollCall:
 
 def _planned(rules: Rules, store: Store) -> Event:
     call = _roll_call(store) if store.record.phase in ACTIVE else None
-    plan = planning.plan_round(rules, store.record, call, sorted(store.group), str(store.record.round + 1))
-    mail = dict.fromkeys(_names(store.group), Assignment(plan.action))
-    for offer, ranks in zip(plan.nodes, plan.ranks, strict=True):
+    new_id, roster = str(store.record.round + 1), Roster(store.members, store.launches)
+    plan = planning.plan_round(rules, store.record, call, sorted(store.group), new_id, roster)
+    mail = {offer.member.node: Assignment(plan.action_of(offer)) for offer in store.group}
+    for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
         master = int(plan.nodes[0].member.node)
         mail[offer.member.node] = Assignment(plan.action, plan.record.round, plan.record.restarts, master, ranks)
     sent = {(name, assignment) for name, assignment in mail.items() if name not in store.withdrawn}
@@ -231,10 +242,12 @@ def _planned(rules: Rules, store: Store) -> Event:
     if plan.action != planning.START:
         return Event("Plan", after, None, plan.action)
     members, reports = tuple(it.member for it in plan.nodes), frozenset((name, WITHDRAWN) for name in store.withdrawn)
-    return Event("Plan", after._replace(members=members, reports=reports, collapsed=False), "rounds", plan.action)
+    launches = merge_launches(offer.launch for offer in plan.nodes)
+    after = after._replace(members=members, reports=reports, collapsed=False, launches=launches)
+    return Event("Plan", after, "rounds", plan.action)
 
 
-def _exchange_moves(store: Store, worker: Worker) -> Iterator[Move]:
+def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     name = worker.id
     mail = dict(store.mail).get(name, Assignment())
     store = store._replace(mail=store.mail - {(name, mail)})
@@ -242,6 +255,8 @@ def _exchange_moves(store: Store, worker: Worker) -> Iterator[Move]:
         yield Move("StartWorkers", store, Worker(name, "member", mail, RUNNING))
     if mail.action == planning.RESUME:
         yield Move("Resume", store, worker._replace(pc="member"))
+    if mail.action == planning.REFUSE:
+        yield Move("Refused", *_exited(config, store, worker, "exited"))
     if mail.action == planning.RETRY or name not in store.intact:
         store = store._replace(withdrawn=store.withdrawn | ({name} & _names(store.group)))
         if round_number := mail.round or worker.given.round:
@@ -281,6 +296,5 @@ def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) 
         case node.RESTART | node.STAND_DOWN:
             return _stopped(store, worker, "idle")
         case node.DEPART | node.EXIT:
-            store = store._replace(record=config.rules.store_host_leaves(store.record) if is_host else store.record)
-            return _stopped(_without(store, name), worker, "departed" if action.kind == node.DEPART else "exited")
+            return _exited(config, store, worker, "departed" if action.kind == node.DEPART else "exited")
     return None

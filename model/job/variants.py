@@ -24,6 +24,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "is_disturbed": lambda rules, call: call.available < len(call.members),
     "has_succeeded": lambda rules, call: bool(call.finished),
     "store_host_leaves": lambda rules, record: record,
+    "runs_other_command": lambda *_, **__: False,
     "why_another_job": lambda *_, **__: "",
 }
 

@@ -8,6 +8,7 @@ from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.identity import Launch, merge_launches, why_another_job
 from rallypoint.model.job.ranks import Offer, assign_ranks, order_nodes
 from rallypoint.model.job.record import Member, Record
+from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 
 LAST = Record("job", "last", 5, "interrupted", restarts=2)
@@ -50,6 +51,37 @@ def test_a_new_job_starts_only_if_all_its_nodes_came_after_the_last_one():
     assert plan(ended, offer("a", predecessor="job"), offer("b")).action == planning.EXIT
     record = plan(ended, offer("a", predecessor="job")).record
     assert (record.job_id, record.round, record.restarts) == ("new", 6, 0)
+
+
+def test_one_witness_is_enough_for_a_job_that_has_died_out():
+    assert plan(LAST, offer("a", predecessor="job"), offer("b")).record.job_id == "new"
+    assert plan(LAST, offer("a", predecessor="job"), offer("b", known=LAST)).record.job_id == "job"
+
+
+@pytest.mark.parametrize("has_roster", [True, False], ids=["recorded", "store lost"])
+@pytest.mark.parametrize(
+    ("host", "role", "command", "is_refused"),
+    [
+        ("b", "r", "train 1", False),
+        ("b", "r", "train 2", True),
+        ("c", "r", "train 2", False),
+        ("c", "r", "evaluate 1", True),
+        ("c", "other", "evaluate 1", False),
+    ],
+)
+def test_a_newcomer_needs_the_program_of_its_role_and_a_relaunch_the_command(
+    has_roster, host, role, command, is_refused
+):
+    launches = (Launch("r", ("train", "1")),)
+    member = offer("a", known=LAST, known_launches=launches)
+    newcomer = Offer(
+        Member("new", "", "", label=host), hosts_store=host == "b", launch=Launch(role, tuple(command.split()))
+    )
+    record, roster = (
+        (LAST, Roster((member.member, offer("b[7]").member), launches)) if has_roster else (Record(), Roster())
+    )
+    planned = planning.plan_round(Rules(1, 9), record, None, [member, newcomer], "new", roster)
+    assert list(map(planned.action_of, (member, newcomer))) == (["retry", "refuse"] if is_refused else ["start"] * 2)
 
 
 def test_a_newcomer_with_a_taken_rank_is_refused_alone():

@@ -8,8 +8,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from rallypoint.impl.agent import elastic_agent
+from rallypoint.impl.agent import elastic_agent, monitor
 from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
+from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import wait_until
@@ -61,6 +62,55 @@ def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backen
     (job.path / "saving-A").unlink()
     job.ends(A=0, B2=1)
     job.says("B2", "this node had finished its part before this launch")
+
+
+@isolated(300)
+def test_the_next_command_of_a_script_does_not_join_the_running_job(backend):
+    job = Job(backend, "2", "--max-restarts=1").started("AB")
+    job.kill("B")
+    job.command.append("--evaluate")
+    job.start("B2")
+    job.ends(B2=1)
+    job.says("B2", "a job with another command is running under this id")
+    job.start("C")  # On a host of its own, a node may have its own arguments.
+    job.trains("AC").finishes("AC")
+
+
+@pytest.mark.parametrize("backend", BACKENDS[:2])
+@isolated(300)
+def test_a_node_that_saves_outlasts_a_gap_and_a_dead_one_does_not(backend):
+    monitor.GRACE_S = 4
+    job = saving(Job(backend, "2", conf="keep_alive_ttl=3,keep_alive_interval=1").started("AB"), "B")
+    job.send_signal("B", signal.SIGSTOP)
+    job.says("A", "lost 127.0.0.2")
+    job.send_signal("B", signal.SIGCONT)
+    assert not wait_until(lambda: not job.running_workers("B"), 2 * monitor.GRACE_S), job.logs()
+    job.send_signal("B", signal.SIGSTOP)
+    job.until(lambda: "rallypoint: waiting" in job.log("A").partition("lost 127.0.0.2")[2])
+
+
+@isolated(300)
+def test_jobs_of_one_node_without_an_endpoint_are_apart():
+    job = Job(C10D, "1", "--rdzv-id=1")
+    for port, node in enumerate("AB", 29501):
+        job.launch(node, [f"--master-port={port}"], None)
+    job.until(lambda: len(job.events("connected")) == 2)
+    job.touch("finish")
+    job.ends(A=0, B=0)
+
+
+@pytest.mark.parametrize("backend", BACKENDS[1:])
+@isolated(300)
+def test_a_job_that_follows_a_preempted_one_has_all_its_restarts(backend):
+    job = Job(backend, "2", "--max-restarts=1").started("AB")
+    job.touch("fail-A")
+    job.trains("AB", restarts=1)
+    for node in "AB":
+        job.send_signal(node, signal.SIGTERM)
+    job.ends(A=1, B=1)
+    job.add_standby("C")
+    job.start("D")
+    job.trains("CD", restarts=0)
 
 
 @isolated(300)
@@ -122,6 +172,16 @@ def test_an_id_that_is_free_again_runs_a_new_job(backend):
         if wait_until(lambda: len(job.events("finished")) == 2, 1):
             return
     pytest.fail(job.logs())
+
+
+@pytest.mark.parametrize("prefix", [("python", "-u"), ()], ids=["script", "no python"])
+def test_a_program_is_known_by_its_name_and_its_folder(prefix):
+    def digests(path):
+        program, *args = (*prefix, path)
+        return describe_launch("", program, args).command
+
+    assert digests("train/run") == digests(os.path.abspath("train/run")) != digests("eval/run")
+    assert digests("train/run")[0] == digests("eval/run")[0] != digests("train/eval")[0]
 
 
 def own_rank():

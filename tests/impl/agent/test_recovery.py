@@ -1,6 +1,7 @@
 """What a failure, a lost node or a newcomer costs, with real agents and workers that communicate."""
 
 import os
+import re
 import signal
 import socket
 
@@ -127,6 +128,52 @@ def test_a_sick_node_stays_out_and_keeps_hosting_the_store(check, problem):
     job.trains("B", 1).says("A", problem)
     job.finishes("B", failures=1)
     job.ends(A=1)
+
+
+@pytest.mark.parametrize("others", ["BC", "B"])
+@isolated(300)
+def test_a_host_that_is_sick_from_the_start_serves_the_others_or_ends_the_job(others):
+    job = Job(C10D, "2", conf="health_command=test $JOB_NODE != A,last_call_timeout=10")
+    for node in f"A{others}":
+        job.start(node)
+    if others == "BC":
+        job.trains("BC").finishes("BC")
+    job.ends(A=1, B=int(others == "B"))
+
+
+@isolated(300)
+def test_a_standby_outlasts_the_join_timeout(backend):
+    job = Job(backend, "1:2").started("AB")
+    job.start("C", conf="join_timeout=4")
+    job.says("C", "rallypoint: waiting")
+    assert not wait_until(job.exit_codes, 9), job.logs()
+    job.kill("B")
+    job.trains("AC")
+
+
+@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3"])
+@isolated(300)
+def test_a_health_command_may_take_longer_than_the_last_call(backend):
+    job = Job(backend, "1:2", conf="last_call_timeout=2").started("A")
+    job.start("B", conf="health_command=sleep 4")
+    job.trains("AB")
+
+
+@isolated(300)
+def test_rank_0_checks_its_own_address():
+    job = Job(C10D, "1")
+    job.start("A", "--local-addr=192.0.2.1")
+    job.ends(A=1)
+    job.says("A", "cannot reach the workers' store at 192.0.2.1")
+    assert not job.events()
+
+
+@isolated(300)
+def test_a_waiting_node_says_who_is_there(backend):
+    job = Job(backend, "3")
+    for node in "AB":
+        job.start(node)
+    job.until(lambda: re.search(r"waiting for nodes: 2 of 3 nodes joined: \S+, \S+ \(", job.logs()))
 
 
 @isolated(300)
