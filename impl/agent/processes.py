@@ -7,8 +7,10 @@ import os
 import secrets
 import select
 import subprocess
+import weakref
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import IO
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +26,17 @@ while read -r line; do pids=$line; done
 for pid in $pids; do kill -9 "-$pid" || kill -9 "$pid"; done
 kill -9 $(grep -lsF "$0" /proc/[0-9]*/environ | cut -d/ -f3)
 """
+
+_guard_inputs: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
+
+
+def _close_guard_inputs() -> None:
+    """A forked worker must not keep its guard's input open."""
+    for pipe in list(_guard_inputs):
+        pipe.close()
+
+
+os.register_at_fork(after_in_child=_close_guard_inputs)
 
 
 class WorkerProcesses:
@@ -48,6 +61,8 @@ class WorkerProcesses:
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
+            assert self._guard.stdin is not None
+            _guard_inputs.add(self._guard.stdin)
         except OSError as error:
             logger.warning("the workers will keep running if this agent is killed: %s", error)
 

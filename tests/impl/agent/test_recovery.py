@@ -2,6 +2,7 @@
 
 import os
 import re
+import select
 import signal
 import socket
 
@@ -11,7 +12,8 @@ from rallypoint.impl.agent.liveness import LivenessSocket
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import PORT, wait_until
+from rallypoint.live.torchrun_agents import FORK, PORT, wait_until
+from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
 pytestmark = pytest.mark.ci
@@ -242,6 +244,23 @@ def test_a_node_whose_wrapped_worker_is_killed_just_before_its_agent_costs_no_re
     assert not wait_until(job.exit_codes, 3)
     job.kill("C")
     job.trains("AB").finishes("AB")
+
+
+def block(file):
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # A worker inside a collective does not react to PyTorch's SIGINT.
+    file.write_text(str(os.getpid()))
+    signal.pause()
+
+
+@isolated(300)
+def test_a_forked_worker_does_not_outlive_its_agent(tmp_path):
+    config = launcher.LaunchConfig(1, 1, 1, rdzv_backend=C10D, start_method="fork")
+    agent = FORK.Process(target=launcher.elastic_launch(config, block), args=(file := tmp_path / "pid",))
+    agent.start()
+    assert wait_until(lambda: file.exists() and file.read_text(), 60)
+    worker = os.pidfd_open(int(file.read_text()))
+    agent.kill()
+    assert select.select([worker], [], [], 30)[0]
 
 
 @isolated(300)

@@ -157,7 +157,7 @@ def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
     assert 1 <= len(answers) <= 5
     assert {(answer.found, answer.count) for answer in answers} == {((), 100)}
     v3.perform(model.Txn((), (model.Delete(keys[0].key),)), soon())
-    assert len(v3.view(f"{prefix}/", soon())) == 99
+    assert wait_until(lambda: len(v3.view(f"{prefix}/", soon())) == 99, 10)
 
 
 @pytest.mark.ci
