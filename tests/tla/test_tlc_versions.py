@@ -27,10 +27,17 @@ def test_its_graph_is_that_of_the_model(tmp_path):
 
 
 def test_its_verdicts_and_its_version():
-    holds, violated = judged(stored("MCCrash.out")), judged(stored("MCLostReplyUpstream.out"), 13)
+    holds, violated = judged(stored("MCCrash.out")), judged(stored("MCLostReplyUpstream.out"), 12)
     counts = CONFIGS["crash"].counts
     assert (holds.verdict, holds.version[:5]) == ("holds", "2026.")
     assert (holds.states, holds.edges, holds.depth) == (counts.states, counts.edges + counts.states, counts.depth)
+    assert (violated.verdict, violated.violates, violated.reason) == ("violated", "FinalAllConfirmed", "")
+
+
+def test_its_message_for_a_violated_liveness_property():
+    invariant = "2110:1 @!@!@\nInvariant FinalAllConfirmed is violated.\n@!@!@ENDMSG 2110"
+    temporal = "2116:1 @!@!@\nTemporal property EventuallyFree was violated.\n@!@!@ENDMSG 2116"
+    violated = judged(stored("MCLostReplyUpstream.out").replace(invariant, temporal), 13)
     assert (violated.verdict, violated.violates, violated.reason) == ("violated", "temporal", "")
 
 
