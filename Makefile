@@ -63,11 +63,10 @@ lint: setup
 matrix: setup
 	@$(BIN)/python -m rallypoint.cli.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 
-# On a machine that does nothing else. ARGS=--resume goes on with what was interrupted.
+# On a machine that does nothing else. ARGS=--resume goes on with what was interrupted. ft_launcher is in .venv/ft.
 figures: setup
 	@$(PIP) -q matplotlib
-	$(BIN)/python benchmarks/rendezvous.py $(ARGS)
-	$(BIN)/python benchmarks/scale.py
+	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/run.py $(ARGS)
 	$(BIN)/python benchmarks/report.py
 
 clean:

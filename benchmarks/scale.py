@@ -1,203 +1,170 @@
-"""What 1 000 and 10 000 workers would take: ``python benchmarks/scale.py``.
+"""Measurements on many nodes, each a process with a rendezvous handler but no agent. Call them in an isolated network.
 
-The model's own workers run against the model's etcd on a simulated clock (``simulation.py``). What a request costs is
-measured here first, on one client and a real etcd. Then the simulation is held against the barriers that
-``rendezvous.py`` has measured, on as many cores as this machine has. Only then it predicts: a machine for each worker,
-an etcd of its own, and a network in between.
+Only PyTorch's handler interface is used, so every backend is treated alike.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import math
-import statistics
-import sys
+import mmap
+import os
+import random
+import resource
+import signal
+import tempfile
 import time
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
-from typing import Any
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NoReturn
 
-from crowd import Place, apart, available
-from meter import Load, etcd_for
-from rallypoint.live.network import isolated
-from results import RESULTS, Results, digits, surroundings
-from simulation import Costs, Outcome, Run, Site, TooLongError, Variant
-from variants import LIMITS, Version2, Version3
+from launchers import OURS, Launcher
+from machine import idle_traffic
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.torchrun_agents import ENDPOINT
+from results import NotReachedError, Values
 
-SCALE = RESULTS.with_name("scale.json")
-TIMEOUT = 600.0  # seconds: what a rendezvous may take, by default
-CLUSTER = Site(cores=None, etcd_cores=4, way=0.00025, commit=0.002)
-TIMES = 1000  # requests of each kind that are measured
-FIRSTS = 20  # new workers
-LARGE = 50_000  # bytes of a value
-VARIANTS: dict[str, Callable[[int], Variant]] = {
-    "etcd": lambda count: Version2(count, upstream=True),
-    "rallypoint-etcd": lambda count: Version2(count, upstream=False),
-    "rallypoint-etcd3": Version3,
-}
-SIZES = {"etcd": (64, 128, 256), "rallypoint-etcd": (64, 128, 1000, 2000), "rallypoint-etcd3": (64, 1000, 4000)}
-"""What a minute or two can simulate; upstream's requests grow as N^2, their bytes as N^3. More is extrapolated."""
+POLL_INTERVAL_S = 1.0
+START_TIMEOUT_S = 90
+TIMEOUT_S = 30
+CLIENT_NICENESS = 5  # On a cluster, the store does not queue for a core behind its clients.
+STAGES = ("ready", "joined", "called back", "joined again", "failed")
 
 
-@isolated(600)
-def costs(backend: str) -> Costs:
-    """What a request of this backend's client costs here."""
-    with etcd_for(backend) as (endpoint, load):
-        place = Place(backend, endpoint, 1, 1)
-        first = statistics.median(apart(_first, place, f"first-{number}") for number in range(FIRSTS))
-        return apart(_costs, place, load, first)
+class Nodes:
+    """``size`` nodes that are ready to join. With ``rejoin``, a node that is called back joins the next round."""
+
+    def __init__(self, launcher: Launcher, size: int, *, rejoin: bool = False) -> None:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        self._launcher, self._size, self._rejoin = launcher, size, rejoin
+        self._timeout = TIMEOUT_S * max(1, size / 256)
+        self._log = Path(tempfile.mkdtemp()) / "log"
+        self._times = {stage: _shared_numbers(size + 1) for stage in STAGES}
+        self._ranks = _shared_numbers(size + 1)
+        self._pids: list[int] = []
+        self._endpoint = ENDPOINT
+        if "etcd" in launcher.backend:
+            self._etcd = EtcdServer()
+            self._etcd.start()
+            self._endpoint = self._etcd.get_endpoint()
+        self._gate, self._gate_opener = os.pipe()
+        self.values: Values = {}
+        for numbers in (range(1), range(1, size)):  # The store's host comes first.
+            self._start(numbers)
+
+    def join(self) -> None:
+        """Let all nodes call ``next_rendezvous`` at once."""
+        started = time.monotonic()
+        os.write(self._gate_opener, bytes(self._size + 1))
+        seconds = self._wait_for("joined", range(self._size), started)
+        self._check_ranks(range(self._size))
+        self.values["rendezvous_s"] = seconds
+
+    def stay_idle(self) -> None:
+        time.sleep(POLL_INTERVAL_S + random.random())
+        traffic = idle_traffic(self._size)
+        self._check_nobody_is_called_back()
+        self.values["idle_kb_s"] = traffic
+
+    def silence_node(self) -> None:
+        """Stop a node, and wait until all others are called back."""
+        others, event = self._lose_node(signal.SIGSTOP)
+        self.values["noticed_s"] = self._wait_for("called back", others, event)
+
+    def replace_node(self) -> None:
+        """Kill a node while a standby waits, and wait for the next round."""
+        self._start([self._size])
+        time.sleep(POLL_INTERVAL_S + random.random())
+        others, event = self._lose_node(signal.SIGKILL)
+        members = [*others, self._size]
+        recovered = self._wait_for("joined again", members, event)
+        self._check_ranks(members)
+        noticed = min(self._times["called back"][number] for number in others) - event
+        self.values |= {"first_noticed_s": noticed, "rejoin_s": recovered - noticed, "recovered_s": recovered}
+
+    def _lose_node(self, number: int) -> tuple[list[int], float]:
+        self._check_nobody_is_called_back()
+        victim = random.randrange(1, self._size)
+        os.kill(self._pids[victim], number)
+        return [other for other in range(self._size) if other != victim], time.monotonic()
+
+    def _check_nobody_is_called_back(self) -> None:
+        if any(self._times["called back"]) or any(self._times["failed"]):
+            raise NotReachedError("healthy nodes restart", self.values)
+
+    def _check_ranks(self, members: Sequence[int]) -> None:
+        if sorted(self._ranks[number] for number in members) != list(range(self._size)):
+            raise NotReachedError("wrong ranks", self.values)
+
+    def _wait_for(self, stage: str, numbers: Sequence[int], since: float) -> float:
+        """Return how long after ``since`` the last of these nodes has reached the stage."""
+        times, timeout = self._times[stage], START_TIMEOUT_S if stage == "ready" else self._timeout
+        while not all(times[number] for number in numbers):
+            if any(self._times["failed"]):
+                print(self._log.read_text(errors="replace")[-1000:], flush=True)
+                raise NotReachedError("a node fails", self.values)
+            if time.monotonic() > since + timeout:
+                raise NotReachedError(f"not in {timeout:g} s", self.values)
+            time.sleep(0.05)
+        return max(times[number] for number in numbers) - since
+
+    def _start(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._pids.append(os.fork() or self._run_node(number))
+        self._wait_for("ready", numbers, time.monotonic())
+
+    def _run_node(self, number: int) -> NoReturn:
+        try:
+            log = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+            os.dup2(log, 1)
+            os.dup2(log, 2)
+            os.nice(CLIENT_NICENESS if number or "etcd" in self._launcher.backend else 0)
+            self._take_part(number)
+        except BaseException:
+            traceback.print_exc()
+            self._times["failed"][number] = time.monotonic()
+        finally:
+            os._exit(1)
+
+    def _take_part(self, number: int) -> None:
+        handler = self._launcher.create_handler(self._endpoint, self._size, number)
+        self._times["ready"][number] = time.monotonic()
+        os.read(self._gate, 1)
+        stage = "joined" if number < self._size else "joined again"
+        while True:
+            info = handler.next_rendezvous()
+            self._ranks[number], self._times[stage][number] = info.rank, time.monotonic()
+            time.sleep(POLL_INTERVAL_S * random.random())
+            while not handler.num_nodes_waiting():
+                time.sleep(POLL_INTERVAL_S)
+            self._times["called back"][number] = self._times["called back"][number] or time.monotonic()
+            while not self._rejoin:
+                time.sleep(POLL_INTERVAL_S)
+                handler.num_nodes_waiting()
+            stage = "joined again"
 
 
-def _first(place: Place, run_id: str) -> float:
-    """CPU seconds of a new worker that meets alone."""
-    handler = place.handler(0, run_id)
-    began = time.process_time()
-    handler.next_rendezvous()
-    return time.process_time() - began
+def _shared_numbers(count: int) -> memoryview:
+    return memoryview(mmap.mmap(-1, 8 * count)).cast("d")
 
 
-def _costs(place: Place, load: Callable[[], Load], first: float) -> Costs:
-    handler, before = place.handler(0), load()
-    store = handler.next_rendezvous().store
-    alone = (load() - before).requests
-
-    def cost(call: Callable[[], object]) -> tuple[float, float]:
-        """CPU seconds of the client and of etcd for one request."""
-        before, began = load(), time.process_time()
-        for _ in range(TIMES):
-            call()
-        done, used = load() - before, time.process_time() - began
-        return used / done.requests, done.cpu / done.requests
-
-    write, read = cost(lambda: store.set("key", b"x" * 100)), cost(lambda: store.get("key"))
-    store.set("key", b"x" * LARGE)
-    large = cost(lambda: store.get("key"))
-    sent = LARGE * 4 / 3  # as etcd stores it
-    per_byte = [max(0.0, much - little) / sent for much, little in zip(large, read, strict=True)]
-    ask = (write[0] + read[0]) / 2
-    return Costs(max(0.0, first - alone * ask), ask, per_byte[0], read[1], write[1], per_byte[1])
+def join(launcher: Launcher, size: int) -> Values:
+    nodes = Nodes(launcher, size)
+    nodes.join()
+    return nodes.values
 
 
-@dataclass(frozen=True, slots=True)
-class Compared:
-    """The simulation beside a measured barrier. ``error``: of the predicted seconds, 0.1 is 10 % too long."""
-
-    backend: str
-    workers: int
-    measured: float
-    predicted: float
-    requests_measured: float
-    requests_predicted: float
-
-    @property
-    def error(self) -> float:
-        return self.predicted / self.measured - 1
+def join_and_idle(launcher: Launcher, size: int) -> Values:
+    """Only rallypoint's handlers tell their agent about a lost node, so only they lose one."""
+    nodes = Nodes(launcher, size)
+    nodes.join()
+    nodes.stay_idle()
+    if launcher in OURS:
+        nodes.silence_node()
+    return nodes.values
 
 
-def simulated(backend: str, size: int, cost: Costs, site: Site) -> Outcome | None:
-    """None, and why: it takes too long."""
-    try:
-        return Run(VARIANTS[backend](size), size, cost, site).outcome(TIMEOUT)
-    except TooLongError as error:
-        print(f"{backend:17} {size:6} workers: {error}", flush=True)
-        return None
-
-
-def validate(results: Results, measured: dict[str, Costs]) -> list[Compared]:
-    """Every barrier that was measured, simulated on the cores of that machine."""
-    site = Site(cores=int(results.machine["cores"]))
-    found = []
-    for backend, cost in measured.items():
-        for size in results.sizes("barrier", backend):
-            outcome = simulated(backend, size, cost, site)
-            seconds, requests = (results.median("barrier", backend, size, name) for name in ("seconds", "requests"))
-            if outcome and seconds and requests:
-                found.append(Compared(backend, size, seconds, outcome.seconds, requests, outcome.requests))
-    return found
-
-
-def predict(backend: str, cost: Costs) -> dict[int, Outcome]:
-    """By number of workers, up to the first that takes too long."""
-    found: dict[int, Outcome] = {}
-    for size in SIZES[backend]:
-        if (outcome := simulated(backend, size, cost, CLUSTER)) is None:
-            break
-        found[size] = outcome
-    return found
-
-
-def extrapolated(found: dict[int, Outcome], size: int) -> Outcome:
-    """As the two largest sizes grow."""
-    smaller, larger = sorted(found)[-2:]
-    steps = math.log(size / larger) / math.log(larger / smaller)
-    values = [
-        much * (much / little) ** steps
-        for little, much in zip(asdict(found[smaller]).values(), asdict(found[larger]).values(), strict=True)
-    ]
-    return Outcome(values[0], round(values[1]), values[2], round(values[3]), round(values[4]))
-
-
-def breaks(backend: str, found: dict[int, Outcome]) -> str:
-    """The first bound that more and more workers meet."""
-    smaller, larger = sorted(found)[-2:]
-    growth = math.log(found[larger].seconds / found[smaller].seconds) / math.log(larger / smaller)
-    slow = larger * (TIMEOUT / found[larger].seconds) ** (1 / growth)
-    why, limit, copies = LIMITS[backend]
-    full = larger * limit / (found[larger].document * copies)
-    if slow < full:
-        full, why = slow, f"it takes longer than its timeout of {TIMEOUT:g} s"
-    return f"at about {float(f'{full:.2g}'):,.0f} workers: {why}"
-
-
-def main() -> int:
-    options = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
-    options.parse_args()
-    try:
-        results = Results.load(RESULTS)
-    except (OSError, ValueError) as error:
-        print(f"scale.py: {error}: run rendezvous.py first", file=sys.stderr)
-        return 2
-    print("about 3 minutes", flush=True)
-    measured = {backend: costs(backend) for backend in VARIANTS if available(backend)}
-    compared = validate(results, measured)
-    for one in compared:
-        print(
-            f"{one.backend:17} {one.workers:6} workers: measured {digits(one.measured)} s, simulated "
-            f"{digits(one.predicted)} s ({one.error:+.0%}); {one.requests_measured:,.0f} and "
-            f"{one.requests_predicted:,.0f} requests",
-            flush=True,
-        )
-    predictions: dict[str, Any] = {}
-    for backend, cost in measured.items():
-        found = predict(backend, cost)
-        known = set(found)
-        end = breaks(backend, found)
-        for size in (1000, 10_000):
-            found.setdefault(size, extrapolated(found, size))
-        predictions[backend] = {
-            "breaks": end,
-            "sizes": {size: {**asdict(one), "simulated": size in known} for size, one in found.items()},
-        }
-        for size, much in found.items():
-            print(
-                f"{backend:17} {size:6} workers: {digits(much.seconds)} s, {much.requests:,} requests, "
-                f"etcd {digits(much.etcd_cpu)} s of CPU, {digits(much.moved / 1e6)} MB, "
-                f"document {digits(much.document / 1000)} kB{'' if size in known else ' (extrapolated)'}",
-                flush=True,
-            )
-        print(f"{backend:17} breaks {end}", flush=True)
-    stored = {
-        **surroundings(),
-        "date": time.strftime("%Y-%m-%d", time.gmtime()),
-        "cluster": asdict(CLUSTER),
-        "costs": {backend: asdict(cost) for backend, cost in measured.items()},
-        "validation": [{**asdict(one), "error": one.error} for one in compared],
-        "predictions": predictions,
-    }
-    SCALE.write_text(json.dumps(stored, indent=1) + "\n", encoding="utf-8")
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def join_and_recover(launcher: Launcher, size: int) -> Values:
+    nodes = Nodes(launcher, size, rejoin=True)
+    nodes.join()
+    nodes.replace_node()
+    return nodes.values

@@ -8,9 +8,12 @@ reads more than its own key.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+import socket
 import statistics
 import sys
+import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -20,7 +23,6 @@ os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
 
 import etcd
-from meter import Meter
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rich.console import Console
@@ -29,6 +31,36 @@ from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as Upstrea
 
 PREFIX = "/store"
 HEADERS = 1000  # bytes of a reply that are not the value, at most
+
+
+class Meter:
+    """A relay to ``port`` of this machine that counts what clients and etcd send. It ends with the process."""
+
+    def __init__(self, port: int) -> None:
+        self.received = 0
+        self.requests = 0
+        self._port = port
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self) -> None:
+        while True:
+            client, _ = self._listener.accept()
+            server = socket.create_connection(("127.0.0.1", self._port))
+            for source, sink, from_etcd in ((client, server, False), (server, client, True)):
+                threading.Thread(target=self._pump, args=(source, sink, from_etcd), daemon=True).start()
+
+    def _pump(self, source: socket.socket, sink: socket.socket, from_etcd: bool) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                if from_etcd:
+                    self.received += len(data)
+                else:
+                    self.requests += data.count(b" HTTP/1.1\r\n")
+                sink.sendall(data)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_WR)
 
 
 class Cost(NamedTuple):

@@ -1,145 +1,164 @@
-"""The benchmarks measure what they say; how long anything takes is not tested. The stored figures are those that the
-documentation shows."""
+"""The benchmarks measure what they say, and the documentation shows the stored figures. No time is asserted."""
 
 from __future__ import annotations
 
+import dataclasses
 import json
-import re
+import os
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import pytest
+from rallypoint.live.network import isolated
 
-ROOT = Path(__file__).resolve().parents[2]
-BENCHMARKS = ROOT / "benchmarks"
+BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
-OURS = {"rallypoint-etcd", "rallypoint-etcd3"}
-DYNAMIC = {"rallypoint-c10d", "rallypoint-etcd-v2"}
+
+import recovery  # noqa: E402
+import report  # noqa: E402
+import scale  # noqa: E402
+import simulation  # noqa: E402
+from launchers import OUR_C10D, OUR_ETCD3, STATIC, Launcher  # noqa: E402
+from results import SIDE_BY_SIDE, NotReachedError, Record, Results, surroundings  # noqa: E402
+
+COSTS = simulation.Costs(first=0.0, request=0.001, request_byte=0.0, read=0.0001, write=0.0002, byte=0.0)
 
 
 @pytest.fixture(scope="module")
-def quick(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
-    """The result file of the quick mode, and what it printed."""
-    file = tmp_path_factory.mktemp("results") / "quick.json"
-    command = [sys.executable, str(BENCHMARKS / "rendezvous.py"), "--quick", "--out", str(file)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    assert (ran.returncode, ran.stderr) == (0, "")
-    return file, ran.stdout
+def run() -> ModuleType:
+    with mock.patch.dict(os.environ):  # The import sets variables for torch.
+        import run
+
+    return run
 
 
-def found(file: Path, part: str) -> dict[str, dict[str, float]]:
-    records = json.loads(file.read_text())["records"]
-    return {record["backend"]: record["values"] for record in records if record["part"] == part}
+def record(repetition: int = 0, problem: str = "", **values: float) -> Record:
+    return Record("standby", OUR_C10D.name, 3, repetition, 1.0, values, problem=problem)
 
 
 @pytest.mark.ci
-def test_the_quick_mode_measures_both_sides(quick: tuple[Path, str]) -> None:
-    file, _ = quick
-    assert found(file, "processes").keys() - {"ft_launcher"} == {"etcd", "etcd-v2", "c10d", *OURS, *DYNAMIC}
-    assert ("ft_launcher" in found(file, "processes")) != ("not checked: ft_launcher" in quick[1])
-    assert {backend for backend, values in found(file, "processes").items() if values.get("floor")} == OURS | DYNAMIC
-    for part in ("processes", "threads", "moved", "idle", "store"):
-        for backend, values in found(file, part).items():
-            assert found(file, part).keys() >= OURS
-            assert min(values.values()) >= 0, (part, backend, values)
-            assert next(iter(values.values())) > 0, (part, backend, values)
+def test_a_measurement_is_stored_and_resumed(tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    command = [sys.executable, str(BENCHMARKS / "run.py"), "--parts=failure", "--runs=1", f"--out={file}", "--resume"]
+    kept = [Record("failure", name, 3, 0, 1.0, {"seconds": 99}) for name in (one.name for one in report.AGENTS[:-2])]
+    Results(**surroundings(), records=kept).save(file)
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    *old, c10d, etcd3 = Results.load(file).records
+    assert old == kept
+    assert [(one.backend, one.problem) for one in (c10d, etcd3)] == [(OUR_C10D.name, ""), (OUR_ETCD3.name, "")]
+    assert min(c10d.values["seconds"], etcd3.values["seconds"]) > 0
 
 
 @pytest.mark.ci
-def test_the_simulated_workers_ask_as_often_as_real_ones(quick: tuple[Path, str]) -> None:
-    from scale import VARIANTS
-    from simulation import Costs, Run, Site
-
-    costs = Costs(first=0.0, ask=0.001, ask_byte=0.0, read=0.0001, write=0.0002, byte=0.0)
-    for backend, values in found(quick[0], "barrier").items():
-        simulated = Run(VARIANTS[backend](1), 1, costs, Site(cores=2)).outcome(60).requests
-        # Some are no matter of the protocol: a first renewal (etcd), the record of who met (ours).
-        others = {"etcd": 1, "rallypoint-etcd": 1, "rallypoint-etcd3": 2}[backend]
-        assert simulated <= values["requests"] <= simulated + others, backend
+@pytest.mark.parametrize("event", [recovery.replace_node, recovery.shrink])
+@isolated(200)
+def test_a_job_recovers_from_an_event(event: Any) -> None:
+    assert event(OUR_C10D, 3)["seconds"] > 0
 
 
 @pytest.mark.ci
-def test_a_result_file_tells_the_machine_but_not_which(quick: tuple[Path, str]) -> None:
-    data: dict[str, Any] = json.loads(quick[0].read_text())
-    assert data["machine"].keys() == {"cores", "architecture", "system"}
-    assert {"python", "torch", "etcd", "rallypoint"} <= data["versions"].keys()
-    assert re.fullmatch(r"\d{4}-\d\d-\d\d", data["date"])
+@isolated(200)
+def test_the_round_before_an_event_is_no_recovery() -> None:
+    recovery.RECOVERY_TIMEOUT_S = 2
+    with mock.patch.object(recovery.Job, "touch"), pytest.raises(NotReachedError, match="not in 2 s"):
+        recovery.fail_worker(OUR_C10D, 2)
 
 
 @pytest.mark.ci
-def test_every_target_is_judged(quick: tuple[Path, str]) -> None:
-    from targets import TARGETS
-
-    _, _, told = quick[1].partition("\nTargets\n")
-    verdicts = [re.split(r"  +", line)[0] for line in told.splitlines()]
-    assert len(verdicts) == len(TARGETS)
-    assert set(verdicts) <= {"reached", "not reached", "not checked"}
+@isolated(200)
+def test_a_job_that_fails_is_no_recovery() -> None:
+    without_restarts = dataclasses.replace(OUR_C10D, options=("--max-restarts=0",))
+    with pytest.raises(NotReachedError, match="the job fails"):
+        recovery.fail_worker(without_restarts, 2)
 
 
 @pytest.mark.ci
-def test_a_run_goes_on_where_it_was_interrupted(quick: tuple[Path, str], tmp_path: Path) -> None:
-    import rendezvous
-
-    data = json.loads(quick[0].read_text())
-    missing = data["records"].pop()
-    file = tmp_path / "interrupted.json"
-    file.write_text(json.dumps(data))
-    plan = [key for key in rendezvous.keys(rendezvous.QUICK) if rendezvous.available(key[1])]
-    there = {record.key for record in rendezvous.begun(file, plan, resume=True).records}
-    assert set(plan) - there == {tuple(missing[name] for name in ("part", "backend", "size", "repetition"))}
-    assert not rendezvous.begun(file, plan, resume=False).records
+@isolated(200)
+def test_handlers_join_lose_a_node_and_join_again() -> None:
+    values = scale.join_and_recover(OUR_C10D, 4)
+    assert 0 < values["first_noticed_s"] < values["recovered_s"]
 
 
-def test_a_file_that_is_no_result_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@isolated(200)
+def test_wrong_ranks_are_not_timed() -> None:
+    create = Launcher.create_handler
+
+    def create_with_rank_0(self: Launcher, *arguments: Any) -> Any:
+        handler = create(self, *arguments)
+        join = handler.next_rendezvous
+        handler.next_rendezvous = lambda: mock.Mock(rank=0, info=join())
+        return handler
+
+    with mock.patch.object(Launcher, "create_handler", create_with_rank_0), pytest.raises(NotReachedError) as raised:
+        scale.join(STATIC, 2)
+    assert (str(raised.value), raised.value.values) == ("wrong ranks", {})
+
+
+def test_progress_counts_neither_restarts_nor_repeated_steps() -> None:
+    assert recovery.progress_share(range(21), 5, 10) == 1
+    assert recovery.progress_share([*range(6), *range(10, 21)], 5, 10) == 0.6
+    assert recovery.progress_share(range(6), 5, 10) == 0
+
+
+@pytest.mark.parametrize("site", [simulation.CLUSTER, simulation.Site(shared_cores=2)])
+def test_the_simulated_job_replaces_its_lost_node_with_a_linear_number_of_requests(site: simulation.Site) -> None:
+    for size in (4, 40):
+        job = simulation.Simulation(size, COSTS, site)
+        job.join()
+        assert job.requests == 4 * size + 3
+        lost = next(number for number, node in job.nodes.items() if node.rank == 1)
+        first = job.nodes[0].version
+        job.replace_node()
+        assert job.nodes.keys() == set(range(size + 1)) - {lost}
+        assert job.nodes[size].version > first
+        assert job.requests == 5 * size + 3
+
+
+def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
+    runs = [record(number, seconds=seconds) for number, seconds in enumerate((1, 2, 3, 4, 50))]
+    stalled = record(problem="not in 60 s")
+    assert report.cell(runs, "seconds") == "3.0 (1.0–50.0)"
+    assert report.cell([*runs[:4], stalled], "seconds", brief=True) == "2.5; 1 of 5: not in 60 s"
+    assert report.cell([stalled] * 5, "seconds") == "not in 60 s"
+    assert report.cell([dataclasses.replace(runs[0], mode=SIDE_BY_SIDE)], "seconds") == "1.0; 1 run †"
+    assert report.cell([], "seconds") == "not measured"
+
+
+def test_only_the_chosen_runs_are_measured_anew(run: ModuleType, tmp_path: Path) -> None:
+    file, records = tmp_path / "results.json", [record(0, seconds=1), record(1, seconds=2)]
+    Results(**surroundings(), records=records).save(file)
+    chosen = [one for one in run.PLAN if one.key == records[0].key]
+    assert run.open_results(file, chosen, resume=False).records == records[1:]
+    assert run.open_results(file, chosen, resume=True).records == records
+
+
+@pytest.mark.parametrize("is_result", [False, True])
+def test_a_foreign_file_is_refused_and_stays(
+    run: ModuleType, is_result: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    import rendezvous
-
     file = tmp_path / "other.json"
     file.write_text("[]")
-    monkeypatch.setattr(sys, "argv", ["rendezvous.py", "--quick", "--out", str(file)])
-    assert rendezvous.main() == 2
+    if is_result:
+        Results({"cores": 999}, {}, records=[record(seconds=1)]).save(file)
+    before = file.read_text()
+    assert run.main(["--resume", "--out", str(file)]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
+    assert file.read_text() == before
 
 
-def test_the_documentation_shows_the_stored_figures() -> None:
-    import report
-    from results import RESULTS, Results
-
-    results, scale = Results.load(RESULTS), json.loads(RESULTS.with_name("scale.json").read_text())
-    advice = "run python benchmarks/report.py"
-    assert report.PAGE.read_text() == report.page(results, scale), advice
-    for readme, say in report.READMES.items():
-        assert report.summary(results, say) in readme.read_text(), advice
-
-
-def test_a_result_file_without_floors_and_dates_of_records_opens(tmp_path: Path) -> None:
-    """As release fe4b8a2 has written them."""
-    from results import Results
-    from targets import judged
-
-    record = {"part": "again", "backend": "rallypoint-etcd", "size": 16, "repetition": 0, "took": 1.0}
-    old = {"machine": {}, "versions": {}, "date": "2026-12-17", "records": [{**record, "values": {"seconds": 0.05}}]}
-    (tmp_path / "old.json").write_text(json.dumps(old))
+def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_path: Path) -> None:
+    old = {"part": "again", "backend": "rallypoint-etcd", "size": 16, "repetition": 0, "took": 1.0}
+    machine = {"cores": 2, "architecture": "x86_64", "system": "Linux"}
+    data = {"machine": machine, "versions": {}, "date": "2026-12-17", "records": [{**old, "values": {"seconds": 0.05}}]}
+    (tmp_path / "old.json").write_text(json.dumps(data))
     results = Results.load(tmp_path / "old.json")
     assert results.records[0].date == "2026-12-17"
-    assert [one.figure for one in judged(results) if one.verdict != "not checked"] == ["0.05 s"]
-
-
-@pytest.mark.parametrize(
-    ("ours", "verdict"), [({"seconds": 3}, "reached"), ({"seconds": 6}, "not reached"), ({"ended": 1}, "not reached")]
-)
-def test_a_job_that_is_slow_or_ends_misses_its_targets(ours: dict[str, float], verdict: str) -> None:
-    from results import Record, Results
-    from targets import RACES, judged
-
-    sides = {"rallypoint-c10d": ours, "c10d": {"seconds": 4}}
-    records = [Record(part, side, size, 0, 1, values) for part, size in RACES for side, values in sides.items()]
-    told = {one.target.text: one.verdict for one in judged(Results({}, {}, records=records))}
-    assert told["seconds when a node joins"] == told["time beside `c10d`, at worst"] == verdict
-    assert told["time beside `ft_launcher`, at worst"] == "not checked"
+    assert report.page(results) == report.page(Results(machine, {}))
 
 
 def test_a_mutant_that_is_judged_anew_replaces_its_line_in_the_matrix(tmp_path: Path) -> None:

@@ -1,0 +1,99 @@
+"""The launchers that are compared, with their settings, and how to start their agents and handlers in a fork."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import tempfile
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+FT_PACKAGE = "nvidia_resiliency_ext"
+FT_MODULES = (f"{FT_PACKAGE}.fault_tolerance.launcher", f"{FT_PACKAGE}.fault_tolerance.ft_rendezvous_barrier")
+
+
+@dataclass(frozen=True)
+class Launcher:
+    """``options`` are for its command line, and ``conf`` is for --rdzv-conf."""
+
+    name: str
+    backend: str
+    options: tuple[str, ...] = ()
+    conf: str = ""
+    environment: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def is_installed(self) -> bool:
+        return self != FT or importlib.util.find_spec(FT_PACKAGE) is not None
+
+    @property
+    def settings(self) -> list[str]:
+        variables = [f"{name}={value}" for name, value in self.environment.items()]
+        return [*variables, *self.options, *([f"--rdzv-conf={self.conf}"] if self.conf else [])]
+
+    def preload(self) -> None:
+        """Import what its nodes would, so that their forks need not."""
+        for module in FT_MODULES if self == FT else ():
+            importlib.import_module(module)
+        for module in ("dynamic_rendezvous", "etcd_rendezvous", "agent.elastic_agent") if self in OURS else ():
+            importlib.import_module(f"rallypoint.impl.{module}")
+
+    def prepare_agent(self) -> None:
+        """Call this in the fork of a ``Cluster``'s agent."""
+        from rallypoint.live.jobs import cluster
+
+        os.environ.update(self.environment)
+        if self == FT:
+            cluster.torchrun = _ft_launcher_in_fork()
+
+    def create_handler(self, endpoint: str, size: int, number: int) -> Any:
+        """Return the handler of one node, as its agent would create it. Node 0 hosts a TCPStore."""
+        from torch.distributed.elastic.rendezvous import RendezvousParameters
+        from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+        config: dict[str, Any] = {"c10d": {"is_host": number == 0}, "static": {"rank": number}}.get(
+            self.backend.removeprefix("rallypoint-"), {}
+        )
+        if self == FT:
+            _ft_launcher_in_fork()._register_ft_rdzv_handler()
+            config["is_store_host"] = number == 0
+        address = f"127.0.{number // 250}.{number % 250 + 1}"
+        handler = get_rendezvous_handler(
+            RendezvousParameters(self.backend, endpoint, "job", size, size, address, **config)
+        )
+        if self == FT:
+            handler.set_worker_group(SimpleNamespace(spec=SimpleNamespace(local_world_size=1)))
+            handler.num_nodes_waiting = handler.is_next_round_open  # This is what its agent polls.
+        return handler
+
+
+def _ft_launcher_in_fork() -> Any:
+    """It names a socket after its process when it is imported, so every fork needs a new name."""
+    modules = [importlib.import_module(module) for module in FT_MODULES]
+    for module in modules:
+        module.FT_LAUNCHER_IPC_SOCKET = f"{tempfile.gettempdir()}/_ft_launcher{os.getpid()}.socket"
+    return modules[0]
+
+
+UNSHARED_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+STATIC = Launcher("static", "static")
+C10D = Launcher("c10d", "c10d")
+C10D_UNSHARED = Launcher("c10d, unshared store", "c10d", environment=UNSHARED_STORE)
+C10D_TUNED = Launcher(
+    "c10d, tuned", "c10d", conf="last_call_timeout=1,keep_alive_interval=1", environment=UNSHARED_STORE
+)
+FT = Launcher(
+    "ft_launcher",
+    "c10d",
+    (
+        "--monitor-interval=0.1",
+        "--ft-gpu-memory-reclaim-timeout=0",
+        "--ft-enable-nic-healthcheck=false",
+        "--ft-max-no-progress-cycles=0",
+    ),
+)
+OUR_C10D = Launcher("rallypoint-c10d", "rallypoint-c10d")
+OUR_ETCD3 = Launcher("rallypoint-etcd3", "rallypoint-etcd3")
+OURS = (OUR_C10D, OUR_ETCD3)

@@ -1,0 +1,54 @@
+"""What Linux tells about the processes and the traffic of a run."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+IDLE_S = 6.0
+
+
+def idle_traffic(nodes: int) -> float:
+    """Wait, and return the kB/s per node on loopback, with TCP/IP headers. A run has a loopback of its own."""
+
+    def count_bytes() -> int:
+        return int(Path("/proc/net/dev").read_text().partition("lo:")[2].split()[0])
+
+    before, started = count_bytes(), time.monotonic()
+    time.sleep(IDLE_S)
+    return (count_bytes() - before) / 1000 / (time.monotonic() - started) / nodes
+
+
+def process_tree(pid: int) -> list[int]:
+    """Return the process and all its descendants."""
+    children = []
+    for task in Path(f"/proc/{pid}/task").glob("*"):
+        with suppress(OSError):
+            children += (task / "children").read_text().split()
+    return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
+
+
+def heap_kb(pid: int) -> int:
+    """Return the resident memory of a process, without the files that it has mapped."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0])
+
+
+def cpu_seconds(pid: int) -> float:
+    return time.clock_gettime(~pid << 3 | 2)  # This is the id that clock_getcpuclockid(3) returns.
+
+
+class CpuLoad:
+    """Measures which share of all cores has been busy since it was created."""
+
+    def __init__(self) -> None:
+        self._idle, self._total = self._ticks()
+
+    def share(self) -> float:
+        idle, total = self._ticks()
+        return 1 - (idle - self._idle) / max(1, total - self._total)
+
+    @staticmethod
+    def _ticks() -> tuple[int, int]:
+        ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+        return ticks[3] + ticks[4], sum(ticks)
