@@ -372,8 +372,11 @@ def test_the_chinese_page_has_the_commands_of_the_english_ones() -> None:
 
 def test_the_readme_counts_the_defects() -> None:
     count = sum(not row.same_as for row in DEFECTS.values())
+    only_c10d = sum(row.area == "c10d" and not row.same_as for row in DEFECTS.values())
+    both = len(DEFECTS) - count
     for page in ("README.md", "README.zh.md"):
-        assert re.search(r"\[(\d+) ", (ROOT / page).read_text())[1] == str(count)  # type: ignore[index]
+        [sentence] = re.findall(r"\[\d+ .*", (ROOT / page).read_text())
+        assert list(map(int, re.findall(r"\b\d+\b", sentence))) == [count, only_c10d, count - only_c10d - both, both]
 
 
 def test_every_page_is_in_the_index() -> None:
