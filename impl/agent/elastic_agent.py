@@ -102,6 +102,7 @@ class RallypointAgent(LocalElasticAgent):
     def _invoke_run(self, role: str = "default") -> RunResult:
         group = self.get_worker_group()
         try:
+            self._supervisor.ending.check_program()
             self._initialize_workers(group)
             while self._run_round() == RESTART:
                 self._restart_workers(group)
@@ -221,7 +222,7 @@ class RallypointAgent(LocalElasticAgent):
         elif monitor is None:
             self._supervisor.ending.conclude_mixed_round(FAILED if self._result.is_failed() else SUCCEEDED)
         else:
-            summary = self._supervisor.ending.conclude(monitor.record)
+            summary = self._supervisor.ending.conclude(monitor.record, was_broken=monitor.was_broken)
             deadline = time.monotonic() + TRACEBACK_WAIT_S
             while self._poll_workers() == RUNNING and time.monotonic() < deadline:
                 time.sleep(self._poll_interval())

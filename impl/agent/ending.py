@@ -12,11 +12,17 @@ from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.identity import Launch, has_finished_and_left
-from rallypoint.model.job.record import ENDED, FINISHING, Record
+from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, Record
 from rallypoint.model.job.rules import Rules
-from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousError
+from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousStateError,
+)
 
 POLL_INTERVAL_S = 0.5
+LATE_READER_S = 3.0
 
 _runs_of_this_process: set[str] = set()
 
@@ -45,13 +51,27 @@ class JobEnding:
                 call = job.call_roll(job.read_roster(record.round_id), living)
                 self._finished_before = call is not None and has_finished_and_left(label, call, living)
 
-    def conclude(self, record: Record) -> str:
-        """Close the run of a job that has ended, and log and return the summary."""
+    def check_program(self) -> None:
+        """Raise RendezvousStateError if the running job would refuse this node, before its workers restart for it."""
+        with suppress(RendezvousConnectionError):
+            record = self._job.read_record()
+            if record.phase == RUNNING and record.job_id != self.predecessor:
+                launches = self._job.read_roster(record.round_id).launches
+                if self._rules.runs_other_command(self._launch, launches, is_relaunch=False):
+                    raise RendezvousStateError(story.OTHER_COMMAND)
+
+    def conclude(self, record: Record, *, was_broken: bool) -> str:
+        """Close the run of a job that has ended, and log and return the summary.
+
+        If the rendezvous of its last round ``was_broken``, a node without a heartbeat may still have to read the end.
+        """
         summary = f"the job has {record.phase}"
         with suppress(RendezvousConnectionError):
             summary = story.describe_end(self._job, record, self._job.read_roster(record.round_id))
         story.tell(summary, logging.INFO if record.phase == SUCCEEDED else logging.ERROR)
         self.close_run(record.phase)
+        if was_broken and record.phase == SUCCEEDED and self._rendezvous.hosts_store:
+            time.sleep(LATE_READER_S)
         return summary
 
     def conclude_mixed_round(self, outcome: str) -> None:

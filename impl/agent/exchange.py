@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from rallypoint.impl.agent.record import JobStore, decode_stored
-from rallypoint.impl.agent.story import describe_changes
+from rallypoint.impl.agent.story import OTHER_COMMAND, describe_changes
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, plan_round
@@ -180,10 +180,7 @@ def _explain_refusal(offers: Sequence[Offer]) -> str:
     if (conflict := find_rank_conflict(offers)) is not None:
         names = " and ".join(offer.member.label for offer in conflict)
         return f"{names} both have --node-rank={conflict[0].node_rank}: give every node its own rank"
-    return (
-        "a job with another command is running under this id: give this job its own --rdzv-id, "
-        "or this node its own --role if it belongs to that job"
-    )
+    return OTHER_COMMAND
 
 
 def _assignments(plan: Plan, roster: Roster, applications: Sequence[Application]) -> list[Assignment]:

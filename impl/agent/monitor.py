@@ -50,6 +50,7 @@ class RoundMonitor:
         self._barrier_timeout = barrier_timeout
         self._was_worker_killed = was_worker_killed
         self.record = assignment.record
+        self.was_broken = False
         serves = self._rendezvous.hosts_store or (rank == 0 and handler.use_agent_store)
         self.node = model.Node(member.node, self.record.round_id, rank, serves)
         self.poll_interval = min(MAX_POLL_INTERVAL_S, max(MIN_POLL_INTERVAL_S, size / POLLS_PER_SECOND))
@@ -102,6 +103,7 @@ class RoundMonitor:
             if record.phase in ACTIVE:
                 status = self._handler.membership_status()
         broken = status.stale or self._has_evicted
+        self.was_broken |= broken
         return model.Observation(record, broken, bool(status.waiting) and not broken, barrier_over=barrier_over)
 
     def _report(self, report: str) -> None:

@@ -27,6 +27,10 @@ logger = logging.getLogger("rallypoint.job")
 
 PROGRESS_INTERVAL_S = 2.0
 FIRST_REMINDER_S = 30.0
+OTHER_COMMAND = (
+    "a job with another command is running under this id: give this job its own --rdzv-id, "
+    "or this node its own --role if it belongs to that job"
+)
 
 
 def log_like_torchrun() -> None:

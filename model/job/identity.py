@@ -50,7 +50,7 @@ def why_another_job(
     alike = [launch for launch in known if _matches(launch.command, mine.command)]
     if not alike:
         return "it ran another command"
-    if came_late and not any(_matches(launch.slurm, mine.slurm) for launch in alike):
+    if not any(_matches(launch.slurm, mine.slurm) for launch in alike):
         return "it ran in another Slurm job or step"
     return ""
 

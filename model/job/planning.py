@@ -71,7 +71,7 @@ def plan_round(
         return Plan(REFUSE, record, _refused(conflict, offers, last))
     if is_new_job:
         last = Record(round=last.round)
-    elif foreign := _find_foreign_nodes(rules, last.job_id, roster, offers):
+    elif foreign := _find_foreign_nodes(rules, record.job_id or last.job_id, roster, offers):
         return Plan(REFUSE, record, foreign)
     opened = Record(
         last.job_id or new_id, new_id, last.round + 1, RUNNING, last.restarts, suspect=last.suspect, streak=last.streak

@@ -77,16 +77,36 @@ def test_the_next_command_of_a_script_does_not_join_the_running_job(backend):
 
 
 @pytest.mark.parametrize("backend", BACKENDS[:2])
+@pytest.mark.parametrize("then", ["finishes", "hangs"])
 @isolated(300)
-def test_a_node_that_saves_outlasts_a_gap_and_a_dead_one_does_not(backend):
+def test_a_node_that_saves_outlasts_a_gap_and_a_dead_one_does_not(backend, then):
     monitor.GRACE_S = 4
     job = saving(Job(backend, "2", conf="keep_alive_ttl=3,keep_alive_interval=1").started("AB"), "B")
     job.send_signal("B", signal.SIGSTOP)
     job.says("A", "lost 127.0.0.2")
     job.send_signal("B", signal.SIGCONT)
     assert not wait_until(lambda: not job.running_workers("B"), 2 * monitor.GRACE_S), job.logs()
-    job.send_signal("B", signal.SIGSTOP)
-    job.until(lambda: "rallypoint: waiting" in job.log("A").partition("lost 127.0.0.2")[2])
+    if then == "finishes":
+        (job.path / "saving-B").unlink()
+        job.finishes("AB")
+    else:
+        job.send_signal("B", signal.SIGSTOP)
+        job.until(lambda: "rallypoint: waiting" in job.log("A").partition("lost 127.0.0.2")[2])
+
+
+@isolated(300)
+def test_another_program_or_slurm_step_disturbs_no_running_job_and_does_not_exit_with_0():
+    os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
+    job = Job("rallypoint-etcd3", "1").started("A")
+    os.environ.update(SLURM_STEP_ID="1")
+    job.add_standby("B")
+    job.command = ["true"]
+    job.start("C")
+    job.ends(C=1)
+    job.says("C", "a job with another command is running under this id")
+    job.finishes("A")
+    job.ends(B=1)
+    job.says("B", "it ran in another Slurm job or step")
 
 
 @isolated(300)
