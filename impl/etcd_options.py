@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 URL_FORM = "etcd://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...]/JOB?min_workers=1&max_workers=3"
 
 
-def prefix_of(name: str, value: Any) -> str:
+def prefix_of(name: str, value: object) -> str:
     """An etcd directory, with or without slashes at its ends (L-H)."""
     text = parse_text(name, value)
     try:

@@ -32,7 +32,7 @@ class LivenessSocket:
                 self.port = self._listener.getsockname()[1]
                 break
 
-    def drop_connections(self) -> None:
+    def drain_backlog(self) -> None:
         """Make room for the next round's watcher. Connections are never served: they stay in the kernel's backlog."""
         if self._listener is not None:
             with suppress(OSError):
@@ -56,7 +56,9 @@ class LivenessWatcher:
         self._closed = threading.Event()
         self._connection: socket.socket | None = None
         if port:
-            threading.Thread(target=self._watch, args=(host, port), name="rallypoint-liveness", daemon=True).start()
+            threading.Thread(
+                target=self._reconnect_until_refused, args=(host, port), name="rallypoint-liveness", daemon=True
+            ).start()
 
     def close(self) -> None:
         """End the thread: at once, or after the attempt to connect that is under way."""
@@ -65,7 +67,7 @@ class LivenessWatcher:
             with suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)
 
-    def _watch(self, host: str, port: int) -> None:
+    def _reconnect_until_refused(self, host: str, port: int) -> None:
         pause = RECONNECT_PAUSE_S
         while not self._closed.is_set():
             try:

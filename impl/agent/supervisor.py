@@ -215,7 +215,7 @@ class Supervisor:
             self._known_launches,
         )
         down_s = 0.0 if self._down_since is None else time.monotonic() - self._down_since
-        self._liveness.drop_connections()
+        self._liveness.drain_backlog()
         host, port = self._worker_store.host(), self._liveness.port
         exchange.publish_offer(Application(offer, os.getpid(), host, port, down_s))
         ranks = spec.exchange_as_pytorch(info)

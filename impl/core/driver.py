@@ -226,4 +226,4 @@ class ProtocolDriver(Generic[R, W]):
         """Log what the node waits for, whenever that changes."""
         if logger.isEnabledFor(logging.INFO) and (reason := self.reason(worker)) != self._logged_reason:
             self._logged_reason = reason
-            logger.info("worker %s: %s", worker.id, reason)
+            logger.info("node %s: %s", worker.id, reason)

@@ -11,7 +11,7 @@ import re
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, SupportsFloat
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ DEFAULTS = Options()
 class Option(NamedTuple):
     """One option. ``read(name, value)`` returns its value or raises ValueError."""
 
-    read: Callable[[str, Any], Any]
+    read: Callable[[str, object], object]
     default: object
     unit: str
     meaning: str
@@ -76,9 +76,9 @@ def redacted(value: object) -> str:
     return re.sub("(?is)(password).+", r"\1...", str(value))[:40]
 
 
-def _parse_seconds(name: str, value: Any) -> float:
+def _parse_seconds(name: str, value: object) -> float:
     try:
-        if isinstance(value, bool):
+        if isinstance(value, bool) or not isinstance(value, str | bytes | SupportsFloat):
             raise TypeError
         number = float(value)
     except OverflowError:
@@ -88,7 +88,7 @@ def _parse_seconds(name: str, value: Any) -> float:
     return int(number) if number.is_integer() else number
 
 
-def parse_duration(name: str, value: Any) -> float:
+def parse_duration(name: str, value: object) -> float:
     """Parse a number of seconds above 0."""
     seconds = _parse_seconds(name, value)
     if not 0 < seconds <= MAX_DURATION_S:
@@ -96,12 +96,12 @@ def parse_duration(name: str, value: Any) -> float:
     return seconds
 
 
-def parse_duration_or_zero(name: str, value: Any) -> float:
+def parse_duration_or_zero(name: str, value: object) -> float:
     """Parse a number of seconds from 0 on."""
     return 0 if _parse_seconds(name, value) == 0 else parse_duration(name, value)
 
 
-def parse_ttl(name: str, value: Any) -> int:
+def parse_ttl(name: str, value: object) -> int:
     """Parse a TTL, which etcd counts in whole seconds."""
     seconds = _parse_seconds(name, value)
     if not 1 <= seconds <= MAX_DURATION_S or seconds != int(seconds):
@@ -109,19 +109,19 @@ def parse_ttl(name: str, value: Any) -> int:
     return int(seconds)
 
 
-def parse_text(name: str, value: Any) -> str:
+def parse_text(name: str, value: object) -> str:
     if not isinstance(value, str) or not value.strip():
         raise ValueError(f"{name}={value!r}: it must be a non-empty text")
     return value
 
 
-def _parse_password(name: str, value: Any) -> str:
+def _parse_password(name: str, value: object) -> str:
     if not isinstance(value, str) or not value:
         raise ValueError(f"{name}: it must be a non-empty text")
     return value
 
 
-def _parse_protocol(name: str, value: Any) -> str:
+def _parse_protocol(name: str, value: object) -> str:
     protocol = str(value).lower()
     if protocol not in ("http", "https"):
         raise ValueError(f"{name}={redacted(value)!r}: the etcd protocol must be http or https")
@@ -150,7 +150,7 @@ def _parse_ports(name: str, value: object) -> tuple[int, ...]:
     return tuple(range(first, last + 1))
 
 
-def _rows(backends: tuple[str, ...], *rows: tuple[str, Callable[[str, Any], Any], str, str]) -> dict[str, Option]:
+def _rows(backends: tuple[str, ...], *rows: tuple[str, Callable[[str, object], object], str, str]) -> dict[str, Option]:
     table = {}
     for names, read, unit, meaning in rows:
         name, *aliases = names.split()

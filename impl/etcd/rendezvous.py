@@ -273,7 +273,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
             return self._await_address(version, rank, store)
         host, _, port = self._worker.address.rpartition(":")
         if machine.publishes_in_store(self._worker):
-            with self._exchanging(version, store):
+            with self._address_exchange_errors(version, store):
                 store.set_timeout(timedelta(seconds=max(0.0, self._deadline - time.monotonic())))
                 store.set(RendezvousStoreInfo.MASTER_ADDR_KEY, host)
                 store.set(RendezvousStoreInfo.MASTER_PORT_KEY, port)
@@ -282,7 +282,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         return RendezvousStoreInfo(host, int(port))
 
     def _await_address(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
-        with self._exchanging(version, store):
+        with self._address_exchange_errors(version, store):
             while True:
                 left = max(0.0, self._deadline - time.monotonic())
                 store.set_timeout(timedelta(seconds=min(left, ADDRESS_POLL_INTERVAL_S)))
@@ -294,7 +294,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
                     self._check_round_alive(version)
 
     @contextmanager
-    def _exchanging(self, version: str, store: EtcdStore) -> Iterator[None]:
+    def _address_exchange_errors(self, version: str, store: EtcdStore) -> Iterator[None]:
         """The store is used for the address of rank 0, with a timeout of its own."""
         usual, where = store.timeout, f"run {self._run_id!r}, address of rank 0 of version {version}"
         try:

@@ -71,7 +71,7 @@ def plan_round(
         return Plan(REFUSE, record, _refused(conflict, offers, last))
     if is_new_job:
         last = Record(round=last.round)
-    elif foreign := _find_foreign_nodes(rules, record.job_id or last.job_id, roster, offers):
+    elif foreign := _find_newcomers_of_other_jobs(rules, record.job_id or last.job_id, roster, offers):
         return Plan(REFUSE, record, foreign)
     opened = Record(
         last.job_id or new_id, new_id, last.round + 1, RUNNING, last.restarts, suspect=last.suspect, streak=last.streak
@@ -110,7 +110,9 @@ def _is_new_job(record: Record, offers: Sequence[Offer]) -> bool:
     return bool(record.job_id) and (any(came_after) if has_died_out else all(came_after))
 
 
-def _find_foreign_nodes(rules: Rules, job_id: str, roster: Roster, offers: Sequence[Offer]) -> tuple[Offer, ...]:
+def _find_newcomers_of_other_jobs(
+    rules: Rules, job_id: str, roster: Roster, offers: Sequence[Offer]
+) -> tuple[Offer, ...]:
     """Return the newcomers that run another command. If the store has lost the roster, its host is a relaunch."""
     launches = roster.launches or next((it.known_launches for it in offers if it.known.job_id == job_id), ())
     here = {offer.member.node for offer in offers}

@@ -79,7 +79,7 @@ def test_who_is_missing_and_since_when(make: Make, status: Status) -> None:
         )
         assert missing in printed
         assert told["since"] >= began
-        assert "waiting workers give up after their timeout" in printed
+        assert "waiting nodes time out after join_timeout" in printed
         late = make(2, 2)
         late.next_rendezvous()
         again.result(20)

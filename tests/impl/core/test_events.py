@@ -138,9 +138,9 @@ def test_each_not_yet_is_said_once_per_change(make: Make, caplog: pytest.LogCapt
     first, second = make(2, 3, last_call_timeout=0.5), make(2, 3, last_call_timeout=0.5)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda handler: handler.next_rendezvous(), (first, second)))
-    assert len(lines(caplog, "waiting for nodes: 1 of 2")) <= 2, "the second one waits to be let in"
-    assert len(lines(caplog, "waiting for nodes: 2 of 2")) == 2, "one line per worker"
-    assert len(lines(caplog, "in version")) == 2
+    assert len(lines(caplog, "waiting for nodes: 1 of at least 2")) <= 2, "the second one waits to be let in"
+    assert len(lines(caplog, "waiting for nodes: 2 of up to 3")) == 2, "one line per node"
+    assert len(lines(caplog, "in rendezvous")) == 2
     said = [(record.threadName, record.getMessage()) for record in caplog.records]
     for name in {name for name, _ in said}:
         own = [text for thread, text in said if thread == name]
