@@ -27,6 +27,7 @@ logger = logging.getLogger("rallypoint.job")
 
 PROGRESS_INTERVAL_S = 2.0
 FIRST_REMINDER_S = 30.0
+TOO_FEW_NODES = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
 OTHER_COMMAND = (
     "a job with another command is running under this id: give this job its own --rdzv-id, "
     "or this node its own --role if it belongs to that job"
@@ -106,8 +107,7 @@ def describe_end(job: JobStore, record: Record, roster: Roster) -> str:
         why = f"a worker failed on {list_nodes(suspects) or 'a node'}, and --max-restarts is exhausted"
     else:
         missing = [member for rank, member in enumerate(roster.members) if rank in record.missing]
-        advice = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
-        why = "; ".join([*_describe_absent(job, record, missing), advice])
+        why = "; ".join([*_describe_absent(job, record, missing), TOO_FEW_NODES])
     return f"the job has failed {figures}: {why}"
 
 

@@ -108,7 +108,7 @@ class Supervisor:
         deadline, attempts = None, itertools.count()
         while True:
             with story.progress_logged(lambda: self._rendezvous.waiting_for):
-                info = self._handler.next_rendezvous()
+                info = self._next_rendezvous()
             deadline = deadline or time.monotonic() + self._rendezvous.timeout
             self._tickets.append(secrets.token_hex(6))
             try:
@@ -162,6 +162,21 @@ class Supervisor:
             self.ending.leave(at_once=at_once)
         finally:
             self._liveness.close()
+
+    def _next_rendezvous(self) -> RendezvousInfo:
+        """Join. Of several nodes that are lost together, some still seem alive when their round is given up."""
+        options = self._handler.options
+        patience = GRACE_S + options.last_call_timeout + options.health_timeout * bool(options.health_command)
+        is_urgent = planning.counts_on_next_round(self._rules, self._known, self._spec.max_restarts)
+        if is_urgent and patience < self._rendezvous.timeout:
+            with suppress(RendezvousTimeoutError, RendezvousConnectionError):
+                return self._handler.next_rendezvous(patience)
+            with suppress(RendezvousConnectionError):
+                if len(self._rendezvous.living_nodes()) < self._rules.min_nodes:
+                    members = story.list_nodes(self._job.read_roster(self._known.round_id).members)
+                    problem = f"rendezvous timed out after {patience:g} s: not all of {members} have come back"
+                    raise RendezvousTimeoutError(f"{problem}; {story.TOO_FEW_NODES}")
+        return self._handler.next_rendezvous()
 
     def _start_round(self, info: RendezvousInfo) -> Round:
         assert info.bootstrap_store_info is not None

@@ -78,13 +78,13 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         """From now on an agent ends the job and leaves the run by itself, and ``shutdown`` does nothing."""
         self.rendezvous.policy = policy
 
-    def next_rendezvous(self) -> RendezvousInfo:
-        """Join the next round, and agree on the address of rank 0.
+    def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
+        """Join the next round, and agree on the address of rank 0. ``timeout`` replaces ``join_timeout``.
 
         Raises as ``Rendezvous.rendezvous_barrier`` does. If a job has succeeded, that error is a JobSucceededError.
         """
         self.rendezvous.prepare_worker_store(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
-        return self._join(None)
+        return self._join(timeout)
 
     def rejoin(self, timeout: float) -> RendezvousInfo:
         """Join the next round for workers that keep running, and so need no new store."""

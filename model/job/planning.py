@@ -12,7 +12,17 @@ from typing import NamedTuple
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
-from rallypoint.model.job.record import ACTIVE, ENDED, INTERRUPTED, REGROUPING, RUNNING, Record, RollCall, interrupted
+from rallypoint.model.job.record import (
+    ACTIVE,
+    ENDED,
+    INTERRUPTED,
+    MEMBERSHIP_CHANGE,
+    REGROUPING,
+    RUNNING,
+    Record,
+    RollCall,
+    interrupted,
+)
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 
@@ -90,6 +100,12 @@ def is_attended(record: Record, call: RollCall | None) -> bool:
 def is_everyone_here(record: Record, joined: int, living: int) -> bool:
     """Can the last call be cut short, because all nodes that are expected or known to live have joined?"""
     return record.phase in (INTERRUPTED, REGROUPING) and joined >= max(record.expected, living)
+
+
+def counts_on_next_round(rules: Rules, record: Record, max_restarts: int) -> bool:
+    """Has the job gone on only because enough nodes seemed to remain? Then it may not wait for replacements."""
+    had_enough = record.phase == INTERRUPTED and record.expected >= rules.min_nodes
+    return had_enough and record.cause == MEMBERSHIP_CHANGE and record.restarts >= max_restarts
 
 
 def is_place_reserved(record: Record, rendezvous_id: str) -> bool:

@@ -7,7 +7,7 @@ import signal
 import socket
 
 import pytest
-from rallypoint.impl.agent import monitor
+from rallypoint.impl.agent import monitor, supervisor
 from rallypoint.impl.agent.liveness import LivenessSocket
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.jobs.cluster import C10D, use_release
@@ -53,6 +53,18 @@ def test_too_few_nodes_without_a_restart_fail_the_job_and_name_the_lost_one(back
     job.kill("B")
     job.ends(A=1)
     job.says("A", "lost 127.0.0.2 (connection reset); too few nodes remain")
+
+
+@pytest.mark.parametrize("backend", [C10D, "rallypoint-etcd3"])
+@isolated(300)
+def test_a_standby_that_is_lost_with_a_member_is_not_waited_for_until_the_join_timeout(backend):
+    supervisor.GRACE_S = 12
+    job = Job(backend, "2", conf="last_call_timeout=1").started("AB")
+    job.add_standby("C")
+    for node in "CB":
+        job.kill(node)
+    job.ends(A=1)
+    job.says("A", "too few nodes remain and no restart is left")
 
 
 @isolated(300)
