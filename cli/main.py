@@ -22,7 +22,7 @@ import click
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 
-EXTRA_MODULES = {"torch": "torch", **dict.fromkeys(("hypothesis", "jinja2", "markupsafe", "pygments"), "check")}
+EXTRA_MODULES = {"torch": "torch", **dict.fromkeys(("hypothesis", "jinja2", "markupsafe", "pygments", "z3"), "check")}
 UNUSABLE = 2
 INTERRUPTED = 128 + signal.SIGINT
 _ended_by: list[int] = []  # the signals that asked this process to end
@@ -41,6 +41,7 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
         ".explore.command", "Search the Python model, and print the shortest run that breaks an invariant."
     ),
     "tlc": SubCommand(".tlc", "Check the TLA+ specification with TLC."),
+    "prove": SubCommand(".prove", "Prove the TLA+ specification's invariants for any number of nodes, with z3."),
     "review": SubCommand(".review", "Show the properties, code, tests and evidence of each requirement."),
     "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
     "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),

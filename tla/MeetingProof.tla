@@ -3,7 +3,10 @@
 (* Why Meeting keeps its promises, for any number of workers: what is true *)
 (* at first and stays true in each step, whatever the state before it.     *)
 (***************************************************************************)
-EXTENDS Meeting
+EXTENDS Meeting, ProofTypes
+
+Given == Workers \in SUBSET Any /\ Sizes \in [Workers -> SUBSET Nat]
+Small(n) == Workers = 1 .. n
 
 OnlyParticipantsConfirm == version.confirmed \subseteq Participants(version)
 SizeSuitsAll == \A x \in Participants(version) : Len(version.participants) \in Sizes[x]
@@ -32,4 +35,8 @@ Invariant ==
     /\ FinalIsLast
     /\ NobodyIsAhead
     /\ MembersHaveTheirPlaces
+
+Proved ==
+    /\ RankUnique /\ RanksDense /\ WorldAgree /\ WorldBounds /\ OneSlotEach /\ FinalAllConfirmed
+    /\ VersionNeverReused /\ ClosedIsFinal
 =============================================================================

@@ -89,8 +89,10 @@ Admitted(d, id, x) ==
     LET j == [d EXCEPT !.size = @ + 1, !.owners = Append(@, id)]
     IN  IF j.size = MaxOf(x) THEN Frozen(j) ELSE j
 
-RECURSIVE AllAdmitted(_, _, _)
-AllAdmitted(d, ids, x) == IF ids = <<>> THEN d ELSE AllAdmitted(Admitted(d, Head(ids), x), Tail(ids), x)
+\* The same as Admitted for one after the other.
+AllAdmitted(d, ids, x) ==
+    LET j == [d EXCEPT !.size = @ + Len(ids), !.owners = @ \o ids]
+    IN  IF MaxOf(x) \in (d.size + 1) .. j.size THEN Frozen(j) ELSE j
 
 Joined(d, x) == IF x.guests # <<>> THEN AllAdmitted(d, x.guests, x) ELSE Admitted(d, Owner(x), x)
 
@@ -287,11 +289,9 @@ Gathered(x) ==
                 /\ \A id \in Elements(Tail(Owned(x.seen))) : AliveKey(x.version, id) \in store.ready
          [] OTHER -> FALSE
 
-RECURSIVE InOrder(_)
 InOrder(ids) ==
-    IF ids = {} THEN <<>>
-    ELSE LET least == CHOOSE a \in ids : \A b \in ids : a[1] < b[1] \/ (a[1] = b[1] /\ a[2] <= b[2])
-         IN  <<least>> \o InOrder(ids \ {least})
+    LET Place(a) == Cardinality({b \in ids : b[1] < a[1] \/ (b[1] = a[1] /\ b[2] <= a[2])})
+    IN  [k \in 1 .. Cardinality(ids) |-> CHOOSE a \in ids : Place(a) = k]
 
 Fitting(ids, room) == SubSeq(ids, 1, IF Len(ids) < room THEN Len(ids) ELSE room)
 

@@ -6,10 +6,10 @@ import functools
 import importlib.util
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict, dataclass
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 import click
@@ -36,10 +36,15 @@ from rallypoint.tla.tools.toolchain import find_jar, find_java
 from rich.text import Text
 
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
+PROOF_TIMEOUT_S = 3600.0  # only against a process that hangs: z3 itself is limited by a count of its steps
 LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
 
 BOUNDARY = (
-    ("proved", "what a rendezvous is (tla/Meeting.tla) keeps its promises, for any number of nodes"),
+    (
+        "proved",
+        "for any number of our nodes and of faults, the TLA+ specification of each protocol gives unique and dense "
+        "ranks and one world size within the bounds; so does tla/Meeting.tla. This trusts SANY, z3 and our translator",
+    ),
     (
         "exhaustive",
         "the protocols and the job, at small sizes: every reachable state and labelled edge of the model and of the "
@@ -53,7 +58,7 @@ BOUNDARY = (
         "delayed does not outlive the state that was created meanwhile",
     ),
 )
-NOT_CHECKED_EVER = "more nodes or faults than stated, in the protocols; etcd clusters; other versions of torch"
+NOT_CHECKED_EVER = "the other properties with more nodes or faults than stated; etcd clusters; other versions of torch"
 CAN_PROVE = importlib.util.find_spec("z3") is not None  # it has no wheel for every platform
 
 
@@ -109,16 +114,18 @@ def command(
     seen, no_network = Seen(), network.why_unavailable()
     left_out = [name for name, backend in backends().items() if backend.listens and no_network]
     started, rows = time.monotonic(), list[Row]()
-    with spinners(console) as progress:
+    with spinners(console) as progress, ExitStack() as stack:
         task = progress.add_task("starting")
 
         def tell(text: str) -> None:
             progress.update(task, description=text)
 
+        proofs = stack.enter_context(closing(_proofs(tell)))
         for row in chain(
-            _proof(tell) if CAN_PROVE else (),
+            islice(proofs, 1),  # The others go on beside the model and TLC.
             _model([it for it in (*quick, *biting) if not spaces.left_to_tlc(it)], seen, tell),
             _tla(quick, tools, tell),
+            proofs,
             _torchrun(devices, no_network, tell),
             _live([name for name in backends() if name not in left_out], examples, seed, devices, seen, tell),
             () if no_network else _whole_jobs(max(2, examples // 5), seed, tell),
@@ -186,18 +193,33 @@ def _claim(config: Config) -> str:
     return f"{config.name}: {', '.join((*invariants, *config.properties))}"
 
 
-def _proof(tell: Progressing) -> Iterator[Row]:
-    """Of what a rendezvous is, for any number of workers."""
+def _proofs(tell: Progressing) -> Generator[Row, None, None]:
+    """All proofs start at once, each in a process of its own. Meeting's two rows come first, within seconds."""
+    if CAN_PROVE:
+        from rallypoint.tla.tools.proof import PROOFS
+
+        tell("proof: starting z3")
+        for rows in run_in_processes(_proof_rows, PROOFS, PROOF_TIMEOUT_S):
+            yield from rows
+
+
+def _proof_rows(name: str) -> list[Row]:
     from rallypoint.tla.tools import proof
 
-    for what, size, findings in (
-        ("Meeting keeps its promises in every step", "any number of nodes", proof.proved),
-        ("Meeting without any one of its conditions breaks one, as it must", "2 workers", proof.needed),
-    ):
-        tell(f"proof: {what}")
-        with _checking(MEETING, "proof", what, size) as row:
-            row.detail = "; ".join(finding.what for finding in findings() if not finding.good)
-        yield row
+    started, module = time.monotonic(), proof.load(name)
+    subject = MEETING if name == "meeting" else of_module(proof.PROOFS[name]).title
+    obligations = list(proof.prove(module))
+    what = f"{proof.PROOFS[name]} keeps its promises in every step: {', '.join(proof.promises(module))}"
+    detail = "; ".join(dict.fromkeys(one.summary for one in obligations if one.verdict != HOLDS))
+    detail += f"; `rallypoint prove {name}` tells more" if detail else ""
+    verdict, seconds = proof.overall_verdict(obligations), time.monotonic() - started
+    rows = [Row("proof", what, "any number of nodes", verdict, seconds, detail, subject)]
+    if name == "meeting":
+        what = "Meeting without any one of its conditions breaks one, as it must"
+        with _checking(MEETING, "proof", what, "2 or 3 workers") as row:
+            row.detail = "; ".join(finding.what for finding in proof.needed() if not finding.good)
+        rows.append(row)
+    return rows
 
 
 def _model(manifest: list[Config], seen: Seen, tell: Progressing) -> Iterator[Row]:

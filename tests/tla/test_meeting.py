@@ -18,7 +18,7 @@ from rallypoint.tla.tools.values import Fn, ModelValue, State
 
 z3 = pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
 from rallypoint.tla import proof  # noqa: E402
-from rallypoint.tla.tools.formulas import Formula, any_of  # noqa: E402
+from rallypoint.tla.formulas import Formula, any_of  # noqa: E402
 
 FEW = r"""
 ---- MODULE MeetingFew ----
@@ -41,7 +41,10 @@ SIZES = {"w0": {1, 2}, "w1": {2}}
 def test_the_proof() -> None:
     findings = [*proof.proved(), *proof.needed()]
     assert [finding.what for finding in findings if not finding.good] == []
-    assert len(findings) == 7 + 9, "Init and 6 actions, and their conditions"
+    assert len(findings) == 7 + 8, "Init and 6 actions, and their conjuncts that assign no variable"
+
+
+# --- the interface of earlier releases, which compat/ keeps, reads the text as TLC does -------------------------------
 
 
 def test_a_wrong_definition_is_found_for_any_number_of_workers() -> None:
@@ -50,15 +53,12 @@ def test_a_wrong_definition_is_found_for_any_number_of_workers() -> None:
     assert proof.broken(module, "Propose", without=twice) == "OneSlotEach"
 
 
-# --- z3 reads the text as TLC does ------------------------------------------------------------------------------------
-
-
 @pytest.fixture(scope="module")
 def graph(tmp_path_factory: pytest.TempPathFactory) -> Graph:
     """Of the definition, for two workers and two numbers of versions."""
     folder = tmp_path_factory.mktemp("meeting")
     (folder / "MeetingFew.tla").write_text(FEW)
-    for module in ("Meeting", "MeetingProof"):
+    for module in ("Meeting", "MeetingProof", "ProofTypes"):
         shutil.copy(SPEC_DIR / f"{module}.tla", folder)
     result, graph = tlc.state_graph(tlc.Job(folder, "MeetingFew", CFG))
     assert graph is not None, result

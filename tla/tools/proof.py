@@ -1,100 +1,113 @@
-"""The proof that ``Meeting.tla`` keeps its promises, for any number of workers.
+"""The proofs that the specifications keep their promises for any number of nodes.
 
-``MeetingProof.tla`` says what is true at first and stays true in each step. z3 proves that no step breaks it, whatever
-the state before; and it finds a step that does as soon as one condition of an action is left out.
-``python -m rallypoint.tla.tools.proof`` prints each part.
+Each ``NAMEProof.tla`` has an inductive invariant of ``NAME.tla``, and ``prover`` turns it into questions for z3.
+``rallypoint prove`` runs them all. ``python -m rallypoint.tla.tools.proof`` prints the parts of Meeting's proof.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
+from itertools import groupby
+from pathlib import Path
 
-import z3
+from rallypoint.live.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.formulas import (
-    INTEGERS,
-    NATURALS,
-    Module,
-    Node,
-    any_of,
-    elements,
-    functions,
-    subsets,
-    terms,
-)
+from rallypoint.tla.tools.prover.actions import Walk, assigned_variable
+from rallypoint.tla.tools.prover.examples import find_counterexample
+from rallypoint.tla.tools.prover.obligations import ATTEMPTS, INIT, PROMISES, cases
+from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module
 
-STEPS = ("VersionNeverReused", "ClosedIsFinal")
-"""The promises about steps; those about states are parts of the invariant."""
-EFFORT = 5_000_000
-"""At which z3 gives up: a count of its steps, so that the answer is the same on every machine."""
+PROOFS = {"meeting": "Meeting", "etcd": "Rendezvous", "etcd3": "Rendezvous3", "dynamic": "Dynamic"}
+"""The module that each proof is about."""
+QUICK_ATTEMPTS = 2
+"""After so many attempts at a proof, a counterexample is searched for before z3 gets more resources."""
+
+
+@dataclass(frozen=True, slots=True)
+class Obligation:
+    """One conjunct after one way through an action. It is violated only if there is a counterexample."""
+
+    action: str
+    conjunct: str
+    verdict: str
+    counterexample: str = ""
+
+    @property
+    def summary(self) -> str:
+        subject, verb = {INIT: ("Init", "establish"), PROMISES: ("the invariant", "imply")}.get(
+            self.action, (self.action, "keep")
+        )
+        if self.verdict == NOT_CHECKED:
+            return f"does {subject} {verb} {self.conjunct}? z3 found neither a proof nor a counterexample"
+        return f"{subject} does {'not ' if self.verdict == VIOLATED else ''}{verb} {self.conjunct}"
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One part of the proof, in words, and whether it is as it must be."""
+    """One part of Meeting's proof, in words, and whether it is as it must be."""
 
     what: str
     good: bool
 
 
-@cache
-def meeting(few: int = 0) -> Module:
-    """The definition and its invariant, for any number of workers or for a few, and for any sizes that they want."""
-    if few:
-        sort, each = z3.EnumSort(f"WorkerOf{few}", [f"w{i}" for i in range(few)])
-        workers, numbers = elements(each, terms(sort).new), elements([z3.IntVal(i) for i in range(few + 1)])
-    else:
-        workers, numbers = terms(z3.DeclareSort("Worker")), INTEGERS
-    sizes = any_of(functions(workers, subsets(NATURALS)), "Sizes")
-    module = Module(SPEC_DIR / "MeetingProof.tla", {"Workers": workers, "Sizes": sizes}, numbers)
-    module.declare("TypeOK")
-    return module
+def load(name: str, folder: Path = SPEC_DIR) -> Module:
+    return Module(folder / f"{PROOFS[name]}Proof.tla")
 
 
-def broken(module: Module, action: str, without: Node | None = None) -> str:
-    """A part of the invariant, or a promise, that a step of this action can break; "" if there is none.
+def promises(module: Module) -> list[str]:
+    return [part.name for part in module.definition(PROMISES).body.conjuncts()]
 
-    RuntimeError if z3 gives up.
-    """
-    step = module.formula(action, without=without)
-    names = [module.symbol(part) for part in module.parts("Invariant")]
-    if action == "Init":
-        before, wanted = [], {name: module.formula(name) for name in names}
-    else:
-        before = [module.formula("Invariant")]
-        wanted = {name: module.formula(name) for name in STEPS}
-        wanted |= {name: module.formula(name, after=True) for name in names}
-    for name, promise in wanted.items():
-        solver = z3.Solver()
-        solver.set("rlimit", EFFORT)
-        solver.add(*before, step, z3.Not(promise))
-        answer = solver.check()
-        if answer == z3.unknown:
-            raise RuntimeError(f"z3 gives up: does {action} keep {name}? {solver.reason_unknown()}")
-        if answer == z3.sat:
-            return name
-    return ""
+
+def prove(module: Module, only: str | None = None) -> Iterator[Obligation]:
+    """Yield each obligation of the proof, or of one action, as soon as it is decided."""
+    refute = cache(partial(find_counterexample, module))
+    for case in cases(module, Walk(only=only)):
+        for conjunct in case.goals:
+            if case.proves(conjunct, ATTEMPTS[:QUICK_ATTEMPTS]):
+                yield Obligation(case.action, conjunct, HOLDS)
+            elif example := refute(case.action, conjunct):
+                yield Obligation(case.action, conjunct, VIOLATED, example.text)
+            else:
+                is_proved = case.proves(conjunct, ATTEMPTS[QUICK_ATTEMPTS:])
+                yield Obligation(case.action, conjunct, HOLDS if is_proved else NOT_CHECKED)
+
+
+def overall_verdict(obligations: Iterable[Obligation]) -> str:
+    verdicts = {one.verdict for one in obligations}
+    return VIOLATED if VIOLATED in verdicts else HOLDS if verdicts == {HOLDS} else NOT_CHECKED
 
 
 def proved() -> Iterator[Finding]:
-    """For any number of workers."""
-    module = meeting()
-    for action in ("Init", *map(module.symbol, module.parts("Next"))):
-        bad = broken(module, action)
-        yield Finding(f"{action} {f'breaks {bad}' if bad else 'keeps the invariant'}", not bad)
+    """Yield whether each action of Meeting keeps the invariant, for any number of workers."""
+    for action, obligations in groupby(prove(load("meeting")), lambda one: one.action):
+        failed = [one.summary for one in obligations if one.verdict != HOLDS]
+        if failed or action != PROMISES:
+            yield Finding("; ".join(failed) or f"{action} keeps the invariant", not failed)
 
 
 def needed() -> Iterator[Finding]:
-    """Without any one of their conditions, the actions break something: two workers are enough to show it."""
-    module = meeting(few=2)
-    for action in map(module.symbol, module.parts("Next")):
-        for part in module.parts(action):
-            if not module.assigns(part):
-                bad = broken(module, action, without=part)
-                yield Finding(f"{action} without {module.text(part)} breaks {bad or 'nothing'}", bool(bad))
+    """Yield whether each action of Meeting breaks the invariant when one of its conditions is left out."""
+    module = load("meeting")
+    for action in _disjuncts(module.definition("Next").body):
+        for condition in _conditions(action.definitions[0].body):
+            example = find_counterexample(module, action.name, omitted=condition)
+            broken = example.conjunct if example else "nothing"
+            yield Finding(f"{action.name} without {module.text(condition)} breaks {broken}", bool(example))
+
+
+def _disjuncts(formula: Expression) -> list[Expression]:
+    return [one for part in formula.operands for one in _disjuncts(part)] if formula.is_a("\\lor") else [formula]
+
+
+def _conditions(action: Expression) -> Iterator[Expression]:
+    if action.kind is Kind.LET or action.is_a("$BoundedExists", "\\land"):
+        for part in action.operands:
+            yield from _conditions(part)
+    elif not all(part.is_a("UNCHANGED") or assigned_variable(part) for part in _disjuncts(action)):
+        yield action
 
 
 def main() -> int:

@@ -1,10 +1,6 @@
-"""A TLA+ module as formulas of z3: the text that TLC checks, as TLC's own parser reads it.
+"""The interface of ``rallypoint.tla.formulas`` in earlier releases, and the names of ``tla.proof`` that return it.
 
-May live here: what TLA+'s operators mean, as far as our definitions use them; any other is an error.
-Must not live here: anything about a rendezvous.
-
-A value is a z3 term (a number, a truth value, an element of a constant set), a dict (a record), a ``Set`` or a
-``Function`` (a sequence, too). Sets and sequences may be of any size.
+``moved.txt`` leads here. No proof of rallypoint uses this module: they all use ``tla/tools/prover``.
 """
 
 from __future__ import annotations
@@ -19,6 +15,7 @@ from xml.etree import ElementTree
 
 import z3
 from rallypoint.model.errors import UnusableError
+from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
 Formula: TypeAlias = Any
@@ -389,3 +386,50 @@ def _parsed(path: Path) -> Node:
     if said.returncode or not said.stdout.startswith("<?xml"):
         raise UnusableError(f"TLC's parser does not take {path.name}", str(path), " ".join(said.stderr.split())[-400:])
     return ElementTree.fromstring(said.stdout)
+
+
+# -------------------------------------------------------------------------------------------------------------- proof
+
+STEPS = ("VersionNeverReused", "ClosedIsFinal")
+"""The promises about steps; those about states are parts of the invariant."""
+EFFORT = 5_000_000
+"""At which z3 gives up: a count of its steps, so that the answer is the same on every machine."""
+
+
+@cache
+def meeting(few: int = 0) -> Module:
+    """The definition and its invariant, for any number of workers or for a few, and for any sizes that they want."""
+    if few:
+        sort, each = z3.EnumSort(f"WorkerOf{few}", [f"w{i}" for i in range(few)])
+        workers, numbers = elements(each, terms(sort).new), elements([z3.IntVal(i) for i in range(few + 1)])
+    else:
+        workers, numbers = terms(z3.DeclareSort("Worker")), INTEGERS
+    sizes = any_of(functions(workers, subsets(NATURALS)), "Sizes")
+    module = Module(SPEC_DIR / "MeetingProof.tla", {"Workers": workers, "Sizes": sizes}, numbers)
+    module.declare("TypeOK")
+    return module
+
+
+def broken(module: Module, action: str, without: Node | None = None) -> str:
+    """A part of the invariant, or a promise, that a step of this action can break; "" if there is none.
+
+    RuntimeError if z3 gives up.
+    """
+    step = module.formula(action, without=without)
+    names = [module.symbol(part) for part in module.parts("Invariant")]
+    if action == "Init":
+        before, wanted = [], {name: module.formula(name) for name in names}
+    else:
+        before = [module.formula("Invariant")]
+        wanted = {name: module.formula(name) for name in STEPS}
+        wanted |= {name: module.formula(name, after=True) for name in names}
+    for name, promise in wanted.items():
+        solver = z3.Solver()
+        solver.set("rlimit", EFFORT)
+        solver.add(*before, step, z3.Not(promise))
+        answer = solver.check()
+        if answer == z3.unknown:
+            raise RuntimeError(f"z3 gives up: does {action} keep {name}? {solver.reason_unknown()}")
+        if answer == z3.sat:
+            return name
+    return ""

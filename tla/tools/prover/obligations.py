@@ -1,0 +1,144 @@
+"""The proof by induction that a proof module describes, as questions for the solver.
+
+A proof module extends a specification with ``Init`` and ``Next``, and defines:
+
+* ``Given``: a conjunction that gives each constant a type (``c \\in S``) or a value, and may assume more about them.
+* ``Invariant``: a conjunction of definitions. The first one gives each variable a type.
+* ``Proved``: a conjunction of the promises. One of the form ``[][A]_v`` is proved of every step.
+* ``ReliesOn``, if z3 needs the help: a record of sets. The proof that a step keeps one of these conjuncts uses only the
+  types, the conjunct itself, and the conjuncts in its set. A primed one stands for an earlier conjunct after the step.
+* ``Small(n)``: values for the constants that make an instance of size n, in which counterexamples are searched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.tla.tools.prover.actions import Walk
+from rallypoint.tla.tools.prover.expressions import Scope, State
+from rallypoint.tla.tools.prover.solver import Attempt, ask
+from rallypoint.tla.tools.prover.spaces import pick
+from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module, unsupported
+from rallypoint.tla.tools.prover.terms import TRUE, Term, literal, negate
+from rallypoint.tla.tools.prover.values import UnsupportedError, Value
+
+INIT, PROMISES = "Init", "Proved"
+ATTEMPTS = (
+    Attempt(10**6, {"case_split": 3, "mbqi": False}),
+    Attempt(10**6, {"case_split": 1, "mbqi": False}),
+    *(Attempt(millions * 10**6, {"case_split": order}) for millions in (4, 16) for order in (3, 1)),
+)
+"""z3's luck varies with its seed and options, so several short attempts prove more than one long one."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """``Init``, one way through an action, or the step from the invariant to the promises.
+
+    Each goal must follow from what is ``given``, the invariant ``before`` the step, and the goals before it.
+    ``states`` has the state before the step, if there is one, and the state that the goals are about.
+    """
+
+    action: str
+    given: tuple[Term, ...]
+    before: Mapping[str, Term]
+    goals: Mapping[str, Term]
+    states: tuple[State, ...]
+    relies_on: Mapping[str, frozenset[str]] = field(default_factory=dict)
+
+    def refutation(self, conjunct: str, *, selected: bool = False) -> list[Term]:
+        """Return formulas that can hold together only if this goal does not follow."""
+        earlier = takewhile(lambda name: name != conjunct, self.goals)
+        lemmas = {**self.before, **{f"{name}'": self.goals[name] for name in earlier}}
+        if selected and conjunct in self.relies_on:
+            wanted = {conjunct, *list(self.before)[:1], *self.relies_on[conjunct]}
+            lemmas = {name: lemma for name, lemma in lemmas.items() if name in wanted}
+        return [*self.given, *lemmas.values(), negate(self.goals[conjunct])]
+
+    def is_trivial(self, conjunct: str) -> bool:
+        return self.goals[conjunct] is TRUE or self.goals[conjunct] in self.before.values()
+
+    def proves(self, conjunct: str, attempts: Sequence[Attempt] = ATTEMPTS) -> bool:
+        return self.is_trivial(conjunct) or ask(self.refutation(conjunct, selected=True), attempts).satisfiable is False
+
+
+def cases(module: Module, walk: Walk) -> Iterator[Case]:
+    """Yield all cases of the induction. With a limit in ``walk``, they are those of the small instance."""
+    constants = State(module, {})
+    if walk.limit:
+        small = module.definition("Small")
+        constants = _declare(small.body, Scope(constants).bind(small.parameters[0], literal(walk.limit)), walk.limit)
+    given = module.definition("Given").body
+    constants = _declare(given, Scope(constants), walk.limit)
+    assumed = (Scope(constants).holds(given),)
+    invariant, promises = _parts(module, "Invariant"), _parts(module, PROMISES)
+    of_steps = {name: action for name, part in promises.items() if (action := _always_action(part))}
+
+    if walk.only in (None, INIT):
+        init = module.definition(INIT).body
+        first = _declare(init, Scope(constants), walk.limit)
+        yield Case(INIT, (*assumed, Scope(first).holds(init)), {}, _claims(invariant, Scope(first)), (first,))
+    before = _declare(next(iter(invariant.values())), Scope(constants), walk.limit)
+    lemmas, relies_on = _claims(invariant, Scope(before)), _reliances(module)
+    if walk.only in (None, PROMISES):
+        of_states = {name: part for name, part in promises.items() if name not in of_steps}
+        yield Case(PROMISES, assumed, lemmas, _claims(of_states, Scope(before)), (before,))
+    variables = before.values.keys() - constants.values.keys()
+    for step in walk.steps(module.definition("Next").body, before):
+        if step.primed.keys() != variables:
+            names = ", ".join(sorted(variables ^ step.primed.keys()))
+            raise UnusableError(
+                f"{step.action} and the types disagree about {names}",
+                str(module.path),
+                "assign each variable, and give each a type",
+            )
+        after = State(module, {**constants.values, **step.primed})
+        goals = _claims(invariant, Scope(after)) | _claims(of_steps, Scope(before, step.primed))
+        yield Case(step.action, assumed + step.guards, lemmas, goals, (before, after), relies_on)
+
+
+def _parts(module: Module, name: str) -> dict[str, Expression]:
+    """Return the body of each definition in a conjunction."""
+    parts = {}
+    for part in module.definition(name).body.conjuncts():
+        if part.kind is not Kind.CALL or part.operands:
+            raise unsupported(f"a conjunct of {name} that is not the name of a definition", part.place)
+        parts[part.name] = part.definitions[0].body
+    return parts
+
+
+def _reliances(module: Module) -> dict[str, frozenset[str]]:
+    def name(lemma: Expression) -> str:
+        return f"{lemma.operands[0].name}'" if lemma.is_a("'") else lemma.name
+
+    pairs = module.definition("ReliesOn").body.operands if module.defines("ReliesOn") else ()
+    return {pair.operands[0].name: frozenset(map(name, pair.operands[1].operands)) for pair in pairs}
+
+
+def _claims(parts: Mapping[str, Expression], scope: Scope) -> dict[str, Term]:
+    return {name: scope.holds(part) for name, part in parts.items()}
+
+
+def _always_action(formula: Expression) -> Expression | None:
+    """Return A if the formula is ``[][A]_v``."""
+    is_boxed = formula.is_a("[]") and formula.operands[0].is_a("$SquareAct")
+    return formula.operands[0].operands[0] if is_boxed else None
+
+
+def _declare(conjunction: Expression, scope: Scope, limit: int | None) -> State:
+    """Extend the state by each new name that has a conjunct ``name = value`` or ``name \\in set``."""
+    state = scope.state
+    for part in conjunction.conjuncts():
+        if part.is_a("=", "\\in") and part.operands[0].kind is Kind.DECLARED:
+            name, of = part.operands[0].name, part.operands[1]
+            if name not in state.values:
+                value: Value = Scope(state, names=scope.names).evaluate(of)
+                try:
+                    value = value if part.name == "=" else pick(value, limit=limit)
+                except UnsupportedError as error:
+                    raise unsupported(str(error), part.place) from None
+                state = State(state.module, {**state.values, name: value})
+    return state

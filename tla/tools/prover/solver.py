@@ -1,0 +1,156 @@
+"""Asks z3 whether formulas can hold together. Each question is a text of SMT-LIB, which depends on no earlier one."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import z3
+from rallypoint.tla.tools.prover.terms import Sort, Symbol, Term
+
+_PRELUDE = """(declare-sort Text 0)
+(declare-datatypes ((Value 0)) (((ofInt (asInt Int)) (ofBool (asBool Bool)) (ofText (asText Text))
+  (empty) (tuple (first Value) (rest Value)) (other (serial Int)))))"""
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """``effort`` is z3's resource limit. It counts steps, so the answer does not depend on the machine's speed."""
+
+    effort: int
+    options: Mapping[str, int | bool] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Answer:
+    """``satisfiable`` is None if z3 gave up. ``values`` has those of the wanted terms that a literal can express."""
+
+    satisfiable: bool | None
+    values: Mapping[Term, bool | int | str] = field(default_factory=dict)
+
+
+def ask(formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[Term] = ()) -> Answer:
+    """Try each attempt until one decides. All facts about the symbols in the formulas are assumed."""
+    script = _Script()
+    for formula in with_facts([*formulas], wanted):
+        script.lines.append(f"(assert {script.name(formula)})")
+    for k, term in enumerate(wanted):
+        script.lines.append(f"(declare-const wanted{k} {term.sort.value}) (assert (= wanted{k} {script.name(term)}))")
+    if len(script.texts) > 1:
+        script.lines.append(f"(assert (distinct {' '.join(script.texts.values())}))")
+    text = "\n".join(script.lines)
+    for seed, attempt in enumerate(attempts):
+        solver = z3.SimpleSolver(ctx=z3.Context())
+        solver.set(rlimit=attempt.effort, random_seed=seed, auto_config=False, ctrl_c=False, **attempt.options)
+        solver.from_string(text)
+        result = solver.check()
+        if result == z3.unsat:
+            return Answer(False)
+        if result == z3.sat:
+            return Answer(True, dict(_read_model(solver.model(), wanted, script.texts)))
+    return Answer(None)
+
+
+def with_facts(formulas: Sequence[Term], wanted: Sequence[Term] = ()) -> list[Term]:
+    found, seen = dict.fromkeys(formulas), set[object]()
+    families: dict[object, list[Symbol]] = defaultdict(list)
+    todo = [*formulas, *wanted]
+    for term in todo:
+        if term in seen:
+            continue
+        seen.add(term)
+        todo.extend(term.args)
+        if term.op == "apply" and term.data not in seen:
+            symbol: Symbol = term.data
+            seen.add(symbol)
+            facts = [fact() for fact in symbol.facts]
+            if symbol.relate:
+                family = families[symbol.family]
+                facts += [other.relate(symbol.subject) for other in family if other.relate]
+                facts += [symbol.relate(other.subject) for other in (*family, *[symbol][: len(term.args)])]
+                family.append(symbol)
+            found.update(dict.fromkeys(facts))
+            todo.extend(facts)
+    return list(found)
+
+
+class _Script:
+    """Each closed term is defined once. A term with bound variables is named by a ``let`` inside its quantifier."""
+
+    def __init__(self) -> None:
+        self.lines = [_PRELUDE]
+        self.texts: dict[str, str] = {}
+        self._symbols: dict[Symbol, str] = {}
+        self._closed: dict[Term, str] = {}
+
+    def name(self, term: Term) -> str:
+        if term.free:
+            raise ValueError("a question must not have free variables")
+        if term not in self._closed:
+            text = self._spell(term, [self.name(arg) for arg in term.args] if term.op != "exists" else [])
+            if term.args:
+                self.lines.append(f"(define-fun t{len(self._closed)} () {term.sort.value} {text})")
+                text = f"t{len(self._closed)}"
+            self._closed[term] = text
+        return self._closed[term]
+
+    def _spell(self, term: Term, args: Sequence[str]) -> str:
+        head = term.op
+        if head == "literal":
+            return self._literal(term.data)
+        if head == "binder":
+            return f"x{term.data}{term.sort.value}"
+        if head == "exists":
+            return self._quantifier(term)
+        if head == "construct":
+            head = term.data
+        elif head == "apply":
+            if term.data not in self._symbols:
+                self._symbols[term.data] = f"f{len(self._symbols)}"
+                sorts = " ".join(arg.sort.value for arg in term.args)
+                self.lines.append(f"(declare-fun {self._symbols[term.data]} ({sorts}) {term.sort.value})")
+            head = self._symbols[term.data]
+        return f"({head} {' '.join(args)})" if args else head
+
+    def _literal(self, value: bool | int | str) -> str:
+        if not isinstance(value, str):
+            return str(value).lower() if value >= 0 else f"(- {-value})"
+        if value not in self.texts:
+            self.texts[value] = f"text{len(self.texts)}"
+            self.lines.append(f"(declare-const {self.texts[value]} Text)")
+        return self.texts[value]
+
+    def _quantifier(self, term: Term) -> str:
+        names: dict[Term, str] = {}
+        lets: list[str] = []
+
+        def name(part: Term) -> str:
+            if not part.free:
+                return self.name(part)
+            if part not in names:
+                text = self._spell(part, [name(arg) for arg in part.args] if part.op != "exists" else [])
+                names[part] = f"l{len(lets)}"
+                lets.append(f"(let (({names[part]} {text})) ")
+            return names[part]
+
+        binders, weight = term.data
+        body = name(term.args[0])
+        declared = " ".join(f"({self._spell(one, [])} {one.sort.value})" for one in binders)
+        return f"(exists ({declared}) (! {''.join(lets)}{body}{')' * len(lets)} :weight {weight}))"
+
+
+def _read_model(
+    model: Any, wanted: Sequence[Term], texts: Mapping[str, str]
+) -> Iterator[tuple[Term, bool | int | str]]:
+    values = {declaration.name(): model[declaration] for declaration in model.decls() if not declaration.arity()}
+    strings = {str(values[name]): text for text, name in texts.items() if name in values}
+    for k, term in enumerate(wanted):
+        value = values.get(f"wanted{k}")
+        if value is not None and term.sort is Sort.INT:
+            yield term, value.as_long()
+        elif value is not None and term.sort is Sort.BOOL:
+            yield term, z3.is_true(value)
+        elif str(value) in strings:
+            yield term, strings[str(value)]

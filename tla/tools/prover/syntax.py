@@ -1,0 +1,193 @@
+"""Reads a TLA+ module with SANY, the parser that TLC uses, into a tree of expressions."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cached_property
+from pathlib import Path
+from xml.etree import ElementTree
+from xml.etree.ElementTree import Element
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.tla.tools.toolchain import find_jar, find_java
+
+PARSER_TIMEOUT_S = 300
+STANDARD_MODULES = frozenset({"Naturals", "Integers", "Sequences", "FiniteSets", "TLC", "Bags", "Reals", "ProofTypes"})
+"""Their operators are built in, or unsupported. Many of their bodies are only placeholders."""
+_SYNONYMS = {"$ConjList": "\\land", "$DisjList": "\\lor", "$RcdSelect": "$FcnApply"}
+
+
+class Kind(Enum):
+    NUMBER = auto()
+    STRING = auto()
+    DECLARED = auto()  # a constant or a variable
+    LOCAL = auto()  # a parameter, a bound variable, or @
+    BUILT_IN = auto()
+    CALL = auto()
+    OPERATOR = auto()  # a definition or a LAMBDA as an operand
+    LET = auto()
+
+
+@dataclass(frozen=True, eq=False)
+class Definition:
+    name: str
+    key: str
+    parameters: tuple[str, ...]
+    body: Expression
+
+
+@dataclass(frozen=True, eq=False)
+class Expression:
+    """``bound`` has the key and the set of each variable that it binds. Keys are unique in a module.
+
+    ``definitions`` has the one that is called or passed, or those of a LET. ``span`` is the first line, the first
+    column, the last line and the last column in the module ``file``.
+    """
+
+    kind: Kind
+    name: str
+    file: str
+    span: tuple[int, ...]
+    operands: tuple[Expression, ...] = ()
+    bound: tuple[tuple[str, Expression], ...] = ()
+    definitions: tuple[Definition, ...] = ()
+
+    def is_a(self, *built_ins: str) -> bool:
+        return self.kind is Kind.BUILT_IN and self.name in built_ins
+
+    @property
+    def place(self) -> str:
+        return f"{self.file}.tla, line {self.span[0]}"
+
+    @cached_property
+    def is_primed(self) -> bool:
+        """Whether it speaks of the next state, other than through a parameter."""
+        return self.is_a("'", "UNCHANGED") or any(part.is_primed for part in self._parts())
+
+    @cached_property
+    def local_names(self) -> frozenset[str]:
+        """The keys of all local names and definitions that occur in it, or in what it calls."""
+        own = [self.name] if self.kind is Kind.LOCAL else [one.key for one in self.definitions]
+        return frozenset(own).union(*(part.local_names for part in self._parts()))
+
+    def _parts(self) -> tuple[Expression, ...]:
+        return (*self.operands, *(of for _, of in self.bound), *(one.body for one in self.definitions))
+
+    def conjuncts(self) -> Iterator[Expression]:
+        if self.is_a("\\land"):
+            for operand in self.operands:
+                yield from operand.conjuncts()
+        else:
+            yield self
+
+
+def unsupported(what: str, place: str) -> UnusableError:
+    return UnusableError(f"the prover does not support {what}", place, "write it in another way, or extend the prover")
+
+
+class Module:
+    """A module and all that it extends. A definition is read when it is first asked for."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        tree = _parse(path)
+        self._nodes = {entry[0].text or "": entry[1] for entry in tree.iterfind("context/entry")}
+        local = {uid.text for uid in tree.iterfind(".//LetInNode/opDefs/*/UID")}
+        self._keys = {
+            node.findtext("uniquename", ""): key
+            for key, node in self._nodes.items()
+            if node.tag == "UserDefinedOpKind" and key not in local
+        }
+        self._definitions: dict[str, Definition | None] = {}
+
+    def defines(self, name: str) -> bool:
+        return name in self._keys
+
+    def definition(self, name: str) -> Definition:
+        if name not in self._keys:
+            raise UnusableError(f"{name} is not defined", str(self.path), "define it: the proof needs it")
+        return self._definition(self._keys[name])
+
+    def is_global(self, definition: Definition) -> bool:
+        return self._keys.get(definition.name) == definition.key
+
+    def text(self, expression: Expression) -> str:
+        """Return the expression as the module has it, on one line."""
+        first, left, last, right = expression.span
+        source = self.path.with_name(f"{expression.file}.tla").read_text(encoding="utf-8")
+        lines = source.splitlines()[first - 1 : last]
+        lines[-1] = lines[-1][:right]
+        return " ".join([lines[0][left - 1 :], *map(str.strip, lines[1:])])
+
+    def _definition(self, key: str) -> Definition:
+        node = self._nodes[key]
+        name = node.findtext("uniquename", "")
+        if key not in self._definitions:
+            self._definitions[key] = None
+            try:
+                parameters = tuple(uid.text or "" for uid in node.iterfind("params//UID"))
+                self._definitions[key] = Definition(name, key, parameters, self._read(node.findall("body/*")[0]))
+            finally:
+                if self._definitions[key] is None:
+                    del self._definitions[key]
+        if (definition := self._definitions[key]) is None:
+            raise unsupported(f"the recursive definition {name}", f"{node.findtext('location/filename')}.tla")
+        return definition
+
+    def _read(self, node: Element) -> Expression:
+        file = node.findtext("location/filename", self.path.stem)
+        ends = ("line/begin", "column/begin", "line/end", "column/end")
+        span = tuple(int(node.findtext(f"location/{end}", "0")) for end in ends)
+        place = f"{file}.tla, line {span[0]}"
+        if node.tag == "NumeralNode":
+            return Expression(Kind.NUMBER, node.findtext("IntValue", ""), file, span)
+        if node.tag == "StringNode" and node.text == "$Other":
+            return Expression(Kind.BUILT_IN, "TRUE", file, span)
+        if node.tag == "StringNode":
+            return Expression(Kind.STRING, node.findtext("StringValue", ""), file, span)
+        if node.tag == "AtNode":
+            return Expression(Kind.LOCAL, "@", file, span)
+        if node.tag == "LetInNode":
+            definitions = tuple(self._definition(uid.text or "") for uid in node.iterfind("opDefs/*/UID"))
+            return Expression(Kind.LET, "LET", file, span, (self._read(node.findall("body/*")[0]),), (), definitions)
+        if node.tag not in ("OpApplNode", "OpArgNode"):
+            raise unsupported("INSTANCE" if node.tag == "SubstInNode" else node.tag, place)
+        if node.find("boundSymbols/unbound") is not None or node.find("boundSymbols/bound/tuple") is not None:
+            raise unsupported("a bound variable without a set, or a tuple of bound variables", place)
+        key = node.findtext("operator/*/UID") or node.findtext("argument/*/UID", "")
+        target = self._nodes[key]
+        name = target.findtext("uniquename", "")
+        operands = tuple(map(self._read, node.iterfind("operands/*")))
+        if target.tag == "UserDefinedOpKind" and target.findtext("body/*/location/filename") not in STANDARD_MODULES:
+            kind = Kind.CALL if node.tag == "OpApplNode" else Kind.OPERATOR
+            return Expression(kind, name, file, span, operands, (), (self._definition(key),))
+        if node.tag == "OpArgNode" or (operands and target.tag in ("FormalParamNode", "OpDeclNode")):
+            raise unsupported(f"the operator {name} as a parameter", place)
+        if target.tag == "FormalParamNode":
+            return Expression(Kind.LOCAL, key, file, span)
+        if target.tag == "OpDeclNode":
+            return Expression(Kind.DECLARED, name, file, span)
+        bound = tuple(
+            (one.findtext("UID", ""), self._read(of))
+            for *names, of in node.iterfind("boundSymbols/bound")
+            for one in names
+        )
+        return Expression(Kind.BUILT_IN, _SYNONYMS.get(name, name), file, span, operands, bound)
+
+
+def _parse(path: Path) -> Element:
+    java = [str(find_java().path), "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(find_jar().path)]
+    command = [*java, "tla2sany.xml.XMLExporter", "-o", path.name]
+    try:
+        done = subprocess.run(
+            command, cwd=path.parent, capture_output=True, text=True, timeout=PARSER_TIMEOUT_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise UnusableError(f"SANY did not finish in {PARSER_TIMEOUT_S} s", str(path), "try again") from error
+    if done.returncode or not done.stdout.startswith("<?xml"):
+        said = " ".join((done.stdout + done.stderr).split())[:600]
+        raise UnusableError(f"SANY rejects {path.name}: {said}", str(path), "correct the module")
+    return ElementTree.fromstring(done.stdout)
