@@ -157,7 +157,7 @@ class Module:
             raise unsupported("INSTANCE" if node.tag == "SubstInNode" else node.tag, place)
         if node.find("boundSymbols/unbound") is not None or node.find("boundSymbols/bound/tuple") is not None:
             raise unsupported("a bound variable without a set, or a tuple of bound variables", place)
-        key = node.findtext("operator/*/UID") or node.findtext("argument/*/UID", "")
+        key = node.findtext("operator/*/UID" if node.tag == "OpApplNode" else "argument/*/UID", "")
         target = self._nodes[key]
         name = target.findtext("uniquename", "")
         operands = tuple(map(self._read, node.iterfind("operands/*")))

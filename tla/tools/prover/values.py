@@ -101,7 +101,7 @@ def shape(value: Value) -> Hashable:
         return len(value)
     if isinstance(value, dict):
         return frozenset(value)
-    return (value.key.sort, value.length is None) if isinstance(value, Function) else type(value)
+    return (value.key.sort, value.length is None) if isinstance(value, Function) else type(value).__name__
 
 
 def map_terms(change: Callable[[Term], Term], value: _Value) -> _Value:
