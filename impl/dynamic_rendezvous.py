@@ -16,7 +16,9 @@ from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.dynamic.client import StateClient, StoreLocation
 from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.rendezvous import STORE_LINGER_S, DynamicRendezvous
+from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
 from rallypoint.model.dynamic.worker import Rules
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT
@@ -70,7 +72,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             "If that address is forwarded to a node, give the node --rdzv-conf=is_host=1"
         )
         place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves, store.close)
-        return _handler(params, options, place, agent_store)
+        return _handler(params, options, place._replace(first_node_number=FIRST_FOLLOWER_ID), LeaderClient, agent_store)
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:
@@ -90,11 +92,11 @@ def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = 
         rounds = store.clone()
         rounds.set_timeout(timedelta(seconds=POLL_TIMEOUT_S))
         place = StoreLocation(backend, rounds, store, store.client.access.endpoints[0], "etcd", "is etcd running?")
-        return _handler(params, options, place, agent_store)
+        return _handler(params, options, place, StateClient, agent_store)
 
 
 def _handler(
-    params: RendezvousParameters, options: Options, place: StoreLocation, agent_store: bool
+    params: RendezvousParameters, options: Options, place: StoreLocation, client: type[StateClient], agent_store: bool
 ) -> DynamicRendezvousHandler:
     ttl = (options.keep_alive_interval or HEARTBEAT_INTERVAL_S) * (
         options.keep_alive_max_attempt or MAX_MISSED_HEARTBEATS
@@ -102,7 +104,7 @@ def _handler(
     plain_ttl = ttl if options.keep_alive_interval or options.keep_alive_max_attempt else PYTORCH_HEARTBEAT_TTL_S
     rendezvous = DynamicRendezvous(
         place,
-        partial(StateClient, place, params.run_id, ttl, plain_ttl, options.last_call_timeout),
+        partial(client, place, params.run_id, ttl, plain_ttl, options.last_call_timeout),
         params.run_id,
         Rules(params.min_nodes, params.max_nodes, ttl),
         options.timeout,

@@ -83,7 +83,8 @@ OfRound(s, n) ==
 
 WithRound(s, r) == [s EXCEPT !.rounds = {other \in @ : other.number # r.number} \cup {r}]
 
-\* Each node finds out by its own clock who is lost, so two may see it at different moments.
+\* Each node finds out by its own clock who is lost, so two may see it at different moments.  That includes a run in which
+\* only a leader reads the heartbeats (heartbeats.py): the views of the others have nobody as lost.
 View(d, lost) == [document |-> d, lost |-> lost]
 NoView == View([Nothing EXCEPT !.round = -1], {})
 Views(s, x) == {View(s.document, lost \cup (x.seen.lost \cap s.silent)) : lost \in SUBSET (s.silent \ {x.id})}

@@ -24,6 +24,7 @@ SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its ag
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 1.0
 POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the bounds above.
+IDLE_POLL_INTERVAL_S = 10.0  # Where a bell tells of changes, this finds those whose writer could not ring it.
 
 
 class RoundMonitor:
@@ -61,6 +62,7 @@ class RoundMonitor:
         self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port)
         self._has_evicted = False
         self._has_lost_contact = False
+        self._idle_until = 0.0
         self._since: dict[str, float] = {}
 
     def step(self, workers: str, *, leaving: bool = False) -> str:
@@ -82,9 +84,15 @@ class RoundMonitor:
     def _act(self, barrier_over: bool) -> str:
         if self._watcher.refused.is_set():
             self._evict_neighbour()
+        if self._is_still_idle():
+            return model.WAIT
+        self._idle_until = 0.0
+        self._job.watch_record()
         while True:
             seen = self._observe(barrier_over)
             action = model.decide(self._rules, self.node, seen)
+            if action.kind == model.WAIT:
+                self._idle_until = time.monotonic() + IDLE_POLL_INTERVAL_S
             if action.kind == model.CALL_ROLL:
                 if not self._is_roll_call_due() or (call := self._call_roll()) is None:
                     return model.DEPART if self.node.leaving else model.WAIT
@@ -95,6 +103,13 @@ class RoundMonitor:
                 self._report(action.report)
             else:
                 return action.kind
+
+    def _is_still_idle(self) -> bool:
+        """Return whether this node would go on waiting, as far as that shows without a look at the record."""
+        if time.monotonic() >= self._idle_until or self._has_evicted or self._job.may_have_changed():
+            return False
+        action = model.decide(self._rules, self.node, model.Observation(self.record))
+        return action.kind == model.WAIT and not self._handler.membership_status().waiting
 
     def _observe(self, barrier_over: bool) -> model.Observation:
         record, status = self._job.read_record(), MembershipStatus(0, False, "")

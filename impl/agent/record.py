@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from rallypoint.impl.core.rendezvous import rendezvous_errors
+from rallypoint.impl.core.rendezvous import ChangeBell, rendezvous_errors
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.record import Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
@@ -33,7 +33,8 @@ def decode_stored(kind: type[_T], text: bytes) -> _T:
 class JobStore:
     """Access to the keys of one job. All methods raise RendezvousConnectionError and RendezvousStateError."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, bell: ChangeBell | None = None) -> None:
+        self._bell = bell
         self._store: Any = store  # PyTorch's stubs do not admit bytes as values.
         self._record_text = b""
         self._reports: dict[str, str] = {}
@@ -43,11 +44,24 @@ class JobStore:
         self._record_text = self._read("record")
         return decode_stored(Record, self._record_text) if self._record_text else Record()
 
+    def watch_record(self) -> None:
+        """From now on, ``may_have_changed`` tells of every write of the record."""
+        if self._bell is not None:
+            with _connection_errors():
+                self._bell.listen()
+
+    def may_have_changed(self) -> bool:
+        """Return without a request whether the record has to be read again."""
+        return self._bell is None or self._bell.has_rung()
+
     def replace_record(self, record: Record) -> bool:
         """Write the record, unless it has changed since the last ``read_record``."""
         text = encode(record)
         with _connection_errors():
-            return bool(self._store.compare_set("record", self._record_text, text) == text)
+            is_written = bool(self._store.compare_set("record", self._record_text, text) == text)
+            if is_written and self._bell is not None:
+                self._bell.ring()
+        return is_written
 
     def update_record(self, change: Callable[[Record], Record]) -> Record:
         """Apply ``change`` atomically and return the result."""

@@ -79,7 +79,7 @@ class Supervisor:
         self._rendezvous = handler.rendezvous
         self._spec = spec
         self._rules = Rules(*self._rendezvous.bounds)
-        self._job = JobStore(self._rendezvous.job_store())
+        self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell())
         self._admission = Admission(self._rendezvous, self._job, handler.options)
         self._label = handler.local_addr or socket.gethostname()
         self.ending = JobEnding(handler, self._job, self._rules, spec.launch, self._label)

@@ -58,6 +58,14 @@ class JoinPolicy(Protocol):
         """Block while this node would take a place that is reserved for another."""
 
 
+class ChangeBell(Protocol):
+    """Call ``listen``, then read a value: until ``has_rung``, no writer that rings has changed it."""
+
+    def listen(self) -> None: ...
+    def has_rung(self) -> bool: ...
+    def ring(self) -> None: ...
+
+
 class Rendezvous(ABC, Generic[W]):
     """Only ``membership_status`` and ``is_closed`` may be called from several threads at once. Timeouts are in seconds.
 
@@ -184,6 +192,10 @@ class Rendezvous(ABC, Generic[W]):
 
     def forget_earlier_rounds(self) -> None:
         """Delete what this node has written in earlier rounds, where the store does not let it expire."""
+
+    def job_bell(self) -> ChangeBell | None:
+        """Return a bell for changes of the job record, if the store can offer one."""
+        return None
 
     @abstractmethod
     def living_nodes(self) -> frozenset[str]:

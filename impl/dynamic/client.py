@@ -1,7 +1,7 @@
 """Performs the requests of ``model/dynamic/store.py``: on the shared state of a run, and on the stores of its rounds.
 
-The same on c10d's TCPStore and on etcd. May live here: polling, heartbeats and whose have stopped. Must not live here:
-what follows from them (``model/dynamic/worker.py``).
+This is the way that PyTorch's handler understands, on any store: ``leader.py`` has a cheaper one for a TCPStore.
+May live here: polling, heartbeats and whose have stopped. Must not live here: what follows from them (``worker.py``).
 
 Nobody can wait for a change of the state, only for a new key. So who completes a round, or ends one, sets a key: its
 *bell*. A bell says nothing, it only cuts short the pause before the next look. PyTorch's handler rings none.
@@ -9,7 +9,6 @@ Nobody can wait for a change of the state, only for a new key. So who completes 
 
 from __future__ import annotations
 
-import math
 import random
 import threading
 import time
@@ -59,6 +58,7 @@ class StoreLocation(NamedTuple):
     todo: str
     is_kept_here: Callable[[], bool] = lambda: False
     stop_hosting: Callable[[], None] = lambda: None
+    first_node_number: int = wire.FIRST_RALLYPOINT_ID
 
 
 class Heartbeat(NamedTuple):
@@ -105,7 +105,9 @@ class StateClient:
         self._written: deque[tuple[int, str]] = deque(maxlen=MAX_REMEMBERED_KEYS)
         self._refusals = 0
         self._unanswered: tuple[dict[str, str], int] | None = None
-        self.looked = 0.0
+        self._expired: set[str] = set()
+        self.looked = self._read_at = 0.0
+        self.renewal_interval = ttl / 3
         self._shown = threading.local()
 
     @property
@@ -137,9 +139,10 @@ class StateClient:
                 awaited = told = [f"{ours}/address"]
             while time.monotonic() < deadline:
                 there = not awaited or self._wait_for_keys(awaited, deadline)
-                found = Found(b":".join(self._store.multi_get(told)).decode() if there else None, self.read_view())
-                if there or found.view != request.seen:
-                    return found
+                if there:
+                    return Found(b":".join(self._store.multi_get(told)).decode(), self.read_view())
+                if (view := self._view_while_waiting()) != request.seen:
+                    return Found(None, view)
         return None
 
     def read_view(self, *, anew: bool = False) -> View:
@@ -147,20 +150,16 @@ class StateClient:
 
         A failed job is final, and is read again only ``anew``.
         """
-        with self._lock:
-            try:
-                with _unavailable_on_error():
-                    if (anew or self._document.outcome != FAILED) and not self._send_heartbeat_if_due():
-                        self._remember_state(self._backend.get_state())
-            except Unavailable:
-                if not self._document.closed:
-                    raise
-            return self._view()
+        return self._updated_view(self._read_state, anew=anew)
+
+    def current_view(self) -> View:
+        """Return a view with every change of which this node can have been told by now."""
+        return self.read_view()
 
     def recent_view(self) -> View:
         """Return a view that is at most a second old."""
         with self._lock:
-            return self.read_view() if time.monotonic() - self.looked >= self._period else self._view()
+            return self.read_view() if time.monotonic() - self._read_at >= self._period else self._view()
 
     def renew(self, _: Any, deadline: float) -> bool:
         """Send a heartbeat if one is due, and return whether the state still names this node."""
@@ -168,11 +167,11 @@ class StateClient:
         return self.node in self._beats
 
     def expire(self, node: str) -> None:
-        """Count this node as lost, unless it sends another heartbeat."""
+        """Count this node as lost, until it is removed or the state has another heartbeat of it."""
         with self._lock:
             self.read_view()
             if node in self._beats:
-                self._beats[node] = self._beats[node]._replace(new=-math.inf)
+                self._expired.add(node)
 
     def delete_keys_before(self, round_number: int) -> None:
         """Delete the keys that this node has written for earlier rounds. Nothing depends on the success."""
@@ -197,23 +196,46 @@ class StateClient:
         self._unanswered = None
         return Done()
 
+    def _updated_view(self, update: Callable[[], None], *, anew: bool = False) -> View:
+        with self._lock:
+            try:
+                with _unavailable_on_error():
+                    if anew or self._document.outcome != FAILED:
+                        update()
+            except Unavailable:
+                if not self._document.closed:
+                    raise
+            return self._view()
+
+    def _read_state(self) -> None:
+        if not self._send_heartbeat_if_due():
+            self._remember_state(self._backend.get_state())
+
     def _view(self) -> View:
         self._shown.state = self._state
+        return View(self._document, tuple(sorted(self._lost_nodes() - {self.node})))
+
+    def _lost_nodes(self) -> set[str]:
         since = time.monotonic() - min(self._ttl, self._plain_ttl)
-        silent = [name for name, beat in self._beats.items() if beat.new < since]
-        return View(self._document, tuple(sorted(filter(self._is_lost, silent))))
+        return self._expired | {name for name, beat in self._beats.items() if beat.new < since and self._is_lost(name)}
 
     def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
         view, pauses = self.read_view() if seen is None else self.recent_view(), 0
         while view == seen or (seen is None and any(map(self._may_be_dead, self._beats))):
             if time.monotonic() >= deadline:
                 return None
-            if (pauses := pauses + 1) <= WAKE_UP_WAITS or view.document.complete:
-                self._wait_for_keys([self._wake_up_key(view.document)], deadline)
-            else:
-                time.sleep(self._time_to_next_poll(deadline))
-            view = self.read_view()
+            view = self._next_view(view.document, pauses := pauses + 1, deadline)
         return view
+
+    def _next_view(self, document: Document, pauses: int, deadline: float) -> View:
+        if pauses <= WAKE_UP_WAITS or document.complete:
+            self._wait_for_keys([self._wake_up_key(document)], deadline)
+        else:
+            time.sleep(self._time_to_next_poll(deadline))
+        return self.read_view()
+
+    def _view_while_waiting(self) -> View:
+        return self.read_view()
 
     def _wake_up_key(self, document: Document) -> str:
         """Return the key that is set when this round completes, or when it ends."""
@@ -247,12 +269,13 @@ class StateClient:
         """Write the document if the state still says what was seen. Heartbeats are left out of the comparison."""
         with self._lock:
             while self._document == request.seen:
+                was_current = time.monotonic() - self._read_at < self._period
                 if self._write(wire.state_of(request.document, self._state, self.node, self._last_call)):
                     if self._wake_up_key(request.document) != (bell := self._wake_up_key(request.seen)):
                         self._store.set(bell, "1")
                         self._written.append((request.seen.round, bell))
                     break
-                if time.monotonic() >= deadline:
+                if was_current and time.monotonic() >= deadline:
                     return None
             return self._view()
 
@@ -272,12 +295,12 @@ class StateClient:
         Of all who write at once, one succeeds. The others spread out, further with each refusal, and read again.
         """
         began = time.monotonic()
-        found = self._backend.set_state(wire.dump_state(state), self._token)
+        found = self._set_state(state)
         if found is not None and found[2]:
             self._refusals = 0
             self._remember_state(found[:2], state)
             return True
-        if found is not None and began - self.looked >= self._period:  # no race: what it knew was old
+        if found is not None and began - self._read_at >= self._period:  # no race: what it knew was old
             self._remember_state(found[:2])
             return False
         self._refusals += 1
@@ -288,20 +311,25 @@ class StateClient:
         self._remember_state(self._backend.get_state())
         return False
 
+    def _set_state(self, state: _RendezvousState) -> tuple[bytes, Any, bool] | None:
+        return self._backend.set_state(wire.dump_state(state), self._token)
+
     def _remember_state(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
         """Take over what the store has returned. ``state`` is its parsed form, if that is known."""
         (text, token), now = found or (None, None), time.monotonic()
-        known = self._beats if now - self.looked < self._ttl / 2 else {}  # while nobody looked, nobody was lost
+        known = self._beats if now - self._read_at < self._ttl / 2 else {}  # while nobody looked, nobody was lost
         if text != self._text or not known:
-            self._state = state or wire.load_state(text)
+            self._state = state or (self._state if text == self._text else wire.load_state(text))
             self._document, beats = wire.document_of(self._state), {}
             for node, written in self._state.last_heartbeats.items():
                 before = known.get(name := wire.name_of(node))
                 beats[name] = (
                     before if before and before.written == written else Heartbeat(written, now, before is not None)
                 )
+            self._expired = {name for name in self._expired if beats.get(name) is self._beats[name]}
             self._beats = beats
-        self._text, self._token, self.looked = text, token, now
+        self._text, self._token = text, token
+        self.looked = self._read_at = now
 
 
 @contextmanager

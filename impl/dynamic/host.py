@@ -21,23 +21,23 @@ NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has 
 class TcpStoreBackend:
     """The state of a run in the TCPStore at an endpoint. With ``is_host`` this process serves it if nobody else does.
 
-    The state, and so the heartbeats, have a connection of their own: ``rounds`` is for who waits for keys.
+    ``connection`` is for the state and the heartbeats, and ``rounds`` for who waits for keys.
     """
 
     def __init__(self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None) -> None:
         self._is_host = is_host
         self._key = f"torch.rendezvous.{run_id}"
         self._server: TCPStore | None = None
-        self._state = TcpStore(host, port, timedelta(seconds=timeout))
+        self.connection = TcpStore(host, port, timedelta(seconds=timeout))
         self._serve()
-        self.rounds = TcpStore(host, self._state.port, timedelta(seconds=timeout))
+        self.rounds = TcpStore(host, self.connection.port, timedelta(seconds=timeout))
 
     def serves(self) -> bool:
         return self._server is not None
 
     def may_host(self) -> bool:
         """Is this node the endpoint? That is asked anew each time, because a name may resolve only later."""
-        return is_this_host(self._state.host) if self._is_host is None else self._is_host
+        return is_this_host(self.connection.host) if self._is_host is None else self._is_host
 
     def close(self) -> None:
         """Stop hosting the store for good, so that the next job of this process finds an empty one."""
@@ -46,13 +46,14 @@ class TcpStoreBackend:
     def get_state(self) -> tuple[bytes, bytes] | None:
         return self._swap(b"", NO_STATE)
 
-    def set_state(self, state: bytes, token: bytes | None) -> tuple[bytes, bytes, bool] | None:
-        found = self._swap(token or NO_STATE, b64encode(state))
+    def set_state(self, state: bytes, token: bytes | None, bell: str | None = None) -> tuple[bytes, bytes, bool] | None:
+        """The ``bell`` is rung by the same write to the socket, so that a writer does not die in between."""
+        found = self._swap(token or NO_STATE, b64encode(state), bell)
         return found and (*found, found[0] == state)
 
-    def _swap(self, expected: bytes, desired: bytes) -> tuple[bytes, bytes] | None:
+    def _swap(self, expected: bytes, desired: bytes, bell: str | None = None) -> tuple[bytes, bytes] | None:
         try:
-            text = self._state.compare_set(self._key, expected, desired)
+            text = self.connection.compare_set(self._key, expected, desired, pulse=bell)
             return None if text == NO_STATE else (b64decode(text), text)
         except DistNetworkError:
             self._serve()
@@ -63,7 +64,7 @@ class TcpStoreBackend:
     def check_endpoint(self) -> None:
         """Raises Unavailable if something listens at the endpoint that is not a TCPStore."""
         try:
-            self._state.num_keys()
+            self.connection.num_keys()
             self.rounds.num_keys()
         except NotAStoreError as error:
             raise Unavailable(f"{error}; name a free port in --rdzv-endpoint") from error
@@ -78,6 +79,6 @@ class TcpStoreBackend:
                 time.sleep(RETRY_PAUSE_S)
 
     def _serve(self) -> None:
-        if self._server is None and self.may_host() and (server := serve(self._state.port)) is not None:
+        if self._server is None and self.may_host() and (server := serve(self.connection.port)) is not None:
             self._server = server
-            self._state.port = server.port
+            self.connection.port = server.port

@@ -19,7 +19,9 @@ from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.dynamic.client import MAX_POLL_INTERVAL_S, StateClient, StoreLocation, job_key, round_key
 from rallypoint.impl.dynamic.kv import RoundStore
 from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
-from rallypoint.impl.dynamic.wire import FIRST_RALLYPOINT_ID, name_of, node_of
+from rallypoint.impl.dynamic.wire import name_of, node_of
+from rallypoint.impl.transport.bell import Bell
+from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
@@ -88,7 +90,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     def _enter_state(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
         self.worker = worker
-        self._hold_leases(machine.leases(self.rules, worker) if worker.pc == machine.MEMBER else ())
+        leases = machine.leases(self.rules, worker) if worker.pc == machine.MEMBER else ()
+        self._hold_leases(tuple(lease._replace(ttl=3 * self.client.renewal_interval) for lease in leases))
         on_step(worker)
         return worker
 
@@ -122,7 +125,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def _create_identity(self) -> None:
         """Create a new identity and its drivers. A restarted container has the same host name and process id."""
         self._pid = os.getpid()
-        self.node = name_of(_NodeDesc(self._address, self._pid, FIRST_RALLYPOINT_ID + secrets.randbits(48)))
+        self.node = name_of(_NodeDesc(self._address, self._pid, self._place.first_node_number + secrets.randbits(48)))
         register = self._register(self.node)
         self._driver = Driver(register, self.rules)
         self._side_driver = Driver(register, self.rules)
@@ -189,9 +192,13 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def job_store(self) -> Store:
         return PrefixStore(job_key(self._run_id), self._place.rounds)
 
+    def job_bell(self) -> Bell | None:
+        store = self._place.rounds
+        return Bell(store, f"{job_key(self._run_id)}/changed") if isinstance(store, TcpStore) else None
+
     def living_nodes(self) -> frozenset[str]:
         with self._translated_errors():
-            document, lost = self._driver.client.read_view()
+            document, lost = self._driver.client.current_view()
         return frozenset(document.beating) - set(lost)
 
     def expire(self, node_id: str) -> None:

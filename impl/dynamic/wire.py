@@ -21,6 +21,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
 FIRST_RALLYPOINT_ID = 1_000_000
+FIRST_FOLLOWER_ID = 1 << 49  # From here on, a node has a key for its heartbeat, and rings when it changes the document.
 SIZE = "rallypoint/size"  # with the size of a round in the place of the process, and its number
 BOUNDS = "rallypoint/nnodes"  # with the lowest and the highest number of nodes
 INDEX = "rallypoint/index"  # counts the changes of the document: it orders the records of all nodes
@@ -34,6 +35,15 @@ def name_of(node: _NodeDesc) -> str:
 def node_of(name: str) -> _NodeDesc:
     address, process, number = name.removesuffix(PLAIN).rsplit("_", 2)
     return _NodeDesc(address, int(process), int(number))
+
+
+def number_of(name: str) -> int:
+    return int(name.removesuffix(PLAIN).rpartition("_")[2])
+
+
+def legacy_nodes(state: _RendezvousState) -> frozenset[str]:
+    """Return the nodes whose only heartbeat is the one in the state."""
+    return frozenset(name_of(node) for node in state.last_heartbeats if node.local_id < FIRST_FOLLOWER_ID)
 
 
 def _is_mark(node: _NodeDesc) -> bool:
@@ -105,6 +115,13 @@ def with_heartbeat(state: _RendezvousState, me: str) -> _RendezvousState:
     """Return the state with a new heartbeat of ``me``."""
     after = copy(state)
     after.last_heartbeats = {**state.last_heartbeats, node_of(me): datetime.now(timezone.utc)}
+    return after
+
+
+def with_heartbeats(state: _RendezvousState, times: dict[str, datetime]) -> _RendezvousState:
+    """Return the state with these heartbeats, as far as it names their nodes."""
+    after = copy(state)
+    after.last_heartbeats = {node: times.get(name_of(node), old) for node, old in state.last_heartbeats.items()}
     return after
 
 

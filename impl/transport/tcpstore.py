@@ -16,7 +16,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
 from typing import TypeAlias
@@ -48,6 +48,7 @@ class Query(IntEnum):
     GETNUMKEYS = 7
     DELETE_KEY = 8
     APPEND = 9
+    MULTI_GET = 10
     CANCEL_WAIT = 12
     PING = 13
     LIST_KEYS = 17
@@ -77,6 +78,15 @@ def _encode_keys(keys: Iterable[Text]) -> bytes:
     return struct.pack("=Q", len(wanted)) + b"".join(wanted)
 
 
+def _encode_request(query: Query, key: Text, rest: bytes = b"") -> bytes:
+    """Return a request that is sent behind another one, in the same write."""
+    return struct.pack("=B", query) + _encode_key(key) + rest
+
+
+def _encode_pulse(key: Text) -> bytes:
+    return _encode_request(Query.SET, key, _encode_value(b"")) + _encode_request(Query.DELETE_KEY, key)
+
+
 class _Connection:
     """One connection. ``deadline``, in monotonic seconds, ends whatever it does. Raises OSError, NotAStoreError."""
 
@@ -88,6 +98,7 @@ class _Connection:
         self.close = self._socket.close
         self.deadline = time.monotonic() + timeout
         self.late_since: float | None = None
+        self.is_waiting = False
         self._greeted = False
         self.send(Query.VALIDATE, struct.pack("=I", VALIDATION_MAGIC) + PING)
 
@@ -98,9 +109,18 @@ class _Connection:
         """
         if self.late_since is not None:
             return time.monotonic() - self.late_since < patience
+        if self.is_waiting and self.is_readable(0):  # That is the end of the wait, or of the connection.
+            with suppress(OSError):
+                self._socket.recv(1)
+        self.is_waiting = False
+        return query == Query.SET or not self.is_readable(0)
+
+    def is_readable(self, timeout: float) -> bool:
+        if (descriptor := self._socket.fileno()) < 0:
+            return True
         poller = select.poll()
-        poller.register(self._socket, select.POLLIN)
-        return query == Query.SET or not poller.poll(0)
+        poller.register(descriptor, select.POLLIN)
+        return bool(poller.poll(1000 * timeout))
 
     def catch_up(self) -> None:
         """Read the replies that are still owed, so that the next one belongs to the next request."""
@@ -112,7 +132,7 @@ class _Connection:
             self._greeted = True
         elif self.late_since is not None:
             marker, tail = os.urandom(4), b""
-            self.send(Query.PING, marker)
+            self.send(Query.CANCEL_WAIT, struct.pack("=B", Query.PING) + marker)
             while tail != marker:
                 tail = (tail + self._receive_some(1 << 16))[-len(marker) :]
         self.late_since = None
@@ -197,20 +217,46 @@ class TcpStore(Store):
         found = self.compare_set(key, ABSENT, ABSENT) if self.check([key]) else ABSENT
         return None if found == ABSENT else found
 
-    def compare_set(self, key: Text, expected_value: Text, desired_value: Text) -> bytes:
+    def read_existing(self, keys: Iterable[Text]) -> list[bytes]:
+        """Return the values of keys that are known to be there, with one request."""
+        if not (wanted := list(keys)):
+            return []
+        with self._request(Query.MULTI_GET, _encode_keys(wanted)) as line:
+            return [line.text() for _ in wanted]
+
+    def set_and_read(self, key: Text, value: Text, other: Text) -> bytes:
+        """Write one key and return the value of another, or b"" if it is absent, in one round trip."""
+        body = _encode_key(other) + 2 * _encode_value(b"\0") + _encode_request(Query.SET, key, _encode_value(value))
+        with self._request(Query.COMPARE_SET, body) as line:
+            return line.text().removeprefix(b"\0")
+
+    def compare_set(self, key: Text, expected_value: Text, desired_value: Text, *, pulse: Text | None = None) -> bytes:
         """Write ``desired_value`` if the key holds ``expected_value``; absent keys match the empty one.
 
-        Returns what the key holds then; if it is absent, ``expected_value``.
+        Returns what the key holds then; if it is absent, ``expected_value``. The ``pulse`` of another key is sent
+        in the same write.
         """
-        with self._request(
-            Query.COMPARE_SET, _encode_key(key) + _encode_value(expected_value) + _encode_value(desired_value)
-        ) as line:
-            return line.text()
+        body = _encode_key(key) + _encode_value(expected_value) + _encode_value(desired_value)
+        with self._request(Query.COMPARE_SET, body if pulse is None else body + _encode_pulse(pulse)) as line:
+            value = line.text()
+            if pulse is not None:
+                line.receive("=q")
+            return value
+
+    def pulse(self, key: Text) -> None:
+        """Wake those who wait for the key, and leave it absent."""
+        with self._request(Query.PING, PING[1:] + _encode_pulse(key)) as line:
+            line.pong()
+            line.receive("=q")
 
     def add(self, key: Text, amount: int) -> int:
         """Add to the decimal number that the key holds (0 if absent) and return the sum."""
         with self._request(Query.ADD, _encode_key(key) + struct.pack("=q", amount)) as line:
             return line.receive("=q")
+
+    def add_to_each(self, keys: Iterable[Text], amount: int) -> None:
+        """Add to several keys in one round trip."""
+        self._for_each(Query.ADD, keys, struct.pack("=q", amount))
 
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
@@ -236,6 +282,27 @@ class TcpStore(Store):
                     line.receive("=B")
         if not come:
             raise DistStoreError(f"not there after {seconds:g} s: {', '.join(map(str, wanted[:3]))}")
+
+    def start_waiting(self, key: Text) -> bool:
+        """Return whether the key is there. If not, the store waits for it until ``has_wait_ended``.
+
+        Until then this object must be asked nothing else.
+        """
+        with self._request(Query.WAIT, _encode_keys([key]) + PING) as line:
+            answer = bytes(line.receive("=B") for _ in PING[1:])
+            if is_there := answer != PING[1:]:  # The end of the wait has come before the answer to the ping.
+                line.receive("=B")
+            line.is_waiting = not is_there
+            return is_there
+
+    def has_wait_ended(self, timeout: float) -> bool:
+        """Block for so many seconds at most, without a request. It is true as well if the connection has ended."""
+        line = self._line
+        return line is None or not line.is_waiting or self._pid != os.getpid() or line.is_readable(timeout)
+
+    def delete_keys(self, keys: Iterable[Text]) -> None:
+        """Delete several keys in one round trip."""
+        self._for_each(Query.DELETE_KEY, keys, b"")
 
     def delete_key(self, key: Text) -> bool:
         """Delete the key. True if it was there."""
@@ -276,6 +343,12 @@ class TcpStore(Store):
         if self._line is not None:
             self._line.close()
         self._line = None
+
+    def _for_each(self, query: Query, keys: Iterable[Text], rest: bytes) -> None:
+        if requests := [_encode_request(query, key, rest) for key in keys]:
+            with self._request(query, b"".join(requests)[1:]) as line:
+                for _ in requests:
+                    line.receive("=q")
 
     @contextmanager
     def _request(self, query: Query, body: bytes) -> Iterator[_Connection]:

@@ -17,7 +17,7 @@ MAY_IMPORT = {
     "impl/agent": BASE,
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
-    "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore"),
+    "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),
     "impl/etcd": (*BASE, "model.etcd", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
     "impl/etcd3": (*BASE, "model.etcd3", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
 }

@@ -16,6 +16,7 @@ import pytest
 import torch.distributed as dist
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
+from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT
@@ -171,3 +172,28 @@ def test_reading_an_absent_key_wakes_no_waiter():
 def test_what_the_server_would_drop_is_refused(key, value):
     with pytest.raises(dist.DistStoreError, match="too long"):
         TcpStore("127.0.0.1", PORT).set("k" * key, "v" * value)
+
+
+@pytest.mark.parametrize("libuv", [True, False])
+@isolated(60)
+def test_a_bell_rings_once_for_each_listen(libuv: bool) -> None:
+    server = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False, use_libuv=libuv)
+    store = TcpStore("127.0.0.1", PORT)
+    bell = Bell(store, "bell")
+    assert bell.has_rung()
+    for ring in (bell.ring, lambda: store.compare_set("k", "", "v", pulse="bell"), lambda: server.set("bell", "")):
+        bell.listen()
+        assert not bell.has_rung(0.05)
+        ring()
+        assert bell.has_rung(30)
+        assert bell.has_rung()
+    bell.listen()  # It finds the key that was left behind, and deletes it.
+    bell.listen()
+    assert not bell.has_rung(0.05)
+    assert (store.set_and_read("a", "1", "k"), store.set_and_read("b", "2", "absent")) == (b"v", b"")
+    store.add_to_each("bc", 5)
+    assert store.read_existing("abc") == [b"1", b"7", b"5"]
+    store.delete_keys("ab")
+    assert [store.check([key]) for key in "abc"] == [False, False, True]
+    del server
+    assert bell.has_rung(30)

@@ -12,6 +12,7 @@ from unittest import mock
 
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, RUN_KEYS, heartbeat_key
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.live.machine.backend import Backend
 from rallypoint.live.machine.judge import ABSENT, CLOSED, FINAL, Judge, RunSnapshot
@@ -104,7 +105,7 @@ class Dynamic(Backend):
 
     def matters(self, seat: NodeController, exchange: Exchange) -> bool:
         """Its writes, but neither heartbeats nor those of the job. It reads all the time."""
-        if not is_write(exchange):
+        if not is_write(exchange) or exchange.key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             return False
         if exchange.key != self._key:
             return seat.call == "meet"
@@ -117,6 +118,9 @@ class Dynamic(Backend):
             names = _document(wrote.exchange.form["value"]).beating
             seat.lease = max((name for name in names if wire.node_of(name).pid == seat.pid), default=seat.lease)
             self._beats[seat.lease] = time.monotonic()
+        elif wrote.exchange.key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
+            if seat.lease and wrote.exchange.key == heartbeat_key(seat.lease) and "value" in wrote.exchange.form:
+                self._beats[seat.lease] = time.monotonic()
         elif isinstance(seat.request, Confirm | Publish):
             self._written[seat] = seat.request
 

@@ -1,0 +1,201 @@
+"""The client of a run on a TCPStore. It performs what ``model/dynamic/heartbeats.py`` decides, on these keys:
+
+rp/NUMBER                   the heartbeat of the node with this number: its wall clock, in milliseconds
+rallypoint/RUN/leader       the leader's lease
+rallypoint/RUN/changed      the bell that rings with every write that changes the document
+"""
+
+from __future__ import annotations
+
+import math
+import time
+import zlib
+from contextlib import suppress
+from datetime import datetime, timezone
+from typing import Any
+
+from rallypoint.impl.dynamic import wire
+from rallypoint.impl.dynamic.client import StateClient, StoreLocation
+from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.transport.bell import Bell
+from rallypoint.model.dynamic import heartbeats
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
+from rallypoint.model.dynamic.store import View
+from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.job.codec import decode, encode
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
+
+HEARTBEAT_KEYS = "rp/"  # It is short, because the leader sends it for every node in every tick.
+RUN_KEYS = "rallypoint/"
+POLLS_PER_TICK = 1.5
+READ_PAUSE_S_PER_NODE = 0.001  # All nodes read the state when it changes, so a large run does so less often.
+
+
+def heartbeat_key(node: str) -> str:
+    return f"{HEARTBEAT_KEYS}{wire.number_of(node):x}"
+
+
+class LeaderClient(StateClient):
+    """A ``StateClient`` that touches the shared state only when it changes, unless this node leads."""
+
+    _backend: TcpStoreBackend
+
+    def __init__(
+        self, place: StoreLocation, run_id: str, ttl: float, plain_ttl: float, last_call: float, node: str
+    ) -> None:
+        super().__init__(place, run_id, ttl, plain_ttl, last_call, node)
+        self.renewal_interval = self._tick = min(POLLS_PER_TICK * self._period, ttl / heartbeats.TICKS_PER_TTL)
+        self._keys = self._backend.connection
+        self._lease_key = f"{RUN_KEYS}{run_id}/leader"
+        self._bell = Bell(self._keys, f"{RUN_KEYS}{run_id}/changed")
+        self._must_read = True
+        self._follows = False
+        self._digest = 0
+        self._lease, self._lease_since = LeaderLease(), 0.0
+        self._ticked_at = self._in_contact_since = self._copied_at = self._tick_due = -math.inf
+        self._heard: dict[str, Heard] = {}
+        self._silent: frozenset[str] = frozenset()
+        self._departed: set[str] = set()
+
+    def recent_view(self) -> View:
+        with self._lock:
+            pause = min(self._period, READ_PAUSE_S_PER_NODE * len(self._beats))
+            if self._must_read or (time.monotonic() - self._read_at >= pause and self._bell.has_rung()):
+                return self.read_view()
+            return self._updated_view(self._tick_if_due) if self._follows else super().recent_view()
+
+    def current_view(self) -> View:
+        with self._lock:
+            return self.recent_view() if self._follows and not self._bell.has_rung() else self.read_view()
+
+    def renew(self, _: Any, deadline: float) -> bool:
+        """The keeper sets the pace, so that ticks are regular however seldom the agent asks."""
+        with self._lock:
+            self._tick_due = min(self._tick_due, self._ticked_at + self._tick / 2)
+            return super().renew(_, deadline)
+
+    def _read_state(self) -> None:
+        self._must_read = True
+        self._bell.listen()
+        super()._read_state()
+        self._must_read = False
+        self._tick_if_due()
+
+    def _set_state(self, state: _RendezvousState) -> tuple[bytes, Any, bool] | None:
+        is_change = wire.index_of(state) != wire.index_of(self._state)
+        return self._backend.set_state(wire.dump_state(state), self._token, self._bell.key if is_change else None)
+
+    def _remember_state(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
+        before = self._document
+        super()._remember_state(found, state)
+        if self._document != before:
+            self._digest = zlib.crc32(repr(self._document).encode())
+            self._follows = heartbeats.follows_leader(self.node, self._document, wire.legacy_nodes(self._state))
+            self._departed = (self._departed | self._heard.keys()) - self._beats.keys()
+            self._heard = {name: beat for name, beat in self._heard.items() if name in self._beats}
+            self._silent = self._silent.intersection(self._beats)
+
+    def _send_heartbeat_if_due(self) -> bool:
+        return not self._follows and super()._send_heartbeat_if_due()
+
+    def _lost_nodes(self) -> set[str]:
+        return (self._expired if self._follows else super()._lost_nodes()) | self._silent
+
+    def _next_view(self, document: Document, pauses: int, deadline: float) -> View:
+        if self._bell.has_rung(self._time_to_next_poll(deadline)):
+            pause = self._read_at + READ_PAUSE_S_PER_NODE * len(self._beats) - time.monotonic()
+            time.sleep(max(0.0, min(pause, self._time_to_next_poll(deadline))))
+        return self.recent_view()
+
+    def _view_while_waiting(self) -> View:
+        return self.recent_view()
+
+    def _time_to_next_poll(self, deadline: float) -> float:
+        return super()._time_to_next_poll(min(deadline, self._tick_due) if self._follows else deadline)
+
+    def _tick_if_due(self) -> None:
+        """Send a heartbeat, look at the leader's lease, and lead if that is this node's turn."""
+        now = time.monotonic()
+        if self.node not in self._beats:
+            self._heard, self._silent = {}, frozenset()
+        if self.node not in self._beats or now < self._tick_due:
+            return
+        text = self._keys.set_and_read(heartbeat_key(self.node), b"%d" % (1000 * _wall_clock()), self._lease_key)
+        if time.monotonic() - self._ticked_at >= self._ttl / 2:  # While nobody looked, nobody was lost.
+            self._in_contact_since = self._lease_since = now = time.monotonic()
+            self._heard, self._silent = {}, frozenset()
+        lease = _lease_of(text)
+        if heartbeats.has_missed_change(self._digest, self._lease, lease):
+            self._remember_state(self._backend.get_state())
+        if lease != self._lease:
+            self._lease, self._lease_since = lease, now
+        unchanged_ticks = (now - self._lease_since) / self._tick
+        if heartbeats.should_lead(self.node, self._document, lease, unchanged_ticks) and self._take_lease(text):
+            self._lead()
+        else:
+            self._heard, self._silent = {}, frozenset()
+        self._ticked_at = self.looked = now
+        expiries = (beat.at + self._ttl for name, beat in self._heard.items() if name not in self._silent)
+        self._tick_due = min(now + self._tick, max(now + self._tick / 4, min(expiries, default=math.inf)))
+
+    def _take_lease(self, text: bytes) -> bool:
+        lease = LeaderLease(self.node, self._lease.renewals + 1, self._digest)
+        self._lease = _lease_of(self._keys.compare_set(self._lease_key, text, encode(lease)))
+        self._lease_since = time.monotonic()
+        return self._lease == lease
+
+    def _lead(self) -> None:
+        is_new = not self._heard
+        self._read_heartbeats()
+        copy_ticks = heartbeats.TICKS_PER_COPY if self._follows else 1
+        if is_new or time.monotonic() - self._copied_at > (copy_ticks - 0.5) * self._tick:
+            self._copy_heartbeats()
+
+    def _read_heartbeats(self) -> None:
+        legacy = wire.legacy_nodes(self._state)
+        keys = {name: heartbeat_key(name) for name in self._beats if name not in legacy}
+        self._keys.delete_keys(map(heartbeat_key, self._departed))
+        self._departed.clear()
+        self._keys.add_to_each((key for name, key in keys.items() if name not in self._heard), 0)
+        began = time.monotonic()
+        values = self._keys.read_existing(keys.values())
+        now, wall, heard = time.monotonic(), _wall_clock(), {}
+        unseen = heartbeats.earliest_unseen(now, self._in_contact_since, self._ttl)
+        for name, value in zip(keys, values, strict=True):
+            before = self._heard.get(name)
+            age = wall - max(_seconds_of(value), self._beats[name].written.timestamp() if before is None else 0)
+            heard[name] = heartbeats.hear(before, value, age, now, unseen if before is None else self._ticked_at)
+        self._heard, self._silent = heard, heartbeats.silent(heard, began, self._ttl) - {self.node}
+
+    def _copy_heartbeats(self) -> None:
+        """Write them into the shared state. That also finds the changes for which nobody has rung the bell."""
+        began, before, offset = time.monotonic(), self._document, _wall_clock() - time.monotonic()
+        times = {
+            name: datetime.fromtimestamp(max(beat.at + offset, _seconds_of(beat.value)), timezone.utc)
+            for name, beat in self._heard.items()
+            if beat.at > self._copied_at - self._tick
+        }
+        self._must_read = True
+        while self.node in self._beats and not self._write(wire.with_heartbeats(self._state, times)):
+            if time.monotonic() - began > self._period:
+                break
+        else:
+            self._copied_at = began
+        if self._document != before and not self._bell.has_rung():
+            self._bell.ring()
+        self._must_read = False
+
+
+def _wall_clock() -> float:
+    return datetime.now(timezone.utc).timestamp()
+
+
+def _seconds_of(heartbeat: bytes) -> float:
+    return int(heartbeat) / 1000 if heartbeat.isdigit() and len(heartbeat) <= 13 else 0.0
+
+
+def _lease_of(text: bytes) -> LeaderLease:
+    with suppress(BrokenDocumentError):
+        return decode(LeaderLease, text)
+    return LeaderLease()

@@ -1,0 +1,69 @@
+"""Who leads, and who counts as silent, when heartbeats are outside the shared state."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from rallypoint.model.dynamic import heartbeats
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
+
+TTL = 9.0
+TICK = TTL / heartbeats.TICKS_PER_TTL
+NAMED = Document(beating=("a", "b"))
+
+
+@pytest.mark.parametrize(("node", "legacy", "follows"), [("a", (), True), ("a", ("b",), False), ("c", (), False)])
+def test_only_a_named_node_of_a_run_without_legacy_nodes_follows(node, legacy, follows):
+    assert heartbeats.follows_leader(node, NAMED, legacy) == follows
+
+
+@pytest.mark.parametrize(
+    ("node", "holder", "unchanged_ticks", "leads"),
+    [
+        ("a", "a", 0, True),
+        ("b", "a", 1.2, False),
+        ("b", "a", 1.9, True),
+        ("b", "", 0, True),
+        ("b", "gone", 0, True),
+        ("gone", "gone", 9, False),
+    ],
+)
+def test_the_lease_is_free_when_its_holder_is_gone_or_silent(node, holder, unchanged_ticks, leads):
+    assert heartbeats.should_lead(node, NAMED, LeaderLease(holder), unchanged_ticks) == leads
+
+
+@pytest.mark.parametrize(("before", "now", "missed"), [(1, 1, False), (1, 7, False), (7, 8, True), (7, 0, True)])
+def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
+    assert heartbeats.has_missed_change(7, LeaderLease(digest=before), LeaderLease(digest=now)) == missed
+
+
+def first_loss(last_beat, skew, takeover, in_contact_since):
+    """Return when a leader that reads once per tick from ``takeover`` on finds the node silent."""
+    heard, now = None, takeover
+    while True:
+        written = min(last_beat, now)
+        earliest = heartbeats.earliest_unseen(now, in_contact_since, TTL) if heard is None else now - TICK
+        heard = heartbeats.hear(heard, repr(written).encode(), now - written - skew, now, earliest)
+        if heartbeats.silent({"node": heard}, now + 1e-9, TTL):
+            return now
+        now = min(now + TICK, heard.at + TTL)
+
+
+@given(st.floats(0, 3 * TICK))
+def test_who_dies_with_the_leader_is_lost_after_one_ttl(takeover):
+    assert first_loss(0, 0, takeover, -100) == pytest.approx(TTL)
+
+
+@given(st.floats(-1000, 1000), st.floats(2 * TICK, 30))
+def test_clocks_that_are_apart_move_a_loss_by_one_tick_at_most(skew, last_beat):
+    assert abs(first_loss(last_beat, skew, 0, -100) - last_beat - TTL) <= TICK + 1e-6
+
+
+@given(st.floats(-1000, 1000))
+def test_a_new_leader_gives_everyone_half_a_ttl_and_a_whole_one_after_an_outage(skew):
+    assert first_loss(-100, skew, 0, -100) >= TTL / 2 - 1e-6
+    assert first_loss(-100, skew, 0, 0) >= TTL - 1e-6
+
+
+def test_a_heartbeat_that_does_not_change_keeps_its_date():
+    assert heartbeats.hear(Heard(b"1", 3), b"1", 0, 50, 49) == Heard(b"1", 3)
