@@ -15,7 +15,7 @@ from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.dynamic.client import StateClient, StoreLocation
-from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.dynamic.host import TcpStoreBackend, allow_connections
 from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.rendezvous import STORE_LINGER_S, DynamicRendezvous
 from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
@@ -62,6 +62,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
                 store = TcpStoreBackend(
                     "127.0.0.1", 0, params.run_id, timeout, is_host=True
                 )  # it needs no other job's store
+            if store.serves():
+                allow_connections(params.max_nodes)
             retry_while_unavailable(store.check_endpoint, time.monotonic() + min(timeout, options.timeout))
             if not store.serves():
                 store.wait_for_previous_job(min(HOST_SHUTDOWN_TIMEOUT_S, options.timeout))

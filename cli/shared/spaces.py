@@ -143,7 +143,8 @@ def left_to_tlc(config: Config) -> str:
     unknown += [name for name in config.properties if name not in protocol.properties.LIVENESS]
     if unknown:
         return f"no predicate for {', '.join(unknown)}"
-    if config.specification not in twin.TTLS_RUN_OUT and (config.properties or config.specification != "Spec"):
+    is_plain = config.specification in ("Spec", "BatchSpec") and not config.properties
+    if config.specification not in twin.TTLS_RUN_OUT and not is_plain:
         return f"specification {config.specification}"
     return ""
 

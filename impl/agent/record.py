@@ -107,8 +107,19 @@ class JobStore:
 
     def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:
         """Read the reports of all members. Return None for an empty roster."""
-        self._reports = {member.ticket: self.read_report(member.ticket) for member in roster.members}
+        reports = {member.ticket: self._reports.get(member.ticket, "") for member in roster.members}
+        unknown = [ticket for ticket, report in reports.items() if not report]
+        values = self._read_many([f"report/{ticket}" for ticket in unknown])
+        self._reports = reports | {
+            it: value.decode(errors="replace") for it, value in zip(unknown, values, strict=True)
+        }
         return roll_call(roster.members, living, self._reports) if roster.members else None
+
+    def _read_many(self, keys: list[str]) -> list[bytes]:
+        if not hasattr(self._store, "read_many"):
+            return [self._read(key) for key in keys]
+        with _connection_errors():
+            return [value or b"" for value in self._store.read_many(keys)]
 
     def _read(self, key: str) -> bytes:
         """Return the value, or b"". A comparison that fails is the only way to read a Store without waiting."""

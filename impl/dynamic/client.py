@@ -117,7 +117,7 @@ class StateClient:
 
     def perform(self, request: Request, deadline: float) -> Reply | None:
         """Return the reply, or None if none came in time. Raises Unavailable and RendezvousStateError."""
-        with _unavailable_on_error():
+        with unavailable_on_error():
             if isinstance(request, requests.Await):
                 return self._wait_for_change(request.seen, deadline)
             if isinstance(request, requests.Swap):
@@ -199,7 +199,7 @@ class StateClient:
     def _updated_view(self, update: Callable[[], None], *, anew: bool = False) -> View:
         with self._lock:
             try:
-                with _unavailable_on_error():
+                with unavailable_on_error():
                     if anew or self._document.outcome != FAILED:
                         update()
             except Unavailable:
@@ -333,7 +333,7 @@ class StateClient:
 
 
 @contextmanager
-def _unavailable_on_error() -> Iterator[None]:
+def unavailable_on_error() -> Iterator[None]:
     try:
         yield
     except DistError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import resource
 import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
@@ -16,6 +17,16 @@ from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-de
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
+FILES_PER_NODE = 8  # A node has four connections to the store, and its workers have theirs to the node with rank 0.
+
+
+def allow_connections(nodes: int) -> None:
+    """Raise this process's soft limit of open files, often 1,024, as far as the host of so many nodes needs."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = FILES_PER_NODE * nodes if hard == resource.RLIM_INFINITY else min(hard, FILES_PER_NODE * nodes)
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
 
 class TcpStoreBackend:

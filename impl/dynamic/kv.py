@@ -10,10 +10,20 @@ from typing import Any
 
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
+from rallypoint.impl.transport.tcpstore import TcpStore
 from torch.distributed import DistError, DistNetworkError, DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 ABORT_CHECK_INTERVAL_S = 0.5
+
+
+class JobKeys(PrefixStore):
+    """The keys of a job below ``prefix``. On a TCPStore it has ``read_many``, which the roll call prefers."""
+
+    def __init__(self, prefix: str, store: Store) -> None:
+        super().__init__(prefix, store)
+        if isinstance(store, TcpStore):
+            self.read_many = lambda keys: store.read_many(f"{prefix}/{key}" for key in keys)
 
 
 class RoundStore(PrefixStore):
@@ -47,12 +57,17 @@ class RoundStore(PrefixStore):
 
     def multi_get(self, keys: Iterable[str]) -> list[bytes]:
         """Return the values of several keys, and wait for all of them."""
-        return [self.get(key) for key in keys]
+        wanted = list(keys)
+        if not wanted or not isinstance(self._store, TcpStore):  # On etcd, each wait reads all its keys again.
+            return [self.get(key) for key in wanted]
+        self.wait(wanted)
+        return self._store.multi_get(map(self._full_key, wanted))
 
     def multi_set(self, keys: Iterable[str], values: Iterable[str | bytes]) -> None:
         """Write several keys, one after the other."""
-        for key, value in zip(keys, values, strict=True):
-            self.set(key, value)
+        wanted = list(keys)
+        self._written.update(dict.fromkeys(wanted))
+        self._store.multi_set(map(self._full_key, wanted), values)
 
     def list_keys(self) -> list[str]:
         """Return the names of this round's keys."""
@@ -85,6 +100,9 @@ class RoundStore(PrefixStore):
     def delete_written_keys(self) -> None:
         """Delete what this node has written, once a later round has started. Nothing depends on the success."""
         with suppress(DistError):
+            if isinstance(self._store, TcpStore):
+                self._store.delete_keys(map(self._full_key, self._written))
+                self._written.clear()
             while self._written:
                 self._store.delete_key(self._full_key(self._written.popitem()[0]))
 

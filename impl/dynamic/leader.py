@@ -29,7 +29,6 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousS
 HEARTBEAT_KEYS = "rp/"  # It is short, because the leader sends it for every node in every tick.
 RUN_KEYS = "rallypoint/"
 POLLS_PER_TICK = 1.5
-READ_PAUSE_S_PER_NODE = 0.001  # All nodes read the state when it changes, so a large run does so less often.
 
 
 def heartbeat_key(node: str) -> str:
@@ -50,7 +49,8 @@ class LeaderClient(StateClient):
         self._lease_key = f"{RUN_KEYS}{run_id}/leader"
         self._bell = Bell(self._keys, f"{RUN_KEYS}{run_id}/changed")
         self._must_read = True
-        self._follows = False
+        self._follows = self._is_behind = False
+        self._paused_until = 0.0
         self._digest = 0
         self._lease, self._lease_since = LeaderLease(), 0.0
         self._ticked_at = self._in_contact_since = self._copied_at = self._tick_due = -math.inf
@@ -60,14 +60,15 @@ class LeaderClient(StateClient):
 
     def recent_view(self) -> View:
         with self._lock:
-            pause = min(self._period, READ_PAUSE_S_PER_NODE * len(self._beats))
-            if self._must_read or (time.monotonic() - self._read_at >= pause and self._bell.has_rung()):
+            is_poll_due = not self._follows and time.monotonic() - self._read_at >= self._period
+            may_read = time.monotonic() >= self._paused_until or (is_poll_due and self.has_legacy_nodes)
+            if self._must_read or (may_read and (is_poll_due or self._has_news())):
                 return self.read_view()
-            return self._updated_view(self._tick_if_due) if self._follows else super().recent_view()
+            return self._updated_view(self._tick_if_due)
 
     def current_view(self) -> View:
         with self._lock:
-            return self.recent_view() if self._follows and not self._bell.has_rung() else self.read_view()
+            return self.recent_view() if self._follows and not self._has_news() else self.read_view()
 
     def renew(self, _: Any, deadline: float) -> bool:
         """The keeper sets the pace, so that ticks are regular however seldom the agent asks."""
@@ -75,11 +76,21 @@ class LeaderClient(StateClient):
             self._tick_due = min(self._tick_due, self._ticked_at + self._tick / 2)
             return super().renew(_, deadline)
 
+    @property
+    def has_legacy_nodes(self) -> bool:
+        return bool(wire.legacy_nodes(self._state))
+
+    def _has_news(self, timeout: float = 0.0) -> bool:
+        return self._is_behind or self._bell.has_rung(timeout)
+
     def _read_state(self) -> None:
         self._must_read = True
         self._bell.listen()
+        began = time.monotonic()
         super()._read_state()
-        self._must_read = False
+        self._must_read = self._is_behind = False
+        now = time.monotonic()
+        self._paused_until = now + heartbeats.read_pause(len(self._beats), now - began, self._ttl)
         self._tick_if_due()
 
     def _set_state(self, state: _RendezvousState) -> tuple[bytes, Any, bool] | None:
@@ -99,13 +110,15 @@ class LeaderClient(StateClient):
     def _send_heartbeat_if_due(self) -> bool:
         return not self._follows and super()._send_heartbeat_if_due()
 
+    def _may_be_dead(self, name: str) -> bool:
+        return not self._follows and super()._may_be_dead(name)
+
     def _lost_nodes(self) -> set[str]:
         return (self._expired if self._follows else super()._lost_nodes()) | self._silent
 
     def _next_view(self, document: Document, pauses: int, deadline: float) -> View:
-        if self._bell.has_rung(self._time_to_next_poll(deadline)):
-            pause = self._read_at + READ_PAUSE_S_PER_NODE * len(self._beats) - time.monotonic()
-            time.sleep(max(0.0, min(pause, self._time_to_next_poll(deadline))))
+        if self._has_news(self._time_to_next_poll(deadline)):
+            time.sleep(max(0.0, min(self._paused_until - time.monotonic(), self._time_to_next_poll(deadline))))
         return self.recent_view()
 
     def _view_while_waiting(self) -> View:
@@ -126,12 +139,14 @@ class LeaderClient(StateClient):
             self._in_contact_since = self._lease_since = now = time.monotonic()
             self._heard, self._silent = {}, frozenset()
         lease = _lease_of(text)
-        if heartbeats.has_missed_change(self._digest, self._lease, lease):
-            self._remember_state(self._backend.get_state())
+        self._is_behind |= heartbeats.has_missed_change(self._digest, self._lease, lease)
         if lease != self._lease:
             self._lease, self._lease_since = lease, now
         unchanged_ticks = (now - self._lease_since) / self._tick
-        if heartbeats.should_lead(self.node, self._document, lease, unchanged_ticks) and self._take_lease(text):
+        tries = heartbeats.should_lead(
+            self.node, self._document, lease, unchanged_ticks, is_current=not self._has_news()
+        )
+        if tries and self._take_lease(text):
             self._lead()
         else:
             self._heard, self._silent = {}, frozenset()

@@ -11,23 +11,27 @@ import socket
 import time
 import weakref
 from collections.abc import Callable
+from typing import Any
 
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
+from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import MAX_POLL_INTERVAL_S, StateClient, StoreLocation, job_key, round_key
-from rallypoint.impl.dynamic.kv import RoundStore
+from rallypoint.impl.dynamic.kv import JobKeys, RoundStore
+from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
 from rallypoint.impl.dynamic.wire import name_of, node_of
 from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import MembershipStatus
-from torch.distributed.distributed_c10d import PrefixStore, Store
+from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
     RendezvousError,
@@ -53,6 +57,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
     """
 
     client: StateClient
+    batcher: Batcher | None = None
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
@@ -81,6 +86,12 @@ class Driver(ProtocolDriver[Rules, Worker]):
             while worker.pc not in machine.ENDED and time.monotonic() < deadline:
                 reply = self.client.perform(machine.want(self.rules, worker), deadline)
                 worker = worker if reply is None else machine.step(self.rules, worker, reply)
+
+    def _perform(self, worker: Worker, until: float) -> Any:
+        if self.batcher is not None:
+            with contextlib.suppress(Unavailable):  # The node's own request then tells of the outage.
+                self.batcher.submit(worker, until)
+        return super()._perform(worker, until)
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if worker.pc == "publish" and not worker.address:
@@ -132,6 +143,9 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self.trace = trace.open_trace(self.rules, TRACE_FORMAT, self._run_id)
         if self.trace is not None:
             self.trace.attach(self._driver, self._side_driver)
+        elif isinstance(register, LeaderClient) and self.rules.max_workers >= batch.MIN_NODES:
+            # A traced node writes by itself, because the format of traces has no batches.
+            self._driver.batcher = Batcher(register, self._place.rounds, self._run_id, self.rules)
         self._ending = weakref.finalize(self, self._driver.withdraw)
 
     def _attempt_join(self) -> Worker:
@@ -190,7 +204,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self._driver.client.delete_keys_before(self.round_number)
 
     def job_store(self) -> Store:
-        return PrefixStore(job_key(self._run_id), self._place.rounds)
+        return JobKeys(job_key(self._run_id), self._place.rounds)
 
     def job_bell(self) -> Bell | None:
         store = self._place.rounds

@@ -21,6 +21,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 MAX_STATE_BYTES = 2 << 20  # enough for more than 10,000 nodes
 MAX_STATE_DEPTH = 2
 
+_SCALARS = frozenset((type(None), bool, int, str, datetime))
 _PLAIN = {("datetime", kind.__name__): kind for kind in (datetime, timedelta, timezone)}
 
 
@@ -60,18 +61,18 @@ class _RestrictedUnpickler(pickle.Unpickler):
 
     def rebuild(self, value: Any, depth: int = 0) -> Any:
         """Return the value with PyTorch's classes in place of the stand-ins."""
+        if type(value) in _SCALARS:
+            return value
         if type(value) is self.node:
-            if value not in self._nodes:
-                self._nodes[value] = _node(vars(value))
-            return self._nodes[value]
+            if (node := self._nodes.get(value)) is None:
+                node = self._nodes[value] = _node(vars(value))
+            return node
         if type(value) in (dict, set) and depth >= MAX_STATE_DEPTH:
             raise ValueError(f"it is nested more than {MAX_STATE_DEPTH} levels deep")
         if type(value) is dict:
             return {self.rebuild(key, depth + 1): self.rebuild(item, depth + 1) for key, item in value.items()}
         if type(value) is set:
             return {self.rebuild(item, depth + 1) for item in value}
-        if value is None or type(value) in (bool, int, str, datetime):
-            return value
         raise ValueError(f"it holds a {type(value).__name__}")
 
 
@@ -79,7 +80,9 @@ def _node(fields: dict[str, Any]) -> _NodeDesc:
     kinds = type(fields.get("addr")), type(fields.get("pid")), type(fields.get("local_id"))
     if kinds != (str, int, int) or len(fields) != len(kinds):
         raise ValueError("a node is not an address with two numbers")
-    return _NodeDesc(**fields)
+    node = object.__new__(_NodeDesc)
+    vars(node).update(fields)  # as pickle does it, and faster than the constructor of a frozen class
+    return node
 
 
 def unpickle_state(state: bytes) -> _RendezvousState:

@@ -41,6 +41,13 @@ def number_of(name: str) -> int:
     return int(name.removesuffix(PLAIN).rpartition("_")[2])
 
 
+def is_follower_name(text: str) -> bool:
+    try:
+        return name_of(node := node_of(text)) == text and node.local_id >= FIRST_FOLLOWER_ID
+    except ValueError:
+        return False
+
+
 def legacy_nodes(state: _RendezvousState) -> frozenset[str]:
     """Return the nodes whose only heartbeat is the one in the state."""
     return frozenset(name_of(node) for node in state.last_heartbeats if node.local_id < FIRST_FOLLOWER_ID)

@@ -15,11 +15,11 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from rallypoint.impl.core.addresses import connect
 from rallypoint.model.errors import UnusableError
@@ -27,12 +27,14 @@ from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPSt
 from torch.distributed.distributed_c10d import Store
 
 Text: TypeAlias = str | bytes
+_T = TypeVar("_T")
 
 VALIDATION_MAGIC = 0x3C85F7CE
 REPLY_TIMEOUT_S = 5.0  # seconds for one answer, but for a key that is awaited
 MAX_REPLY_BYTES = 64 << 20  # A value can outgrow MAX_VALUE_BYTES by ``append``.
 MAX_VALUE_BYTES = 8 << 20  # The server drops the connection for a longer value or key.
 MAX_KEY_BYTES = 8 << 10
+MAX_PIPELINED_REQUESTS = 256  # They fit into the socket's buffer, even if the server waits to send its replies.
 ABSENT = b"\x00absent"  # stands for "no such key"; nobody stores it
 
 
@@ -81,6 +83,10 @@ def _encode_keys(keys: Iterable[Text]) -> bytes:
 def _encode_request(query: Query, key: Text, rest: bytes = b"") -> bytes:
     """Return a request that is sent behind another one, in the same write."""
     return struct.pack("=B", query) + _encode_key(key) + rest
+
+
+def _in_chunks(requests: list[bytes]) -> Iterator[list[bytes]]:
+    return (requests[at : at + MAX_PIPELINED_REQUESTS] for at in range(0, len(requests), MAX_PIPELINED_REQUESTS))
 
 
 def _encode_pulse(key: Text) -> bytes:
@@ -217,6 +223,11 @@ class TcpStore(Store):
         found = self.compare_set(key, ABSENT, ABSENT) if self.check([key]) else ABSENT
         return None if found == ABSENT else found
 
+    def read_many(self, keys: Iterable[Text]) -> list[bytes | None]:
+        """Read several keys with few round trips. Nobody must wait for them: this wakes them, too."""
+        values = self._for_each(Query.COMPARE_SET, keys, 2 * _encode_value(ABSENT), _Connection.text)
+        return [None if value == ABSENT else value for value in values]
+
     def read_existing(self, keys: Iterable[Text]) -> list[bytes]:
         """Return the values of keys that are known to be there, with one request."""
         if not (wanted := list(keys)):
@@ -256,12 +267,25 @@ class TcpStore(Store):
 
     def add_to_each(self, keys: Iterable[Text], amount: int) -> None:
         """Add to several keys in one round trip."""
-        self._for_each(Query.ADD, keys, struct.pack("=q", amount))
+        self._for_each(Query.ADD, keys, struct.pack("=q", amount), lambda line: line.receive("=q"))
 
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
         with self._request(Query.APPEND, _encode_key(key) + _encode_value(value) + PING) as line:
             line.pong()
+
+    def append_and_count(self, key: Text, value: Text, counter: Text) -> int:
+        """Append to one key and add 1 to another, in one round trip. Return the sum."""
+        body = _encode_key(key) + _encode_value(value) + _encode_request(Query.ADD, counter, struct.pack("=q", 1))
+        with self._request(Query.APPEND, body) as line:
+            return line.receive("=q")
+
+    def take(self, key: Text, counter: Text) -> bytes:
+        """Delete both keys of ``append_and_count`` in one round trip, and return what was appended."""
+        deletions = _encode_request(Query.DELETE_KEY, key) + _encode_request(Query.DELETE_KEY, counter)
+        with self._request(Query.COMPARE_SET, _encode_key(key) + 2 * _encode_value(ABSENT) + deletions) as line:
+            value, _, _ = line.text(), line.receive("=q"), line.receive("=q")
+        return value.removeprefix(ABSENT)
 
     def check(self, keys: Iterable[Text]) -> bool:
         """Are all keys there now?"""
@@ -302,7 +326,7 @@ class TcpStore(Store):
 
     def delete_keys(self, keys: Iterable[Text]) -> None:
         """Delete several keys in one round trip."""
-        self._for_each(Query.DELETE_KEY, keys, b"")
+        self._for_each(Query.DELETE_KEY, keys, b"", lambda line: line.receive("=q"))
 
     def delete_key(self, key: Text) -> bool:
         """Delete the key. True if it was there."""
@@ -320,12 +344,16 @@ class TcpStore(Store):
 
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
         """The values of several keys, waiting for all of them."""
-        return [self.get(key) for key in keys]
+        wanted = list(keys)
+        found = self.read_many(wanted) if len(wanted) > 1 and self.check(wanted) else [None] * len(wanted)
+        return [self.get(key) if value is None else value for key, value in zip(wanted, found, strict=True)]
 
     def multi_set(self, keys: Iterable[Text], values: Iterable[Text]) -> None:
-        """Write several keys, one after the other."""
-        for key, value in zip(keys, values, strict=True):
-            self.set(key, value)
+        """Write several keys in their order, with few round trips."""
+        pairs = [_encode_request(Query.SET, key, _encode_value(value)) for key, value in zip(keys, values, strict=True)]
+        for requests in _in_chunks(pairs):
+            with self._request(Query.SET, b"".join(requests)[1:] + PING) as line:
+                line.pong()
 
     def clone(self) -> TcpStore:
         """Return a store on the same keys, with its own connection."""
@@ -344,11 +372,14 @@ class TcpStore(Store):
             self._line.close()
         self._line = None
 
-    def _for_each(self, query: Query, keys: Iterable[Text], rest: bytes) -> None:
-        if requests := [_encode_request(query, key, rest) for key in keys]:
+    def _for_each(
+        self, query: Query, keys: Iterable[Text], rest: bytes, reply: Callable[[_Connection], _T]
+    ) -> list[_T]:
+        replies = []
+        for requests in _in_chunks([_encode_request(query, key, rest) for key in keys]):
             with self._request(query, b"".join(requests)[1:]) as line:
-                for _ in requests:
-                    line.receive("=q")
+                replies += [reply(line) for _ in requests]
+        return replies
 
     @contextmanager
     def _request(self, query: Query, body: bytes) -> Iterator[_Connection]:

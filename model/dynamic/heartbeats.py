@@ -19,6 +19,8 @@ from rallypoint.model.dynamic.document import Document
 TICKS_PER_TTL = 6
 TICKS_PER_COPY = 2
 LEASE_TICKS = 1.75  # Two looks of a follower, which come a little early or late.
+READ_PAUSE_S_PER_NODE = 0.001
+READ_PAUSE_FACTOR = 4
 
 
 class LeaderLease(NamedTuple):
@@ -44,15 +46,27 @@ def follows_leader(node: str, document: Document, legacy: Collection[str]) -> bo
     return not legacy and node in document.beating
 
 
-def should_lead(node: str, document: Document, lease: LeaderLease, unchanged_ticks: float) -> bool:
-    """Is this node to renew the lease, or to try to take it? One compare-and-set decides among all who try."""
-    is_free = lease.holder not in document.beating or unchanged_ticks > LEASE_TICKS
+def should_lead(node: str, document: Document, lease: LeaderLease, unchanged_ticks: float, *, is_current: bool) -> bool:
+    """Is this node to renew the lease, or to try to take it? One compare-and-set decides among all who try.
+
+    Unless the document ``is_current``, a holder that it does not name may have joined since.
+    """
+    has_left = is_current and lease.holder not in document.beating
+    is_free = not lease.holder or has_left or unchanged_ticks > LEASE_TICKS
     return node in document.beating and (lease.holder == node or is_free)
 
 
 def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> bool:
     """Has the leader come to know a document that differs from the one with this digest, or is its lease gone?"""
     return lease.digest not in (digest, before.digest)
+
+
+def read_pause(nodes: int, read_duration: float, ttl: float) -> float:
+    """Return how long a node leaves the state alone after a read.
+
+    All nodes read it when it changes, so they do that less often in a large run, and when the store is slow.
+    """
+    return min(ttl / 3, max(READ_PAUSE_S_PER_NODE * nodes, READ_PAUSE_FACTOR * read_duration))
 
 
 def hear(before: Heard | None, value: bytes, age: float, now: float, earliest: float) -> Heard:

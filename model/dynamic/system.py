@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import combinations
 from typing import Any, NamedTuple
 
-from rallypoint.model.dynamic import agent, pytorch
+from rallypoint.model.dynamic import agent, batch, pytorch
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic import worker as machine
@@ -51,7 +52,7 @@ class Budget:
 class Config:
     """One bounded system. ``theirs``: the slots of plain nodes, with PyTorch's own handler. ``sharing``: as of
     ``pytorch.Rules``. ``host``: the slot whose process serves the store, if any. ``others``: slots that were started
-    with ``other_bounds``."""
+    with ``other_bounds``. ``batches``: a node that enters or leaves may take any of the first processes along."""
 
     rules: Rules
     workers: int
@@ -61,6 +62,7 @@ class Config:
     host: tuple[int, ...] = ()
     others: tuple[int, ...] = ()
     other_bounds: tuple[int, int] = (1, 1)
+    batches: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +125,8 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
         awake = tuple(node for node in store.silent if node != worker.id)
         return (Move("Resume", store._replace(silent=awake), worker),)
     found = list((_of_member if worker.pc in agent.HERE else _of_seeker)(its, rules, store, worker))
+    if config.batches and its is machine:
+        found.extend(_batches(config, rules, store, worker))
     if its is machine or pytorch.has_deadline(worker):
         late = its.deadline(rules, worker)
         found.append(Move("TimeOut", store if is_alive(late) else _silenced(store, worker.id), late, "deadlines"))
@@ -177,6 +181,23 @@ def _of_seeker(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[M
     if isinstance(request, stores.WRITES):
         after, _ = stores.apply(store, request, View(store.document))
         yield Move("LoseReply", after, worker, "lost_replies", request)
+
+
+def _batches(config: Config, rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    """Safety must not depend on who is on the list, so the others need not even have asked.
+
+    The writer stays where it is, as after a lost reply, and so a batch draws on that budget.
+    """
+    if store.away or not batch.may_batch(worker) or worker.seen != View(store.document):
+        return
+    mine = slot_of(worker)
+    alike = (slot for slot in range(config.workers) if (slot in config.others) == (mine in config.others))
+    others = [f"{slot}.0" for slot in alike if slot != mine and slot not in config.theirs]
+    for count in range(1, len(others) + 1):
+        for nodes in combinations(others, count):
+            request = stores.Swap(store.document, batch.batched(rules, store.document, (worker.id, *nodes)))
+            after, reply = stores.apply(store, request, worker.seen)
+            yield Move("Batch", after, worker, "lost_replies", request, reply)
 
 
 def node_at(address: str) -> str:

@@ -16,6 +16,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "let_go": lambda rules, worker: worker,
     "spares": lambda rules, now: len(now.waiting),
     "all_expected": lambda *_: False,
+    "batch_room": lambda rules, now: len(now.participants) + rules.max_workers + 1,
     "leave": lambda rules, worker: start_closing(worker) if worker.pc in ("timed_out", "mismatch") else worker,
 }
 """A method of ``Rules`` -> what is done without that rule."""

@@ -128,6 +128,10 @@ class Rules:
         asking = now.waiting or now.spares
         return bool(worker.expected) and not asking and set(worker.expected) <= set(docs.inside(now))
 
+    def batch_room(self, now: Document) -> int:
+        """Return how many nodes of a batch may enter a round that is not complete."""
+        return max(0, self.max_workers - len(now.participants))
+
     def leave(self, worker: Worker) -> Worker:
         """A node that times out leaves without closing the run."""
         return worker

@@ -29,12 +29,21 @@ def test_only_a_named_node_of_a_run_without_legacy_nodes_follows(node, legacy, f
     ],
 )
 def test_the_lease_is_free_when_its_holder_is_gone_or_silent(node, holder, unchanged_ticks, leads):
-    assert heartbeats.should_lead(node, NAMED, LeaderLease(holder), unchanged_ticks) == leads
+    assert heartbeats.should_lead(node, NAMED, LeaderLease(holder), unchanged_ticks, is_current=True) == leads
+
+
+def test_a_holder_that_an_old_document_does_not_name_keeps_the_lease():
+    assert not heartbeats.should_lead("a", NAMED, LeaderLease("newcomer"), 0, is_current=False)
 
 
 @pytest.mark.parametrize(("before", "now", "missed"), [(1, 1, False), (1, 7, False), (7, 8, True), (7, 0, True)])
 def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
     assert heartbeats.has_missed_change(7, LeaderLease(digest=before), LeaderLease(digest=now)) == missed
+
+
+@pytest.mark.parametrize(("nodes", "duration", "pause"), [(2, 0.001, 0.004), (1000, 0.01, 1), (2, 5, TTL / 3)])
+def test_reads_are_paced_by_the_size_of_the_run_and_the_speed_of_the_store(nodes, duration, pause):
+    assert heartbeats.read_pause(nodes, duration, TTL) == pytest.approx(pause)
 
 
 def first_loss(last_beat, skew, takeover, in_contact_since):

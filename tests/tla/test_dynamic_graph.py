@@ -62,7 +62,9 @@ def test_a_planted_difference_is_found(rule, sides):
 
 
 SPACES = {
-    it.cfg(checking=False): pytest.param(it, id=name, marks=pytest.mark.ci if name in FAIR else pytest.mark.slow)
+    it.cfg(checking=False): pytest.param(
+        it, id=name, marks=pytest.mark.ci if name in (*FAIR, "batch") else pytest.mark.slow
+    )
     for name, it in CONFIGS.items()
     if it.time != "long" and not spaces.left_to_tlc(it) and name not in SMALL
 }

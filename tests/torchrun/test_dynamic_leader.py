@@ -1,19 +1,26 @@
 """``rallypoint-c10d`` with heartbeats outside the shared state: what it costs, and whom it must not lose."""
 
+import itertools
+import math
+import resource
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
 from unittest import mock
 
 import pytest
 from dynamic_stage import STEADY, die, meet, stage
 from rallypoint.impl.dynamic import wire
+from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS
+from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, wait_until
+from rallypoint.model.dynamic import batch
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"
@@ -99,3 +106,51 @@ def test_a_change_for_which_nobody_rings_is_noticed_by_all():
         leader_among(nodes)
         earlier_release(run, nodes=(3, 3)).set_closed()
         assert wait_until(lambda: all(node.is_closed() for node in nodes), 15)
+
+
+def changes_of_state(run):
+    return wire.index_of(wire.load_state(run.state().get_state()[0])) % INDEXES_PER_STATE
+
+
+@pytest.mark.parametrize("writer_stalls", [False, True])
+@isolated(200)
+def test_many_nodes_meet_in_few_writes_and_leave_no_batch_behind(writer_stalls):
+    size, collect, writers = batch.MIN_NODES, Batcher._collect, itertools.count()
+    batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = 0.1  # A busy machine must not end a batch early.
+
+    def first_one_stalls(batcher, worker, *rest):
+        if writer_stalls and not next(writers):
+            assert wait_until(lambda: batcher._client.read_view().document.participants, LONG)
+        collect(batcher, worker, *rest)
+
+    with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
+        nodes = [run.make(nodes=(size, size), keep_alive_max_attempt=15) for _ in range(size)]
+        with mock.patch.object(Batcher, "_collect", first_one_stalls):
+            for _ in range(2):
+                assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
+        assert changes_of_state(run) < size / 2
+        assert [key for key in TcpStore("127.0.0.1", PORT).list_keys() if "/batch/" in key] == []
+
+
+@isolated(100)
+def test_members_whose_clocks_are_ahead_of_all_heartbeats_meet_again():
+    class Ahead(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + timedelta(hours=1)
+
+    with stage(C10D) as run:
+        nodes = [run.make(nodes=(2, 2), join_timeout=20, **STEADY) for _ in range(2)]
+        meet(*nodes)
+        for node in nodes:
+            client_of(node)._read_at = -math.inf  # It has not seen any heartbeat change.
+        with mock.patch("rallypoint.impl.dynamic.client.datetime", Ahead):
+            assert sorted(info.rank for info in meet(*nodes)) == [0, 1]
+
+
+@isolated(100)
+def test_the_host_of_a_large_run_may_open_enough_files():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1024))
+    with stage(C10D) as run:
+        run.make(nodes=(100, 100))
+    assert resource.getrlimit(resource.RLIMIT_NOFILE) == (800, 1024)

@@ -29,6 +29,7 @@ def model_config(config: manifest.Config) -> Config:
         theirs=tuple(constants["Theirs"]),
         sharing=constants.get("Sharing", True),
         host=tuple(constants["Host"]),
+        batches=config.specification == "BatchSpec",
         **twin.sizes(Budget, constants),
     )
 

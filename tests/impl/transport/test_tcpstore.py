@@ -181,7 +181,7 @@ def test_a_bell_rings_once_for_each_listen(libuv: bool) -> None:
     store = TcpStore("127.0.0.1", PORT)
     bell = Bell(store, "bell")
     assert bell.has_rung()
-    for ring in (bell.ring, lambda: store.compare_set("k", "", "v", pulse="bell"), lambda: server.set("bell", "")):
+    for ring in (bell.ring, lambda: store.compare_set("k", "", "v", pulse="bell"), lambda: store.set("bell", "")):
         bell.listen()
         assert not bell.has_rung(0.05)
         ring()
@@ -195,5 +195,11 @@ def test_a_bell_rings_once_for_each_listen(libuv: bool) -> None:
     assert store.read_existing("abc") == [b"1", b"7", b"5"]
     store.delete_keys("ab")
     assert [store.check([key]) for key in "abc"] == [False, False, True]
+    assert [store.append_and_count("list", name, "count") for name in "xy"] == [1, 2]
+    assert [store.take("list", "count") for _ in range(2)] == [b"xy", b""]
+    many = [f"many/{number}" for number in range(600)]
+    store.multi_set(many, many)
+    assert store.multi_get(many) == [key.encode() for key in many]
+    assert store.read_many(["count", "c"]) == [None, b"5"]
     del server
     assert bell.has_rung(30)

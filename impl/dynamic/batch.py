@@ -1,0 +1,80 @@
+"""Performs what ``model/dynamic/batch.py`` decides, on two keys of a TCPStore for each stage of a round:
+
+rallypoint/RUN/batch/STAGE/names    the nodes that wait for the next batch, one in each line
+rallypoint/RUN/batch/STAGE/count    how many they are; the node that makes it 1 writes the batch
+"""
+
+from __future__ import annotations
+
+import random
+import time
+
+from rallypoint.impl.dynamic.client import unavailable_on_error
+from rallypoint.impl.dynamic.leader import RUN_KEYS, LeaderClient
+from rallypoint.impl.dynamic.wire import is_follower_name
+from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.model.dynamic import batch
+from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.store import Await, Swap, View
+from rallypoint.model.dynamic.worker import Rules, Worker
+
+POLL_INTERVAL_S = 0.005
+
+
+class Batcher:
+    """Gets one node's entries and departures written together with those of others."""
+
+    def __init__(self, client: LeaderClient, store: TcpStore, run_id: str, rules: Rules) -> None:
+        self._client = client
+        self._store = store
+        self._prefix = f"{RUN_KEYS}{run_id}/batch"
+        self._rules = rules
+
+    def submit(self, worker: Worker, deadline: float) -> None:
+        """Return when the node has nothing left to ask for in this stage, or at the deadline. Raises Unavailable."""
+        if not batch.may_batch(worker) or self._client.has_legacy_nodes:
+            return
+        stage = batch.stage(self._rules, worker)
+        names, count = f"{self._prefix}/{stage}/names", f"{self._prefix}/{stage}/count"
+        with unavailable_on_error():
+            worker = machine.step(self._rules, worker, self._client.recent_view())
+            while self._is_pending(worker, stage) and time.monotonic() < deadline:
+                if self._store.append_and_count(names, f"{worker.id}\n", count) == 1:
+                    self._collect(worker, count, deadline)
+                    listed = self._store.take(names, count).decode(errors="replace").split("\n")
+                    self._write(worker, stage, {worker.id, *filter(is_follower_name, listed)}, deadline)
+                    return
+                patience = batch.window(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
+                worker = self._wait_for_writer(worker, stage, min(deadline, time.monotonic() + patience))
+                if self._is_pending(worker, stage):  # The writer may have died.
+                    self._store.delete_key(count)
+
+    def _is_pending(self, worker: Worker, stage: str) -> bool:
+        return batch.may_batch(worker) and batch.stage(self._rules, worker) == stage
+
+    def _collect(self, worker: Worker, count: str, deadline: float) -> None:
+        assert worker.seen is not None
+        size, seen = 1, worker.seen.document
+        opened = grown = now = time.monotonic()
+        while now < deadline and not batch.is_due(self._rules, seen, size, now - opened, now - grown):
+            time.sleep(POLL_INTERVAL_S)
+            seen = self._client.recent_view().document
+            before, size, now = size, self._count(count), time.monotonic()
+            grown = grown if size == before else now
+
+    def _count(self, key: str) -> int:
+        (text,) = self._store.read_many([key])
+        return int(text) if text is not None and text.isdigit() else 0
+
+    def _write(self, worker: Worker, stage: str, nodes: set[str], deadline: float) -> None:
+        view: object = self._client.current_view()
+        while isinstance(view, View) and self._is_pending(worker := machine.step(self._rules, worker, view), stage):
+            if self._client.has_legacy_nodes:
+                return
+            after = batch.batched(self._rules, view.document, batch.company(view.document, nodes))
+            view = self._client.perform(Swap(view.document, after), deadline)
+
+    def _wait_for_writer(self, worker: Worker, stage: str, deadline: float) -> Worker:
+        while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), deadline)):
+            worker = machine.step(self._rules, worker, view)
+        return worker

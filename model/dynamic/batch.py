@@ -1,0 +1,83 @@
+"""One write that lets many nodes leave and enter, so that a rendezvous is not one rewrite of the state per node.
+
+May live here: who may wait for a batch, what it writes, and when it is written. Must not live here: keys and clocks.
+
+Nodes that have decided to enter or leave in the same ``stage`` put their names on a list. The first of them takes the
+list and writes the batch, by the usual compare-and-set. Each of them then goes on as after a refused write of its own.
+A node that gives up while it is on the list is named all the same, until it is found silent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from rallypoint.model.dynamic import document as docs
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.worker import Rules, Worker
+
+MIN_NODES = 17  # Fewer nodes are through before a batch would be full.
+QUIET_S_PER_NODE = 0.0005
+WINDOW_S_PER_NODE = 0.003
+MAX_WINDOW_S = 3.0
+
+
+def may_batch(worker: Worker) -> bool:
+    """A node that has found others lost writes by itself, because no other node may know of that."""
+    return worker.pc in ("enter", "leave") and worker.seen is not None and not worker.seen.lost
+
+
+def stage(rules: Rules, worker: Worker) -> str:
+    """Name the list for this node. Whoever has asked to enter a round must not be taken to leave it later."""
+    assert worker.seen is not None
+    now = worker.seen.document
+    return f"{now.round}-{'complete' if now.complete else 'open'}-{rules.min_workers}-{rules.max_workers}"
+
+
+def company(now: Document, listed: Collection[str]) -> frozenset[str]:
+    """Return the nodes of a batch. Those that wait to be let in have asked before, and need not do so again."""
+    return frozenset((*listed, *now.waiting))
+
+
+def batched(rules: Rules, now: Document, nodes: Collection[str]) -> Document:
+    """Return the state after these nodes have left a complete round, if they are in one, and asked for a place.
+
+    Those that have left get their places first.
+    """
+    inside, low, high = set(docs.inside(now)), rules.min_workers, rules.max_workers
+    leaving = inside.intersection(nodes) if now.complete else set()
+    asking = [*sorted(leaving), *sorted(set(nodes) - inside)]
+    after = docs.without(now, leaving, low)
+    if not set(after.beating).issuperset(asking):
+        after = after._replace(bounds=(low, high))
+    if not after.complete:
+        room, before = rules.batch_room(after), len(after.participants)
+        entering, asking = asking[:room], asking[room:]
+        participants = tuple(sorted((*after.participants, *((node, 0) for node in entering))))
+        last_call = after.last_call or before < low <= len(participants)
+        after = _named(after, entering)._replace(participants=participants, last_call=last_call)
+        if len(participants) >= high:
+            after = docs.completed(after, len(participants))
+    after = _named(after, asking)
+    if len(after.participants) < high:
+        return after._replace(waiting=tuple(sorted((*after.waiting, *asking))))
+    return after._replace(spares=tuple(sorted((*after.spares, *asking))))
+
+
+def _named(now: Document, nodes: Collection[str]) -> Document:
+    """Return the state in which these nodes have a heartbeat, and are on neither list."""
+    return now._replace(
+        waiting=tuple(sorted(set(now.waiting).difference(nodes))),
+        spares=tuple(sorted(set(now.spares).difference(nodes))),
+        beating=tuple(sorted({*now.beating, *nodes})),
+    )
+
+
+def window(rules: Rules) -> float:
+    """Return for how many seconds at most a batch stays open."""
+    return min(MAX_WINDOW_S, WINDOW_S_PER_NODE * rules.max_workers)
+
+
+def is_due(rules: Rules, now: Document, count: int, open_for: float, quiet_for: float) -> bool:
+    """A batch of ``count`` nodes is written when it ends or fills the round, or when no more nodes come."""
+    enough = len(now.participants) if now.complete else rules.max_workers - len(now.participants)
+    return count >= enough or open_for >= window(rules) or quiet_for >= QUIET_S_PER_NODE * rules.max_workers

@@ -1,0 +1,67 @@
+"""A batch writes what its nodes would have written one after the other."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from rallypoint.model.dynamic import batch
+from rallypoint.model.dynamic import document as docs
+from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.store import View
+from rallypoint.model.dynamic.worker import Rules, Worker
+
+NODES = st.sets(st.sampled_from("abcdefg"), min_size=1)
+
+
+def after_own_write(rules, now, node, pc):
+    return machine.want(rules, Worker(node, pc, View(now))).document
+
+
+def one_by_one(rules, now, nodes):
+    leaving = sorted(nodes.intersection(docs.inside(now))) if now.complete else []
+    others = sorted(nodes.difference(docs.inside(now)))
+    now = docs.without(now, leaving, rules.min_workers)
+    for node in (*leaving, *others):
+        now = after_own_write(rules, now, node, "enter")
+    return now
+
+
+@settings(max_examples=300)
+@given(st.integers(1, 3), st.integers(0, 2), st.lists(st.tuples(NODES, st.booleans()), max_size=5))
+def test_a_batch_is_its_nodes_one_by_one(low, more, batches):
+    rules, now = Rules(low, low + more), Document()
+    for nodes, last_call_ends in batches:
+        expected = one_by_one(rules, now, nodes)
+        assert batch.batched(rules, now, nodes) == expected
+        now = (
+            docs.completed(expected, len(expected.participants)) if last_call_ends and expected.last_call else expected
+        )
+
+
+def test_one_write_ends_a_round_and_completes_the_next_with_its_members_first():
+    rules = Rules(2, 2)
+    first = batch.batched(rules, Document(), "bc")
+    second = batch.batched(rules, first, "abc")
+    assert (second.round, second.complete, docs.members(second), second.spares) == (1, True, ("b", "c"), ("a",))
+
+
+def test_the_batch_that_ends_a_round_takes_those_along_that_have_left_before():
+    rules = Rules(2, 2)
+    broken = batch.batched(rules, batch.batched(rules, Document(), "ab"), "a")
+    after = batch.batched(rules, broken, batch.company(broken, "b"))
+    assert (broken.waiting, after.round, after.complete, docs.members(after)) == (("a",), 1, True, ("a", "b"))
+
+
+@pytest.mark.parametrize(
+    ("pc", "lost", "may"), [("enter", (), True), ("leave", ("b",), False), ("complete", (), False)]
+)
+def test_only_plain_entries_and_departures_wait_for_a_batch(pc, lost, may):
+    assert batch.may_batch(Worker("a", pc, View(Document(), lost))) == may
+
+
+@pytest.mark.parametrize(
+    ("count", "open_for", "quiet_for", "due"),
+    [(999, 1, 0.1, False), (1000, 0, 0, True), (5, 3, 0, True), (5, 1, 1, True)],
+)
+def test_a_batch_is_due_when_it_is_full_or_old_or_has_stopped_growing(count, open_for, quiet_for, due):
+    assert batch.is_due(Rules(1000, 1000), Document(), count, open_for, quiet_for) == due
