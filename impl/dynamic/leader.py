@@ -161,11 +161,11 @@ class LeaderClient(StateClient):
         return self._lease == lease
 
     def _lead(self) -> None:
-        is_new = not self._heard
+        is_new, began = not self._heard, time.monotonic()
         self._read_heartbeats()
         copy_ticks = heartbeats.TICKS_PER_COPY if self._follows else 1
         if is_new or time.monotonic() - self._copied_at > (copy_ticks - 0.5) * self._tick:
-            self._copy_heartbeats()
+            self._copy_heartbeats(began)
 
     def _read_heartbeats(self) -> None:
         legacy = wire.legacy_nodes(self._state)
@@ -183,9 +183,9 @@ class LeaderClient(StateClient):
             heard[name] = heartbeats.hear(before, value, age, now, unseen if before is None else self._ticked_at)
         self._heard, self._silent = heard, heartbeats.silent(heard, began, self._ttl) - {self.node}
 
-    def _copy_heartbeats(self) -> None:
-        """Write them into the shared state. That also finds the changes for which nobody has rung the bell."""
-        began, before, offset = time.monotonic(), self._document, _wall_clock() - time.monotonic()
+    def _copy_heartbeats(self, began: float) -> None:
+        """Write what was read since ``began`` into the state. That also finds the changes for which nobody has rung."""
+        before, offset = self._document, _wall_clock() - time.monotonic()
         times = {
             name: datetime.fromtimestamp(max(beat.at + offset, _seconds_of(beat.value)), timezone.utc)
             for name, beat in self._heard.items()
@@ -193,7 +193,7 @@ class LeaderClient(StateClient):
         }
         self._must_read = True
         while self.node in self._beats and not self._write(wire.with_heartbeats(self._state, times)):
-            if time.monotonic() - began > self._period:
+            if time.monotonic() - began > self._tick:  # Another leader may have written newer ones by now.
                 break
         else:
             self._copied_at = began
