@@ -68,7 +68,7 @@ def _but(nodes: tuple[str, ...], gone: Collection[str]) -> tuple[str, ...]:
 
 def without(document: Document, gone: Collection[str], low: int) -> Document:
     """These nodes have left, or are lost. A complete round goes on with the others, until it has none. ``low``: min."""
-    if not {*document.beating, *document.waiting, *document.spares, *inside(document)}.intersection(gone):
+    if not gone or not {*document.beating, *document.waiting, *document.spares, *inside(document)}.intersection(gone):
         return document
     left = tuple(pair for pair in document.participants if pair[0] not in gone)
     after = document._replace(
