@@ -96,15 +96,22 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if worker.pc == "publish" and not worker.address:
             assert self.agent_store is not None
+            self._let_keeper_beat(worker)  # Opening a store can take longer than a TTL if the name server is slow.
             return machine.addressed(worker, self.agent_store.address())
         return None
 
     def _enter_state(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
         self.worker = worker
-        leases = machine.leases(self.rules, worker) if worker.pc == machine.MEMBER else ()
-        self._hold_leases(tuple(lease._replace(ttl=3 * self.client.renewal_interval) for lease in leases))
+        if worker.pc == machine.MEMBER:
+            self._let_keeper_beat(worker)
+        else:
+            self._hold_leases(())
         on_step(worker)
         return worker
+
+    def _let_keeper_beat(self, worker: Worker) -> None:
+        ttl = 3 * self.client.renewal_interval
+        self._hold_leases(tuple(lease._replace(ttl=ttl) for lease in machine.leases(self.rules, worker)))
 
 
 class DynamicRendezvous(Rendezvous[Worker]):

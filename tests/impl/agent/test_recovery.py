@@ -5,10 +5,12 @@ import re
 import select
 import signal
 import socket
+import time
 
 import pytest
 from rallypoint.impl.agent import monitor, supervisor
 from rallypoint.impl.agent.liveness import LivenessSocket
+from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.network import isolated
@@ -171,6 +173,14 @@ def test_a_health_command_may_take_longer_than_the_last_call(backend):
     job = Job(backend, "1:2", conf="last_call_timeout=2").started("A")
     job.start("B", conf="health_command=sleep 4")
     job.trains("AB")
+
+
+@isolated(300)
+def test_opening_the_workers_store_may_take_longer_than_a_heartbeat_lasts(backend):
+    open_store = WorkerStore.open
+    WorkerStore.open = lambda store: time.sleep(7) or open_store(store)
+    job = Job(backend, "2", conf="keep_alive_ttl=3,keep_alive_interval=1").started("AB")
+    assert job.rounds() == 1
 
 
 @isolated(300)
