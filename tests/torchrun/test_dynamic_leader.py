@@ -1,5 +1,6 @@
 """``rallypoint-c10d`` with heartbeats outside the shared state: what it costs, and whom it must not lose."""
 
+import gc
 import itertools
 import math
 import resource
@@ -154,3 +155,21 @@ def test_the_host_of_a_large_run_may_open_enough_files():
     with stage(C10D) as run:
         run.make(nodes=(100, 100))
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (800, 1024)
+
+
+@isolated(200)
+def test_neither_the_nodes_nor_the_store_grow_with_the_rounds():
+    def sizes_after(rounds):
+        for _ in range(rounds):
+            meet(*nodes)
+            for node in nodes:
+                node.rendezvous.forget_earlier_rounds()
+        gc.collect()
+        return len(gc.get_objects()), store.num_keys()
+
+    with stage(C10D) as run:
+        nodes = [run.make(nodes=(2, 2), **STEADY) for _ in range(2)]
+        store = TcpStore("127.0.0.1", PORT)
+        (objects, keys), (later_objects, later_keys) = sizes_after(10), sizes_after(100)
+        assert later_objects - objects < 100
+        assert later_keys - keys < 10

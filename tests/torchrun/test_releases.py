@@ -1,9 +1,15 @@
-"""An agent of release fe4b8a2 and one of today in one job, with gloo groups. The release comes from git."""
+"""Nodes of an earlier release and of today in one job. The releases come from git."""
 
+import os
 import shutil
+import subprocess
+import sys
+import time
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
+from dynamic_stage import meet, stage
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import Agents, wait_until
@@ -15,6 +21,11 @@ RELEASE = "fe4b8a2"
 @pytest.fixture
 def release(unpack_release):
     return unpack_release(RELEASE)
+
+
+@pytest.fixture
+def second_release(unpack_release):
+    return unpack_release("1e64590")
 
 
 @pytest.mark.parametrize(
@@ -40,3 +51,33 @@ def test_they_meet_and_meet_again_after_a_failed_worker(release, backend, nodes)
         assert new.met("AB", 180, old.kill_worker(nodes[0])), (new.log("A"), new.log("B"))
         assert new.let_go(90) == {nodes[1]: 0}
         assert wait_until(lambda: old.ended() == {nodes[0]: 0}, 90)
+
+
+LATE_NODE = """
+import sys
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+import rallypoint.impl.dynamic_client
+
+sys.stdin.readline()
+parameters = RendezvousParameters("rallypoint-c10d", sys.argv[1], "job", 2, 2, "127.0.0.3", is_host=False)
+print(get_rendezvous_handler(parameters).next_rendezvous().world_size, flush=True)
+"""
+
+
+@pytest.mark.slow
+@isolated(300)
+def test_a_standby_of_1e64590_finds_the_heartbeats_of_today_and_takes_a_free_place(second_release):
+    with stage("rallypoint-c10d") as run:
+        stays, leaves = (run.make(nodes=(2, 2), keep_alive_interval=3, keep_alive_max_attempt=3) for _ in range(2))
+        command, environment = [sys.executable, "-c", LATE_NODE, run.endpoint], {"PYTHONPATH": second_release}
+        with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True, env=os.environ | environment) as late:
+            assert late.stdout.readline() == "release 1e64590\n"
+            meet(stays, leaves)
+            time.sleep(10)  # longer than the TTL, as is the next wait
+            print(file=late.stdin, flush=True)
+            assert wait_until(lambda: len(stays.rendezvous.living_nodes()) == 3, 60)
+            assert not wait_until(lambda: stays.num_nodes_waiting() or leaves.num_nodes_waiting(), 15)
+            leaves.rendezvous.leave()
+            assert stays.next_rendezvous().world_size == int(late.stdout.readline()) == 2
