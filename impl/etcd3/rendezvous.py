@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -143,6 +143,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             self.trace.attach(self._driver, self._side_driver)
         self._endpoint = http.access.endpoints[0]
         self._store_lease: StoreLease | None = None
+        self._release_store_lease: Callable[[], object] = lambda: None
         # It is renewed every third of its TTL, so the job's keys outlast the mark of the closed run.
         self._job_lease = StoreLease(
             EtcdV3(http), f"{self._directory}/job3", max(STORE_TTL_S, 2 * self.rules.closed_ttl)
@@ -166,10 +167,9 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
         name = f"{self._directory}/kv3/{int(rdzv_version)}"
-        if self._store_lease is not None:
-            self._store_lease.release()
+        self._release_store_lease()
         self._store_lease = StoreLease(self._side_driver.client, name)
-        weakref.finalize(self, self._store_lease.release)  # a run that is forgotten is left
+        self._release_store_lease = weakref.finalize(self, self._store_lease.release)  # A forgotten run is left, too.
         return EtcdStore(KeyValue3(self._http, name, self._store_lease), name)
 
     def bootstrap(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:

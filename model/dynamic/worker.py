@@ -441,7 +441,8 @@ def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipSta
 def _describe_loss(worker: Worker, now: Document) -> str:
     if now.round != worker.version or not now.complete:
         return f"round {worker.version} is over"
-    gone = [node for node in worker.roster if node not in docs.inside(now)]
+    inside = set(docs.inside(now))
+    gone = [node for node in worker.roster if node not in inside]
     return f"round {worker.version} has lost {', '.join(gone[:3])}{' and others' * (len(gone) > 3)}"
 
 
