@@ -15,11 +15,11 @@ from rallypoint.tla.tools.prover.obligations import Case, cases
 from rallypoint.tla.tools.prover.operators import MAX_LISTED_INTERVAL, apply, contains
 from rallypoint.tla.tools.prover.solver import Attempt, ask
 from rallypoint.tla.tools.prover.syntax import Expression, Module
-from rallypoint.tla.tools.prover.terms import Known, Term, literal
+from rallypoint.tla.tools.prover.terms import Known, Sort, Term, literal
 from rallypoint.tla.tools.prover.values import Cases, Function, Set, Value
 
 SIZES = (2, 3)
-ATTEMPTS = (Attempt(30 * 10**6),)
+ATTEMPTS = (Attempt(10 * 10**6),)
 UNTYPED = "?"
 
 _Reader = Callable[[Term], bool | int | str | None]
@@ -49,7 +49,7 @@ def describe(case: Case, formulas: Sequence[Term]) -> str | None:
     for state in case.states:
         for name, value in state.values.items():
             list(_lines(name, value, wanted.setdefault))
-    answer = ask(formulas, ATTEMPTS, list(wanted))
+    answer = ask(formulas, ATTEMPTS, [term for term in wanted if term.sort is not Sort.ANY and not term.height])
     if not answer.satisfiable:
         return None
     first, *after = (

@@ -67,10 +67,14 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
 
 @dataclass(frozen=True, eq=False)
 class State:
-    """The values of the constants and variables, and of the definitions that were evaluated in this state."""
+    """The values of the constants and variables, and of the definitions that were evaluated in this state.
+
+    ``limit`` is the size of a small instance, as for ``Space.pick``.
+    """
 
     module: Module
     values: Mapping[str, Value]
+    limit: int | None = None
     evaluated: dict[Definition, Value] = field(default_factory=dict)
 
 
@@ -221,7 +225,9 @@ class Scope:
         if test is TRUE:
             return self.evaluate(result)
         otherwise = self.assuming(negate(test))._first_arm(rest[1:])
-        return otherwise if test is FALSE else either(named(test), self.assuming(test).evaluate(result), otherwise)
+        if test is FALSE:
+            return otherwise
+        return either(test if self.state.limit else named(test), self.assuming(test).evaluate(result), otherwise)
 
     def _except(self, path: Sequence[Expression], new: Expression, old: Value) -> Value:
         if not path:

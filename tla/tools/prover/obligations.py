@@ -67,7 +67,7 @@ class Case:
 
 def cases(module: Module, walk: Walk) -> Iterator[Case]:
     """Yield all cases of the induction. With a limit in ``walk``, they are those of the small instance."""
-    constants = State(module, {})
+    constants = State(module, {}, walk.limit)
     if walk.limit:
         small = module.definition("Small")
         constants = _declare(small.body, Scope(constants).bind(small.parameters[0], literal(walk.limit)), walk.limit)
@@ -95,7 +95,7 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
                 str(module.path),
                 "assign each variable, and give each a type",
             )
-        after = State(module, {**constants.values, **step.primed})
+        after = State(module, {**constants.values, **step.primed}, walk.limit)
         goals = _claims(invariant, Scope(after)) | _claims(of_steps, Scope(before, step.primed))
         yield Case(step.action, assumed + step.guards, lemmas, goals, (before, after), relies_on)
 
@@ -140,5 +140,5 @@ def _declare(conjunction: Expression, scope: Scope, limit: int | None) -> State:
                     value = value if part.name == "=" else pick(value, limit=limit)
                 except UnsupportedError as error:
                     raise unsupported(str(error), part.place) from None
-                state = State(state.module, {**state.values, name: value})
+                state = State(state.module, {**state.values, name: value}, limit)
     return state

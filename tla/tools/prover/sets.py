@@ -51,7 +51,7 @@ from rallypoint.tla.tools.prover.terms import (
 from rallypoint.tla.tools.prover.values import Piece, Set, Value, free_variables, map_terms, shape, undefined, unknown
 
 CHOICE_WEIGHT = 5
-"""Without it, z3 instantiates a CHOOSE inside a function with its own results, without end."""
+"""Without this weight, z3 instantiates a CHOOSE inside a function with its own results, without end."""
 
 
 def listed(*elements: Value) -> Set:

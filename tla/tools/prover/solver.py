@@ -34,7 +34,7 @@ class Answer:
 def ask(formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[Term] = ()) -> Answer:
     """Try each attempt until one decides. All facts about the symbols in the formulas are assumed."""
     script = _Script()
-    for formula in with_facts([*formulas], wanted):
+    for formula in _with_facts([*formulas], wanted):
         script.lines.append(f"(assert {script.name(formula)})")
     for k, term in enumerate(wanted):
         script.lines.append(f"(declare-const wanted{k} {term.sort.value}) (assert (= wanted{k} {script.name(term)}))")
@@ -53,7 +53,7 @@ def ask(formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[
     return Answer(None)
 
 
-def with_facts(formulas: Sequence[Term], wanted: Sequence[Term] = ()) -> list[Term]:
+def _with_facts(formulas: Sequence[Term], wanted: Sequence[Term]) -> list[Term]:
     found, seen = dict.fromkeys(formulas), set[object]()
     families: dict[object, list[Symbol]] = defaultdict(list)
     todo = [*formulas, *wanted]

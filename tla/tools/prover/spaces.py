@@ -104,7 +104,8 @@ def sequences(items: Value) -> Space:
 
     def new(variables: Sequence[Term], limit: int | None) -> Value:
         key, count = variable(Sort.INT), Symbol(Sort.INT)(*variables)
-        state_fact(count, lambda: at_most(ZERO, count))
+        if not limit:
+            state_fact(count, lambda: at_most(ZERO, count))
         small = ZERO
         for k in range(1, (limit or 0) + 1):
             small = ite(at_most(literal(k), count), literal(k), small)
