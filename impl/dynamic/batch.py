@@ -1,6 +1,6 @@
 """Performs what ``model/dynamic/batch.py`` decides, on two keys of a TCPStore for each stage of a round:
 
-rallypoint/RUN/batch/STAGE/names    the nodes that wait for the next batch, one in each line
+rallypoint/RUN/batch/STAGE/names    the nodes that wait for the next batch, one in each line; "+" marks a newcomer
 rallypoint/RUN/batch/STAGE/count    how many they are; the node that makes it 1 writes the batch
 """
 
@@ -19,6 +19,7 @@ from rallypoint.model.dynamic.store import Await, Swap, View
 from rallypoint.model.dynamic.worker import Rules, Worker
 
 POLL_INTERVAL_S = 0.005
+NEWCOMER = "+"
 
 
 class Batcher:
@@ -39,10 +40,12 @@ class Batcher:
         with unavailable_on_error():
             worker = machine.step(self._rules, worker, self._client.recent_view())
             while self._is_pending(worker, stage) and time.monotonic() < deadline:
-                if self._store.append_and_count(names, f"{worker.id}\n", count) == 1:
+                assert worker.seen is not None
+                mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
+                if self._store.append_and_count(names, f"{mark}{worker.id}\n", count) == 1:
                     self._collect(worker, count, deadline)
                     listed = self._store.take(names, count).decode(errors="replace").split("\n")
-                    self._write(worker, stage, {worker.id, *filter(is_follower_name, listed)}, deadline)
+                    self._write(worker, stage, listed, deadline)
                     return
                 patience = batch.window(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
                 worker = self._wait_for_writer(worker, stage, min(deadline, time.monotonic() + patience))
@@ -66,12 +69,14 @@ class Batcher:
         (text,) = self._store.read_many([key])
         return int(text) if text is not None and text.isdigit() else 0
 
-    def _write(self, worker: Worker, stage: str, nodes: set[str], deadline: float) -> None:
+    def _write(self, worker: Worker, stage: str, listed: list[str], deadline: float) -> None:
+        marked = (line.removeprefix(NEWCOMER) for line in listed if line.startswith(NEWCOMER))
+        newcomers = {worker.id, *filter(is_follower_name, marked)}
         view: object = self._client.current_view()
         while isinstance(view, View) and self._is_pending(worker := machine.step(self._rules, worker, view), stage):
             if self._client.has_legacy_nodes:
                 return
-            after = batch.batched(self._rules, view.document, batch.company(view.document, nodes))
+            after = batch.batched(self._rules, view.document, batch.company(view.document, newcomers, listed))
             view = self._client.perform(Swap(view.document, after), deadline)
 
     def _wait_for_writer(self, worker: Worker, stage: str, deadline: float) -> Worker:

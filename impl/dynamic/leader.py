@@ -21,7 +21,7 @@ from rallypoint.impl.transport.bell import Bell
 from rallypoint.model.dynamic import heartbeats
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
-from rallypoint.model.dynamic.store import View
+from rallypoint.model.dynamic.store import Swap, View
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.job.codec import decode, encode
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
@@ -93,6 +93,12 @@ class LeaderClient(StateClient):
         self._paused_until = now + heartbeats.read_pause(len(self._beats), now - began, self._ttl)
         self._tick_if_due()
 
+    def _swap(self, request: Swap, deadline: float) -> View | None:
+        """A node that loses many races in a row must not fall silent."""
+        with self._lock:
+            self._tick_if_due()
+            return super()._swap(request, deadline)
+
     def _set_state(self, state: _RendezvousState) -> tuple[bytes, Any, bool] | None:
         is_change = wire.index_of(state) != wire.index_of(self._state)
         return self._backend.set_state(wire.dump_state(state), self._token, self._bell.key if is_change else None)
@@ -147,6 +153,8 @@ class LeaderClient(StateClient):
             self.node, self._document, lease, unchanged_ticks, is_current=not self._has_news()
         )
         if tries and self._take_lease(text):
+            if lease.holder not in self._beats and wire.is_follower_name(lease.holder):
+                self._departed.add(lease.holder)
             self._lead()
         else:
             self._heard, self._silent = {}, frozenset()

@@ -4,7 +4,7 @@ May live here: who may wait for a batch, what it writes, and when it is written.
 
 Nodes that have decided to enter or leave in the same ``stage`` put their names on a list. The first of them takes the
 list and writes the batch, by the usual compare-and-set. Each of them then goes on as after a refused write of its own.
-A node that gives up while it is on the list is named all the same, until it is found silent.
+A newcomer that gives up while it is on the list is named all the same, until it is found silent.
 """
 
 from __future__ import annotations
@@ -33,9 +33,12 @@ def stage(rules: Rules, worker: Worker) -> str:
     return f"{now.round}-{'complete' if now.complete else 'open'}-{rules.min_workers}-{rules.max_workers}"
 
 
-def company(now: Document, listed: Collection[str]) -> frozenset[str]:
-    """Return the nodes of a batch. Those that wait to be let in have asked before, and need not do so again."""
-    return frozenset((*listed, *now.waiting))
+def company(now: Document, newcomers: Collection[str], named: Collection[str] = ()) -> frozenset[str]:
+    """Return the nodes of a batch. Those that wait to be let in have asked before, and need not do so again.
+
+    A node that the state ``named`` when it put itself on the list, and names no more, has withdrawn.
+    """
+    return frozenset((*newcomers, *set(named).intersection(now.beating), *now.waiting))
 
 
 def batched(rules: Rules, now: Document, nodes: Collection[str]) -> Document:

@@ -69,8 +69,14 @@ ENDED = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "crashed")
 
 
 def is_broken(worker: Worker, now: Document) -> bool:
-    """The worker's round has lost a participant, or is over."""
-    return not now.complete or now.round != worker.version or not set(worker.roster) <= set(docs.inside(now))
+    """The worker's round has lost a participant, or is over.
+
+    After a loss of the store, a batch can name all its members in a larger round with the same number.
+    """
+    is_larger = 0 < len(worker.roster) < now.size
+    return (
+        not now.complete or now.round != worker.version or is_larger or not set(worker.roster) <= set(docs.inside(now))
+    )
 
 
 @dataclass(frozen=True)

@@ -65,3 +65,7 @@ def test_only_plain_entries_and_departures_wait_for_a_batch(pc, lost, may):
 )
 def test_a_batch_is_due_when_it_is_full_or_old_or_has_stopped_growing(count, open_for, quiet_for, due):
     assert batch.is_due(Rules(1000, 1000), Document(), count, open_for, quiet_for) == due
+
+
+def test_a_member_that_has_withdrawn_since_it_listed_itself_is_left_out():
+    assert batch.company(Document(beating=("a",)), newcomers="n", named="ab") == {"a", "n"}

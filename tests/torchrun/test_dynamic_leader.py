@@ -16,12 +16,14 @@ from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.host import TcpStoreBackend
-from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS
+from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, heartbeat_key
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, wait_until
 from rallypoint.model.dynamic import batch
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.store import Swap
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"
@@ -78,6 +80,19 @@ def test_all_who_die_together_with_the_leader_are_lost_and_their_keys_deleted():
         assert wait_until(lambda: document(run).beating == (survivor._rdzv_impl.node,), LONG)
         store = TcpStore("127.0.0.1", PORT)
         assert wait_until(lambda: sum(key.startswith(HEARTBEAT_KEYS) for key in store.list_keys()) == 1, LONG)
+
+
+@isolated(100)
+def test_a_write_carries_a_heartbeat_that_is_due():
+    with stage(C10D) as run:
+        nodes = [run.make(nodes=(2, 2), **STEADY) for _ in range(2)]
+        meet(*nodes)
+        client, store = client_of(nodes[0]), TcpStore("127.0.0.1", PORT)
+        with client._lock:  # The keeper would send it, too.
+            before, client._tick_due = store.get(heartbeat_key(client.node)), 0.0
+            time.sleep(0.01)
+            client.perform(Swap(Document(round=9), Document()), time.monotonic() + LONG)
+            assert store.get(heartbeat_key(client.node)) > before
 
 
 @pytest.mark.parametrize("kind", ["pytorch", "earlier release"])

@@ -96,11 +96,10 @@ class Module:
         tree = _parse(path)
         self._nodes = {entry[0].text or "": entry[1] for entry in tree.iterfind("context/entry")}
         local = {uid.text for uid in tree.iterfind(".//LetInNode/opDefs/*/UID")}
-        self._keys = {
-            node.findtext("uniquename", ""): key
-            for key, node in self._nodes.items()
-            if node.tag == "UserDefinedOpKind" and key not in local
-        }
+        self._keys: dict[str, list[str]] = {}
+        for key, node in self._nodes.items():
+            if node.tag == "UserDefinedOpKind" and key not in local:
+                self._keys.setdefault(node.findtext("uniquename", ""), []).append(key)
         self._definitions: dict[str, Definition | None] = {}
 
     def defines(self, name: str) -> bool:
@@ -109,10 +108,12 @@ class Module:
     def definition(self, name: str) -> Definition:
         if name not in self._keys:
             raise UnusableError(f"{name} is not defined", str(self.path), "define it: the proof needs it")
-        return self._definition(self._keys[name])
+        if len(self._keys[name]) > 1:
+            raise unsupported(f"an INSTANCE that defines {name}, too", self.path.name)
+        return self._definition(self._keys[name][0])
 
     def is_global(self, definition: Definition) -> bool:
-        return self._keys.get(definition.name) == definition.key
+        return definition.key in self._keys.get(definition.name, ())
 
     def text(self, expression: Expression) -> str:
         """Return the expression as the module has it, on one line."""
@@ -152,6 +153,8 @@ class Module:
             return Expression(Kind.LOCAL, "@", file, span)
         if node.tag == "LetInNode":
             definitions = tuple(self._definition(uid.text or "") for uid in node.iterfind("opDefs/*/UID"))
+            if any(one.parameters and "@" in one.body.local_names for one in definitions):
+                raise unsupported("@ in a LET definition with parameters", place)
             return Expression(Kind.LET, "LET", file, span, (self._read(node.findall("body/*")[0]),), (), definitions)
         if node.tag not in ("OpApplNode", "OpArgNode"):
             raise unsupported("INSTANCE" if node.tag == "SubstInNode" else node.tag, place)

@@ -63,6 +63,10 @@ class Function:
     domain: Set
     value: Value
 
+    def __post_init__(self) -> None:
+        if _binds(self.value, self.key):  # The inner function would capture the outer one's key.
+            raise UnsupportedError("a function inside itself")
+
     @property
     def length(self) -> Term | None:
         return self.domain.last
@@ -124,6 +128,17 @@ def _map_terms(change: Callable[[Term], Term], value: Value) -> Value:
         raise UnsupportedError("a set of records, functions or sets inside another value")
     pieces = tuple(Piece(one.variables, change(one.guard), _map_terms(change, one.element)) for one in value.pieces)
     return Set(pieces, value.count and change(value.count), change(value.finite), value.last and change(value.last))
+
+
+def _binds(value: Value, key: Term) -> bool:
+    if isinstance(value, Term | Space):
+        return False
+    if isinstance(value, Function):
+        return value.key is key or _binds(value.value, key)
+    if isinstance(value, Set):
+        return any(_binds(piece.element, key) for piece in value.pieces)
+    parts = value.each if isinstance(value, Cases) else value.values() if isinstance(value, dict) else value
+    return any(_binds(part, key) for part in parts)
 
 
 def free_variables(value: Value) -> frozenset[Term]:

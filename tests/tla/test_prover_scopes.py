@@ -1,0 +1,41 @@
+"""Names that the translator could bind wrongly are errors, so that no false claim is proved with them."""
+
+import shutil
+
+import pytest
+from rallypoint.cli.main import main
+from rallypoint.tla import SPEC_DIR
+
+pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
+pytestmark = pytest.mark.ci
+
+PROOF = """---- MODULE MeetingProof ----
+EXTENDS Integers, Sequences, ProofTypes
+CONSTANT N
+VARIABLE x
+{}
+Given == N \\in Nat
+Small(n) == N = n
+Init == x = 0
+Next == x' = x
+Types == x \\in Int
+Invariant == Types
+Proved == Claim
+====
+"""
+NESTED = "f == [i \\in 1 .. 3 |-> i]\nClaim == "
+CASES = {
+    f"{NESTED}[f EXCEPT ![1] = f][1][2] = 1": "a function inside itself",
+    f"{NESTED}LET g == IF x = 0 THEN f ELSE [j \\in 1 .. 3 |-> f] IN g = f \\/ g[1][2] = 1": "a function inside itself",
+    "Claim == [<<1>> EXCEPT ![1] = LET G(b) == @ + b IN [<<2>> EXCEPT ![1] = G(0)][1]][1] = 2": "@ in a LET",
+    "A == INSTANCE Other\nClaim == x = x": "an INSTANCE that defines Next, too",
+}
+
+
+@pytest.mark.parametrize("claim", CASES, ids=["except", "if", "at", "instance"])
+def test_it_is_refused(claim, tmp_path, capsys):
+    shutil.copy(SPEC_DIR / "ProofTypes.tla", tmp_path)
+    (tmp_path / "Other.tla").write_text("---- MODULE Other ----\nVARIABLE x\nNext == x' = x\n====\n")
+    (tmp_path / "MeetingProof.tla").write_text(PROOF.format(claim))
+    assert main(["prove", "meeting", "--spec-dir", str(tmp_path)]) == 2
+    assert CASES[claim] in capsys.readouterr().err
