@@ -119,7 +119,7 @@ Reply(s, r, v) ==
 
 IsBroken(x, d) ==
     \/ ~d.complete \/ d.round # x.version \/ ~(Elements(x.roster) \subseteq Inside(d))
-    \/ 0 < Len(x.roster) /\ Len(x.roster) < d.size     \* after a loss of the store, a batch has named it again
+    \/ 0 < Len(x.roster) /\ Len(x.roster) < Count(d)     \* after a loss of the store, a batch has named it again
 
 \* Only nodes with the same bounds meet.  Plain nodes do not say theirs.
 BoundsAgreed(x, d) == d.bounds \in {None, <<MinOf(x.id), MaxOf(x.id)>>} \/ \A id \in d.beating \ {x.id} : IsPlain(id)

@@ -73,7 +73,7 @@ def is_broken(worker: Worker, now: Document) -> bool:
 
     After a loss of the store, a batch can name all its members in a larger round with the same number.
     """
-    is_larger = 0 < len(worker.roster) < now.size
+    is_larger = 0 < len(worker.roster) < len(now.participants)
     return (
         not now.complete or now.round != worker.version or is_larger or not set(worker.roster) <= set(docs.inside(now))
     )
