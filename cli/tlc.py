@@ -150,12 +150,14 @@ def command(
         if names or outcome.surprises:
             _explain(outcome, console)
     console.print(_boundary(outcomes, simulation))
+    version = max((outcome.result.version for outcome in outcomes), default="")
+    console.print(f"TLC {version or 'has not said its version'}; Java {java.version}")
     if surprising := [outcome.config.name for outcome in outcomes if outcome.surprises]:
         console.print(f"{'violated, or not finished' if changes else 'not as expected'}: {', '.join(surprising)}")
     else:
         console.print("nothing violated" if changes else "every run as expected")
     tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
-    tools["TLC"] = max((outcome.result.version for outcome in found.values()), default="")
+    tools["TLC"] = version
     report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
     records = [{"name": it.name, "about": it.about, **_record(found.get(it.name))} for it in listed]
     write_json(json_file, {**report, "configurations": records})

@@ -43,6 +43,8 @@ def test_all_as_expected(manifest: Path, capsys: pytest.CaptureFixture[str]) -> 
     ]
     written = json.loads(report.read_text())
     assert written["as_expected"] is True
+    assert written["tools"]["TLC"][0].isdigit()
+    assert f"TLC {written['tools']['TLC']}; Java" in printed
     assert [it["verdict"] for it in written["configurations"]] == ["holds", "violated", "violated", "not checked"]
     violated = written["configurations"][1]
     assert (violated["property"], violated["steps"], violated["as_expected"]) == ("BelowTwo", 2, True)

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 from rallypoint.cli.shared import spaces
-from rallypoint.tla.tools.graph import compare, read_dot
+from rallypoint.tla.tools.graph import Graph, compare, read_dot
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.tlc import run
+from rallypoint.tla.tools.tlc import Job, run
+from rallypoint.tla.tools.values import Fn
 from test_output import judged
 
 CONFIGS = {config.name: config for config in load_manifest()}
@@ -39,6 +40,36 @@ def test_its_message_for_a_violated_liveness_property():
     temporal = "2116:1 @!@!@\nTemporal property EventuallyFree was violated.\n@!@!@ENDMSG 2116"
     violated = judged(stored("MCLostReplyUpstream.out").replace(invariant, temporal), 13)
     assert (violated.verdict, violated.violates, violated.reason) == ("violated", "temporal", "")
+
+
+def test_attributes_that_no_version_has_yet_are_ignored(tmp_path):
+    lines = [
+        "strict digraph DiskGraph {",
+        "ranksep=0.5;",
+        'graph [fontname="serif"]',
+        '1 [id=a,label="x = 1",style="rounded,filled"];',
+        '2 [tooltip="label=x, style = filled",label="x = 2",penwidth=1.5];',
+        r'1 -> 2 [weight=2,label="Up(\"a\")",color="black"];',
+        '2 -> 2 [color="grey",style="dashed"];',
+        "}",
+    ]
+    (tmp_path / "graph.dot").write_text("\n".join(lines))
+    one, two = Fn({"x": 1}), Fn({"x": 2})
+    assert read_dot(tmp_path / "graph.dot") == Graph.from_edges([one], [(one, "Up", two)])
+
+
+def test_what_it_generates_beside_the_module_is_removed(tmp_path, monkeypatch):
+    """A TLC of 2026 writes a module with the counterexample. This stand-in for Java does only that, and says where."""
+    java, folder = tmp_path / "java", tmp_path / "spec"
+    script = ["#!/bin/sh", """[ "$1" = -version ] && echo 'version "21"' && exit""", "for module; do :; done"]
+    java.write_text("\n".join([*script, f'touch "$module"_TTrace_1 && realpath "$module"_TTrace_1 >{tmp_path}/made']))
+    java.chmod(0o755)
+    monkeypatch.setenv("JAVA", str(java))
+    folder.mkdir()
+    (folder / "Picks.tla").write_text(MODULE)
+    run(Job(folder, "Picks", ""))
+    assert not Path((tmp_path / "made").read_text().strip()).parent.exists()
+    assert [file.name for file in folder.iterdir()] == ["Picks.tla"]
 
 
 def test_liveness_is_checked_with_one_worker():

@@ -61,16 +61,16 @@ class Graph:
 # ------------------------------------------------------------------------------------------------------ TLC's dump
 
 _QUOTED = r'"([^"\\]*(?:\\.[^"\\]*)*)"'
-_NODE = re.compile(rf"(-?\d+) \[label={_QUOTED}(,.*)?\];?$")
-_EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="([^"(]*).*\];$')  # Later versions add the action's arguments.
-_DASHED = re.compile(r'-?\d+ -> -?\d+ \[style="dashed"\];$')
-_FRAME = re.compile(
-    r'(strict )?digraph \w+ \{|(node|edge) \[.*|nodesep=.*|subgraph .*|color="white";|\{rank = same; .*\}|\}|$'
-)
+_STATEMENT = re.compile(r"(-?\d+)(?: -> (-?\d+))? \[(.*)\];?$")
+_ATTRIBUTE = re.compile(rf"(\w+) ?= ?(?:{_QUOTED}|([\w.]+))")
+_FRAME = re.compile(r"(strict )?digraph \w+ \{|(node|edge|graph) \[.*|\w+ ?=.*|subgraph .*|\{rank = same; .*\}|\}|$")
 
 
 def read_dot(path: Path) -> Graph:
-    """The graph that TLC dumped. Raises UnreadableError for any unknown line, a missing state or a missing end."""
+    """The graph that TLC dumped. Unknown attributes are ignored.
+
+    Raises UnreadableError for any unknown line, a missing state or a missing end.
+    """
     names: dict[str, State] = {}
     initial: list[State] = []
     edges: Counter[tuple[str, str, str]] = Counter()
@@ -78,13 +78,17 @@ def read_dot(path: Path) -> Graph:
     with path.open(encoding="utf-8") as lines:
         for number, raw in enumerate(lines, start=1):
             line = raw.rstrip("\n")
-            if edge := _EDGE.match(line):
-                edges[edge[1], edge[3], edge[2]] += 1
-            elif node := _NODE.match(line):
-                names[node[1]] = _state(node[2])
-                if node[3] and "style = filled" in re.sub(_QUOTED, "", node[3]):
-                    initial.append(names[node[1]])
-            elif not (_FRAME.match(line) or _DASHED.match(line)):
+            statement = _STATEMENT.match(line)
+            source, target, listed = statement.groups() if statement else ("", "", "")
+            attributes = {name: quoted or bare for name, quoted, bare in _ATTRIBUTE.findall(listed)}
+            label, style = attributes.get("label"), attributes.get("style", "")
+            if target and label is not None:
+                edges[source, label.partition("(")[0], target] += 1  # Later versions add the action's arguments.
+            elif label is not None:
+                names[source] = _state(label)
+                if "filled" in style:
+                    initial.append(names[source])
+            elif not (_FRAME.match(line) or (target and style == "dashed")):
                 raise UnreadableError(f"line {number} of {path.name}: {line[:80]!r}")
     if line != "}":
         raise UnreadableError(f"{path.name} has no end: the dump is incomplete")
