@@ -1,96 +1,109 @@
-"""Print the kill matrix, and store it for the page of ``rallypoint check --html``: ``python benchmarks/mutation.py``.
+"""Plant mistakes into the model, and store which checks tell them: ``python benchmarks/mutation.py [PROTOCOL ...]``.
 
-``--all`` plants every mutation of every function, not one of every second (about half an hour). ``--only TEXT`` plants
-those whose name contains the text; they replace theirs in the stored matrix, if it is about the same sources. Exit code
-1 if a mutant survives without a reason, 2 if the right model or spec is itself rejected (then nothing else would mean
-anything).
+Each protocol replaces its own part of the stored matrix, which ``rallypoint check --html`` shows. The exit code is 1 if
+a mutant survives without a reason or has a reason without surviving, and 2 if the right code is itself rejected.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import sys
-from datetime import datetime, timezone
+import time
 from pathlib import Path
-from typing import Any
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
 sys.path[:0] = [str(TESTS / "model"), str(TESTS / "mutation")]
 
 from hypothesis import settings  # noqa: E402
-from layers import LAYERS, configs, judge_model, right_graphs  # noqa: E402
-from matrix import Line, details, matrix, summary  # noqa: E402
-from mutate import TLA_MUTANTS, Mutant, TlaMutant, chosen, every_mutant  # noqa: E402
-from rallypoint.cli.check.mutants import MATRIX, fingerprint  # noqa: E402
+from layers import Judge  # noqa: E402
+from matrix import Record, record, store, stored, summary  # noqa: E402
+from mutate import Mutant, describe  # noqa: E402
+from rallypoint.cli.check.mutants import MATRIX  # noqa: E402
 from rallypoint.cli.shared.console import wide_console  # noqa: E402
+from reference import reference  # noqa: E402
 from results import surroundings  # noqa: E402
+from subjects import SUBJECTS, Subject  # noqa: E402
 from survivors import REASONS  # noqa: E402
-
-Record = dict[str, Any]
+from tla_mutants import TlaMutant, judge_tla  # noqa: E402
 
 
 def main() -> int:
     options = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
-    options.add_argument("--all", action="store_true", help="every mutation, not a choice")
-    options.add_argument("--only", default="", help="mutants whose name contains this text")
+    options.add_argument("protocols", nargs="*", metavar="PROTOCOL", help=f"{', '.join(SUBJECTS)}; default: all")
+    options.add_argument("--all", action="store_true", help="every mutant of etcd too, not a sample")
+    options.add_argument("--every-layer", action="store_true", help="ask all layers, not only until one kills")
+    options.add_argument("--only", default="", metavar="TEXT", help="the mutants whose name contains this text")
+    options.add_argument(
+        "--resume", action="store_true", help="skip mutants of these sources that are stored as killed"
+    )
     options.add_argument("--out", type=Path, default=MATRIX, help=f"where the matrix is stored; default: {MATRIX.name}")
     given = options.parse_args()
-    candidates: list[Mutant | TlaMutant] = [*(every_mutant() if given.all or given.only else chosen()), *TLA_MUTANTS]
-    mutants = [mutant for mutant in candidates if given.only in mutant.name]
-    if not mutants:
+    if unknown := [name for name in given.protocols if name not in SUBJECTS]:
+        options.error(f"no protocol {unknown[0]!r}: choose from {', '.join(SUBJECTS)}")
+    if not given.out.parent.is_dir():
+        options.error(f"--out: there is no folder {given.out.parent}")
+    wanted = {name: _wanted(SUBJECTS[name], given) for name in given.protocols or SUBJECTS}
+    if not any(wanted.values()):
         options.error(f"no mutant's name contains {given.only!r}")
     settings.register_profile("matrix", derandomize=True, database=None, deadline=None)
     settings.load_profile("matrix")
-    console = wide_console()
-    rights = right_graphs(configs())
-    wrong = judge_model(None, rights)
-    if wrong:
-        console.print(f"harness failed: the right model is rejected: {wrong}")
+    try:
+        return max(_run(SUBJECTS[name], mutants, given) for name, mutants in wanted.items() if mutants)
+    except AssertionError as error:
+        print(f"harness failed: {error}")
         return 2
-
-    def progress(line: Line) -> None:
-        console.print(f"{line.seconds:5.1f} s  {line.mutant.name}: {', '.join(line.outcome) or 'survives'}")
-
-    lines = matrix(mutants, rights, progress)
-    console.print(details(lines, REASONS), summary(lines))
-    judged, whole = [record(line) for line in lines], given.all
-    if given.only:
-        judged, whole = renewed(given.out, judged)
-    if judged:
-        store(given.out, judged, whole=whole)
-        console.print(f"stored in {given.out}")
-    return int(any(not line.outcome and line.mutant.name not in REASONS for line in lines))
+    except KeyboardInterrupt:
+        print("interrupted: go on with --resume")
+        return 130
 
 
-def record(line: Line) -> Record:
-    """What is stored of it."""
-    reason = "" if line.outcome else REASONS.get(line.mutant.name, "")
-    return {"name": line.mutant.name, "side": line.side, "told": line.outcome, "reason": reason}
+def _wanted(subject: Subject, given: argparse.Namespace) -> list[Mutant | TlaMutant]:
+    of_model = subject.every_mutant() if given.all or given.only else subject.chosen()
+    return [mutant for mutant in (*of_model, *subject.tla_mutants) if given.only in mutant.name]
 
 
-def renewed(file: Path, judged: list[Record]) -> tuple[list[Record], bool]:
-    """The stored matrix with these lines instead of its own, and whether it is whole; [] if it is not about these
-    sources."""
-    stored = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
-    if stored.get("fingerprint") != fingerprint():
-        return [], False
-    new = {one["name"]: one for one in judged}
-    return [new.get(one["name"], one) for one in stored["mutants"]], stored["whole"]
+def _run(subject: Subject, mutants: list[Mutant | TlaMutant], given: argparse.Namespace) -> int:
+    """Judge the mutants of one protocol, store what is known even if it is interrupted, and return the exit code."""
+    earlier = stored(given.out, subject.name, current=False)
+    known = stored(given.out, subject.name) if given.resume or given.only else {}
+    is_stored = bool(known) or not given.only  # A few mutants must not replace a whole matrix.
+    references = [reference(config) for config in subject.spaces()]
+    judge = Judge(subject, references)
+    try:
+        for mutant in mutants:
+            if given.resume and known.get(mutant.name, {}).get("told"):
+                continue
+            started = time.perf_counter()
+            if isinstance(mutant, TlaMutant):
+                told_in = earlier.get(mutant.name, {}).get("told", {}).get("graph", "")
+                outcome = judge_tla(mutant, sorted(references, key=lambda it: it.config.name not in told_in))
+            else:
+                outcome = judge.judge(mutant, every_layer=given.every_layer)
+            known[mutant.name] = record(subject.name, mutant, outcome)
+            print(
+                f"{time.perf_counter() - started:5.1f} s  {mutant.name}: {', '.join(outcome) or 'survives'}", flush=True
+            )
+    finally:
+        if known and is_stored:
+            possible = len(subject.every_mutant()) + len(subject.tla_mutants)
+            store(given.out, subject.name, list(known.values()), possible=possible, head=surroundings())
+    wide_console().print(summary(subject.name, [known[mutant.name] for mutant in mutants]))
+    print(
+        f"stored in {given.out}"
+        if is_stored
+        else "not stored: the matrix is about other sources, so run without --only"
+    )
+    complaints = [complaint for mutant in mutants if (complaint := _complaint(mutant, known[mutant.name]))]
+    print(*complaints, sep="\n")
+    return int(bool(complaints))
 
 
-def store(file: Path, mutants: list[Record], *, whole: bool) -> None:
-    """One line for each mutant. ``whole``: every mutation there is, not a choice."""
-    head = {
-        **surroundings(),
-        "date": datetime.now(timezone.utc).date().isoformat(),
-        "fingerprint": fingerprint(),
-        "whole": whole,
-        "layers": LAYERS,
-    }
-    rows = ",\n".join(f"    {json.dumps(one)}" for one in mutants)
-    parts = [f"  {json.dumps(name)}: {json.dumps(value)}," for name, value in head.items()]
-    file.write_text("\n".join(["{", *parts, '  "mutants": [', rows, "  ]", "}", ""]), encoding="utf-8")
+def _complaint(mutant: Mutant | TlaMutant, found: Record) -> str:
+    if bool(found["told"]) != (mutant.name in REASONS):
+        return ""
+    if found["told"]:
+        return f"{mutant.name} is killed: remove its reason from tests/mutation/survivors.py"
+    return f"{mutant.name} survives without a reason" + (f", {describe(mutant)}" if isinstance(mutant, Mutant) else "")
 
 
 if __name__ == "__main__":

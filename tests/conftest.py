@@ -33,7 +33,7 @@ from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.network import NoNetworkError
 from rallypoint.live.proxy import FaultProxy
 
-pytest.register_assert_rewrite("document_contracts", "etcd_contracts")
+pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic", "job")))
 
 IN_CI = bool(os.environ.get("CI"))
 TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "ci")

@@ -159,15 +159,3 @@ def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_p
     results = Results.load(tmp_path / "old.json")
     assert results.records[0].date == "2026-12-17"
     assert report.page(results) == report.page(Results(machine, {}))
-
-
-def test_a_mutant_that_is_judged_anew_replaces_its_line_in_the_matrix(tmp_path: Path) -> None:
-    from mutation import renewed, store
-
-    file = tmp_path / "mutation.json"
-    lived, told = ({"name": "b", "side": "worker", "told": {}, "reason": ""}, {"name": "b", "told": {"graph": "other"}})
-    other = {"name": "a", "side": "worker", "told": {"graph": "other"}, "reason": ""}
-    store(file, [other, lived], whole=True)
-    assert renewed(file, [told]) == ([other, told], True)
-    file.write_text(file.read_text().replace('"fingerprint": "', '"fingerprint": "of other sources '))
-    assert renewed(file, [told]) == ([], False)

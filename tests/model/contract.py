@@ -1,4 +1,4 @@
-"""A contract: one property of one function or more, and the arguments to try it with."""
+"""A contract: one property of one function or more, and the arguments to try it with. A plant tests a contract."""
 
 from __future__ import annotations
 
@@ -21,3 +21,31 @@ class Contract:
     @property
     def name(self) -> str:
         return self.check.__name__
+
+
+Faulty = Callable[..., Any]
+
+
+@dataclass(frozen=True)
+class Plant:
+    """A bug in ``owner.name``: ``make(the right function)`` is the wrong one. ``found_by``: contract that tells."""
+
+    owner: Any
+    name: str
+    about: str
+    make: Callable[[Faulty], Faulty]
+    found_by: str
+
+    @property
+    def id(self) -> str:
+        return f"{self.owner.__name__.removeprefix('rallypoint.model.')}.{self.name}: {self.about}"
+
+
+def after(change: Faulty) -> Callable[[Faulty], Faulty]:
+    """Return the ``make`` of a plant that changes what the right function returns."""
+    return lambda right: lambda *arguments, **named: change(right(*arguments, **named))
+
+
+def instead(wrong: Faulty) -> Callable[[Faulty], Faulty]:
+    """Return the ``make`` of a plant that replaces the right function."""
+    return lambda right: wrong

@@ -177,7 +177,7 @@ def missing_fields_are_broken(moves: list[int], field: str) -> None:
 def unknown_fields_survive(moves: list[int], places: int, owned: bool, name: str, value: Any) -> None:
     """A field that nobody here knows is in the text after every transition, unchanged."""
     for document in grow(moves, places, owned, ((f"x_{name}", json.dumps(value)),)):
-        assert json.loads(docs.render(document))[f"x_{name}"] == value
+        assert json.loads(docs.render(document)).get(f"x_{name}", ...) == value
 
 
 def bounds_stay(moves: list[int], places: int) -> None:

@@ -5,7 +5,8 @@ May live here: hypothesis' settings. Must not live here: what is promised (``*_c
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 from contract import Contract
 from hypothesis import HealthCheck, Phase, given, settings
@@ -42,3 +43,10 @@ def judge(contract: Contract, *, examples: int, backend: str = "hypothesis", shr
     except Exception as failure:
         return Verdict(tried, failure)
     return Verdict(tried, None)
+
+
+def drawn_arguments(contract: Contract, examples: int) -> list[dict[str, Any]]:
+    """Return the arguments with which ``judge`` would call the property."""
+    drawn: list[dict[str, Any]] = []
+    judge(replace(contract, check=lambda **arguments: drawn.append(arguments)), examples=examples)
+    return drawn

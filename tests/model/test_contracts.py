@@ -1,4 +1,4 @@
-"""The contracts of document and store, with hypothesis' backend and with crosshair, and what they are worth.
+"""The contracts of all protocols, with hypothesis' backend and with crosshair, and what they are worth.
 
 Crosshair is a finder, not a proof: its budget is small, and what it did is counted and printed (``pytest -s``).
 """
@@ -8,20 +8,22 @@ from __future__ import annotations
 import importlib.util
 import time
 
-import document_contracts
-import etcd_contracts
 import pytest
-from contract import Contract
+from contract import Contract, Plant
+from contracts import CONTRACTS, COVERED, PLANTS
 from hypothesis import settings
-from plants import PLANTS, Plant
-from rallypoint.model.etcd import document
-from rallypoint.model.etcd import store as etcd
 from running import judge
 
-CONTRACTS = (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS)
-BY_NAME = {contract.name: contract for contract in CONTRACTS}
-SYMBOLIC = tuple(contract for contract in CONTRACTS if contract.symbolic)
-CROSSHAIR_BUDGET_S = 10.0  # of the processor, which it keeps busy
+CROSSHAIR_BUDGET_S = 10.0  # of the processor, for each protocol
+
+EVERY_CONTRACT = [pytest.param(it, id=f"{protocol} {it.name}") for protocol, some in CONTRACTS.items() for it in some]
+EVERY_PLANT = [
+    pytest.param(plant, contract, id=plant.id)
+    for protocol, plants in PLANTS.items()
+    for plant in plants
+    for contract in CONTRACTS[protocol]
+    if contract.name == plant.found_by
+]
 
 needs_crosshair = pytest.mark.skipif(
     importlib.util.find_spec("crosshair") is None,
@@ -30,7 +32,7 @@ needs_crosshair = pytest.mark.skipif(
 
 
 @pytest.mark.parametrize("least", [0, pytest.param(150, marks=pytest.mark.ci)], ids=["quick", "thorough"])
-@pytest.mark.parametrize("contract", CONTRACTS, ids=lambda contract: contract.name)
+@pytest.mark.parametrize("contract", EVERY_CONTRACT)
 def test_the_contract_holds(contract: Contract, least: int) -> None:
     verdict = judge(contract, examples=max(least, settings().max_examples), shrink=True)
     if verdict.failure is not None:
@@ -40,49 +42,54 @@ def test_the_contract_holds(contract: Contract, least: int) -> None:
 
 @pytest.mark.ci
 @needs_crosshair
-def test_crosshair_finds_nothing_within_its_budget() -> None:
+@pytest.mark.parametrize("protocol", CONTRACTS)
+def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
     """Every contract on numbers and lists gets a few symbolic examples; text and JSON are beyond the solver."""
+    symbolic = [contract for contract in CONTRACTS[protocol] if contract.symbolic]
     deadline = time.process_time() + CROSSHAIR_BUDGET_S
     tried: dict[str, int] = {}
-    for contract in sorted(SYMBOLIC, key=lambda contract: len(contract.arguments)):
+    for contract in sorted(symbolic, key=lambda contract: len(contract.arguments)):
         if time.process_time() > deadline:
             break
         verdict = judge(contract, examples=4, backend="crosshair")
         assert verdict.failure is None, f"{contract.name}: {verdict.failure}"
         tried[contract.name] = verdict.tried
-    left_out = [contract.name for contract in SYMBOLIC if contract.name not in tried]
+    left_out = [contract.name for contract in symbolic if contract.name not in tried]
     print(f"crosshair: {sum(tried.values())} calls of {len(tried)} properties; no time for: {left_out or 'none'}")
     assert len(tried) >= 5
     assert all(tried.values())
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.id)
-def test_a_planted_bug_is_found(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("plant", "contract"), EVERY_PLANT)
+def test_a_planted_bug_is_found(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
-    verdict = judge(BY_NAME[plant.found_by], examples=5000)  # it ends at the first one, which may be the 900th
+    verdict = judge(contract, examples=5000)  # it ends at the first one, which may be the 900th
     assert isinstance(verdict.failure, AssertionError), plant.about
 
 
 @needs_crosshair
 @pytest.mark.slow
-@pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.id)
-def test_crosshair_finds_the_planted_bug(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("plant", "contract"), EVERY_PLANT)
+def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
-    verdict = judge(BY_NAME[plant.found_by], examples=20, backend="crosshair")
+    verdict = judge(contract, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError), f"{plant.about}: not found in {verdict.tried} calls"
 
 
-def test_every_function_has_a_contract_and_a_plant() -> None:
-    """No function of the two modules is left without."""
-    promised = {name for contract in CONTRACTS for name in contract.about}
-    planted = {plant.name for plant in PLANTS}
-    for module in (document, etcd):
-        public = {
-            name
-            for name, value in vars(module).items()
-            if callable(value) and getattr(value, "__module__", "") == module.__name__ and name[0].islower()
-        }
-        assert public
-        assert public <= promised, public - promised
-        assert public <= planted, public - planted
+@pytest.mark.parametrize("protocol", CONTRACTS)
+def test_every_contract_has_a_planted_bug(protocol: str) -> None:
+    assert {plant.found_by for plant in PLANTS[protocol]} == {contract.name for contract in CONTRACTS[protocol]}
+
+
+@pytest.mark.parametrize(("protocol", "name"), [(protocol, name) for protocol in COVERED for name in COVERED[protocol]])
+def test_every_function_has_a_contract_and_a_plant(protocol: str, name: str) -> None:
+    module = importlib.import_module(f"rallypoint.model.{protocol}.{name}")
+    public = {
+        name
+        for name, value in vars(module).items()
+        if callable(value) and getattr(value, "__module__", "") == module.__name__ and name[0].islower()
+    }
+    assert public
+    assert public - {name for contract in CONTRACTS[protocol] for name in contract.about} == set()
+    assert public - {plant.name for plant in PLANTS[protocol] if plant.owner is module} == set()

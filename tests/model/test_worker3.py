@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from rallypoint.cli.shared import spaces
-from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.etcd3 import worker as machine
-from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Grant, Modified, Node, NoLease, Put, Revoke, Txn
+from rallypoint.model.etcd3.store import Await
 from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules
 from rallypoint.model.explorer import Code, Explorer
@@ -23,80 +19,6 @@ from rallypoint.spec import liveness
 from rallypoint.spec.etcd3 import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import twin_etcd3 as twin3
-
-# --- etcd ---------------------------------------------------------------------------------------------------------
-
-K, ONE = Node("/r/k", "a", 1, 1, "l"), Done()
-DIALOGUE: tuple[tuple[etcd3.Request, etcd3.Reply, int], ...] = (
-    (Txn((), (Put("/r/k", "a", "l"),)), NoLease(), 0),
-    (Grant("l", 10), ONE, 0),
-    (Grant("l", 10), ONE, 0),
-    (Txn((Created("/r/k", 0),), (Put("/r/k", "a", "l"),), (), "/r/"), Done(True, (K,)), 1),
-    (Txn((Created("/r/k", 0),), (Put("/r/k", "b", "l"),), (), "/r/"), Done(False, (K,)), 1),
-    (Txn((Modified("/r/k", 1),), (Put("/r/k", "b", "l"), Put("/s", "", None))), ONE, 2),
-    (Txn((Modified("/r/k", 1),), (Delete("/r/k"),), (Delete("/none"),)), Done(False), 2),
-    (Txn((Created("/r/k", 1),), (), (), "/r/"), Done(True, (Node("/r/k", "b", 1, 2, "l"),)), 2),
-    (Await("/r/", None), Done(view=(Node("/r/k", "b", 1, 2, "l"),)), 2),
-    (Revoke("l"), ONE, 3),
-    (Revoke("l"), ONE, 3),
-    (Await("/", None), Done(view=(Node("/s", "", 2, 2),)), 3),
-)
-"""Request, reply, and etcd's revision after it."""
-
-
-def test_a_dialogue_with_every_kind_of_request() -> None:
-    store = etcd3.Store()
-    for number, (request, reply, revision) in enumerate(DIALOGUE):
-        store, got = etcd3.apply(store, request)
-        assert (got, store.revision) == (reply, revision), f"line {number}: {request}"
-
-
-def test_a_watch_waits_for_a_difference() -> None:
-    store = etcd3.Store((K,), ("l",), 1)
-    assert not etcd3.enabled(store, Await("/r/", (K,)))
-    assert etcd3.enabled(store, Await("/r/", ()))
-    assert etcd3.enabled(store, Await("/r/", None))
-    assert not etcd3.enabled(store, Await("/other/", ()))
-
-
-# --- the document -------------------------------------------------------------------------------------------------
-
-
-def test_a_document_survives_its_text() -> None:
-    frozen = docs.freeze(docs.opened("a", 1, 2), ["a", "b"])
-    for document in (docs.opened("a", 1, 2), frozen, docs.tell_of(docs.finalise(frozen, "host:1"), 3)):
-        assert docs.parse(docs.render(document)) == document
-    assert docs.thaw(frozen) == docs.opened("a", 1, 2)
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"status": "other"},
-        {"members": ["b", "a"]},
-        {"members": ["a", "a"]},
-        {"members": ["a", "b", "c"]},
-        {"members": []},
-        {"members": None},
-        {"members": ["a", 1]},
-        {"min": 0},
-        {"max": "2"},
-        {"waiting": None},
-        {"surplus": 1},
-    ],
-    ids=str,
-)
-def test_what_no_leader_writes_is_refused(changes: dict[str, Any]) -> None:
-    text = json.dumps({**json.loads(docs.render(docs.freeze(docs.opened("a", 1, 2), ["a"]))), **changes})
-    with pytest.raises(BrokenDocumentError, match="not a rendezvous document"):
-        docs.parse(text)
-
-
-@pytest.mark.parametrize("text", ["", "[]", "{}", "1", '{"status":"joinable"}'])
-def test_other_texts_are_refused(text: str) -> None:
-    with pytest.raises(BrokenDocumentError):
-        docs.parse(text)
-
 
 # --- the machine --------------------------------------------------------------------------------------------------
 
@@ -183,20 +105,6 @@ def test_each_decision_is_needed(switch: str) -> None:
     else:
         checks = {name: {**INVARIANTS, **NEVER}[name] for name in without.invariants}
         assert Explorer(on).explore(checks).violations == {}
-
-
-def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too() -> None:
-    rules, finished = Rules(1, 2), machine.Worker("a", machine.MEMBER, version=4)
-    final = docs.render(docs.finalise(docs.freeze(docs.opened("a", 1, 2), ("a", "b")), "h:1"))
-
-    def run(version: int, mark: str | None = None, text: str = final) -> etcd3.View:
-        closed = () if mark is None else (Node(machine.closed_key(rules), mark, 9, 9),)
-        return (*closed, Node(machine.version_key(rules), text, version, version))
-
-    useful = [(), run(4), run(4, ""), run(4, "succeeded 4"), run(5, text=docs.render(docs.opened("b", 1, 2)))]
-    vain = [run(5), run(5, "succeeded 5"), run(4, "failed 4")]
-    assert not any(machine.should_abort_wait(rules, finished, view) for view in useful)
-    assert all(machine.should_abort_wait(rules, finished, view) for view in vain)
 
 
 # --- what it costs ------------------------------------------------------------------------------------------------

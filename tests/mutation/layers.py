@@ -1,252 +1,290 @@
-"""Judge a mutant layer by layer: which of the project's checks tells it from the right thing.
+"""Judge a mutant of the model: which of the project's checks tells it from the right code.
 
-Layers: ``graph`` (the model's graph against TLC's), ``counts`` (states, edges, depth), ``invariants`` (and liveness, on
-fair steps), ``contracts`` (each function by itself), ``hypothesis`` (jobs that it draws, judged by the invariants).
+* ``graph``: in some state of a small space, its steps are not those in TLC's graph.
+* ``contracts``: a function breaks its contract on one of the arguments that hypothesis has drawn.
+* ``tests``: one of the protocol's examples in tests/model fails.
+* ``counts``, ``invariants`` (with liveness) and ``hypothesis`` (drawn jobs, on etcd v2 only) need a search for each
+  mutant. They are asked only on request.
+
+The first three layers consist of many small probes. Each runs once on the right code, to record the lines it executes.
+A mutant is then planted in a child process, and meets only the probes that execute its statement.
 """
 
 from __future__ import annotations
 
+import functools
+import gc
 import json
-import tempfile
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
-from itertools import islice
-from pathlib import Path
-from types import ModuleType
+import os
+import signal
+import sys
+import traceback
+from collections import ChainMap, Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial
+from importlib import import_module
+from itertools import chain, islice, product, zip_longest
+from types import FrameType, ModuleType
 from typing import Any
 
-from mutate import Mutant, TlaMutant, planted
-from rallypoint.cli.check.mutants import MATRIX
-from rallypoint.model.rules import HARDENING
-from rallypoint.spec.etcd import LIVENESS
-from rallypoint.tla.tools import manifest, tlc, twin_etcd
-from rallypoint.tla.tools.graph import Graph
-from rallypoint.tla.tools.twin import TTLS_RUN_OUT
+import job_machine
+import pytest
+from contracts import CONTRACTS
+from hypothesis import is_hypothesis_test
+from mutate import Mutant, file_of, plant
+from rallypoint.model.explorer import Explorer
+from rallypoint.model.relation import fair_steps, relation, steps
+from rallypoint.spec import liveness
+from rallypoint.spec.protocols import of_module
+from rallypoint.tla.tools.twin import TTLS_RUN_OUT, model_graph, numbered
+from reference import Reference
+from running import drawn_arguments
+from subjects import Subject
 
-LAYERS = ("graph", "counts", "invariants", "contracts", "hypothesis")
-CONTRACT_EXAMPLES = 40  # enough for each of the broken texts
+QUICK_LAYERS = ("graph", "contracts", "tests")
+LAYERS = (*QUICK_LAYERS, "counts", "invariants", "hypothesis")
+CONTRACT_EXAMPLES = 100
 JOBS = 60
-UPSTREAM_RULES = ["reread"]
-UPSTREAM_HOLDS = ("TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds")
+PROBE_LIMIT_S = 5.0
+LAYER_LIMIT_S = 120.0
+"""Both are processor time. A mutant that needs more counts as one that does not end."""
 
-Constants = Mapping[str, manifest.Constant]
 Outcome = dict[str, str]
-"""layer -> why it told the mutant; a layer that did not is missing."""
+"""Maps each layer that has told the mutant to where it did so."""
+Probe = Callable[[], bool]
+"""Returns whether the code behaves as the right one does."""
 
 
-@dataclass(frozen=True)
-class Right:
-    """One small configuration and what TLC says of it."""
-
-    config: manifest.Config
-    graph: Graph
-    depth: int
+class EndlessError(BaseException):
+    """A mutant has used up its processor time. It is no Exception, so that the code under test does not catch it."""
 
 
-HARDENED: tuple[Constants, ...] = (
-    {"Min": 1, "LostReplies": 1},
-    {"Expiries": 1},
-    {"Min": 1, "Deadlines": 1},
-    {"Min": 1, "Max": 1, "LostLeases": 1, "Closes": 1},
-    {"LostLeases": 1},
-    {"N": 1, "Min": 1, "Max": 1, "LostRuns": 1},
-    {"N": 1, "Min": 1, "Max": 1, "Closes": 1, "Expiries": 1},
-    {"Min": 1, "Others": [1], "OtherMin": 2, "OtherMax": 2, "Crashes": 1},
-    {"Closes": 1},
-    {"Theirs": [1], "Rejoins": 1},
-    {"Bootstrap": True, "Crashes": 1},
-    {"Rules": [rule for rule in HARDENING if rule != "idempotent_confirm"]},  # nobody leads, and nothing fails
-)
-UPSTREAM: tuple[Constants, ...] = (
-    {"Min": 1, "Closes": 1},
-    {"Crashes": 1},
-    {"EarlyWakes": 1},
-    {"N": 1, "Min": 1, "Expiries": 1, "Deadlines": 1},
-    {"N": 1, "Min": 1, "Max": 1, "LostRuns": 1},
-    {"N": 1, "Min": 1, "Max": 1, "Outages": 1},
-    {"Bootstrap": True, "Deadlines": 1},
-    {"N": 1, "Min": 1, "Max": 1, "Rules": ["counter_restored"]},  # no slots with owners, and no second reading
-    # not all that a leader needs
-    {"Rules": ["owned_slots", "early_lease", "races_not_fatal", "counter_restored"], "LostReplies": 1},
-)
-FAIR: tuple[tuple[str, Constants], ...] = (
-    ("Fair", {"Crashes": 1}),
-    ("FairWithoutTtl", {"Rejoins": 1}),
-    ("FairWithoutTtl", {"Min": 1}),
-    ("FairWithoutTtl", {"Max": 3, "Others": [1], "OtherMin": 1, "OtherMax": 3}),
-)
+class Space:
+    """The model's side of one reference graph."""
+
+    def __init__(self, reference: Reference) -> None:
+        self.reference, self.name = reference, reference.config.name
+        self.protocol = of_module(reference.config.module)
+        self._twin = self.protocol.twin
+        self._ttls = TTLS_RUN_OUT.get(reference.config.specification)
+        self.right_steps: dict[Any, list[tuple[str, Any]]] = {}
+
+    def start(self) -> Any:
+        """Make the model's configuration, and return its initial state."""
+        self.config = self._twin.model_config(self.reference.config)
+        return relation(self.config).initial(self.config)
+
+    def steps(self, state: Any) -> list[tuple[str, Any]]:
+        if self._ttls is None:
+            return [(step.action, step.state) for step in steps(self.config, state)]
+        return [(step.action, step.state) for _, step in fair_steps(self.config, state, self._ttls)]
+
+    def is_as_in_tlc(self) -> bool:
+        """Is the graph of ``right_steps`` the one that TLC has found?"""
+        named = {state: self._twin.tla_state(self.config, state) for state in self.right_steps}
+        moves = {
+            named[state]: Counter((action, named[target]) for action, target in found)
+            for state, found in self.right_steps.items()
+        }
+        return len(moves) == len(named) and moves == self.reference.moves and self.starts_right()
+
+    def starts_right(self) -> bool:
+        state = self.start()
+        return {self._twin.tla_state(self.config, state)} == self.reference.graph.initial and self.agrees_in(state)
+
+    def agrees_in(self, state: Any) -> bool:
+        """Are the steps in this state those of TLC? If they differ only in what TLA+ omits, the whole graph decides."""
+        found = self.steps(state)
+        if found == self.right_steps.get(state):
+            return True
+        named = Counter((action, self._twin.tla_state(self.config, target)) for action, target in found)
+        return named == self.reference.moves.get(self._twin.tla_state(self.config, state)) and self._has_tlcs_graph
+
+    @cached_property
+    def _has_tlcs_graph(self) -> bool:
+        signal.setitimer(signal.ITIMER_VIRTUAL, LAYER_LIMIT_S)  # This takes longer than a probe may.
+        specification, graph = self.reference.config.specification, self.reference.graph
+        has_more_states = any(islice(numbered(self.config, specification), len(graph.states), None))
+        return not has_more_states and model_graph(self.config, self._twin.tla_state, specification) == graph
+
+    def search(self) -> tuple[bool, list[str]]:
+        """Explore the whole space. Return whether its size is right, and which properties are violated."""
+        self.start()
+        config, graph, properties = self.reference.config, self.reference.graph, self.protocol.properties
+        size, limit = (len(graph.states), graph.edges.total()), 2 * len(graph.states)
+        if self._ttls is None:
+            checks = {name: properties.INVARIANTS[name] for name in config.invariants}
+            found = Explorer(self.config).explore(checks, max_states=limit)
+            return (found.states, found.edges) == size, list(found.violations)
+        judged = [properties.LIVENESS[name] for name in config.properties]
+        try:
+            verdicts = liveness.check(self.config, judged, ttls=self._ttls, max_states=limit)
+        except MemoryError:
+            return False, []
+        violated = [name for name, verdict in verdicts.items() if verdict.violation]
+        return all((verdict.states, verdict.edges) == size for verdict in verdicts.values()), violated
 
 
-def configs() -> list[manifest.Config]:
-    """Small spaces that between them lead through every line of the worker's table, under both rule sets."""
-    base = next(config for config in manifest.load_manifest() if config.name == "lost-reply")
-    quiet = {**base.constants, "LostReplies": 0}
+class Judge:
+    """The checks of one protocol. Raises AssertionError if they reject the right code."""
 
-    def small(rules: str, constants: Constants) -> manifest.Config:
-        config = replace(base, name=f"{rules} {constants}", constants={**quiet, **constants})
-        space = twin_etcd.model_config(config)
-        replaced = twin_etcd.replaced(space.rules, mixed=bool(space.theirs))
-        return replace(config, module="RendezvousVariants", replaced=replaced)
+    def __init__(self, subject: Subject, references: Sequence[Reference]) -> None:
+        self._subject = subject
+        self._files = set(map(file_of, subject.modules))
+        self._probes: dict[tuple[str, str, frozenset[tuple[str, int]]], list[Probe]] = defaultdict(list)
+        self._spaces = [Space(reference) for reference in references]
+        self._caches = [it for it in gc.get_objects() if _is_cache_of_the_model(it)]
+        for space in self._spaces:
+            self._record_space(space)
+        for contract in CONTRACTS[subject.name]:
+            for arguments in drawn_arguments(contract, CONTRACT_EXAMPLES):
+                self._record_check("contracts", contract.name, partial(contract.check, **arguments))
+        for name, example in chain.from_iterable(_examples(import_module(module)) for module in subject.examples):
+            self._record_check("tests", name, example)
 
-    upstream = [small("upstream", {"Rules": UPSTREAM_RULES, **constants}) for constants in UPSTREAM]
-    return [
-        *(small("hardened", constants) for constants in HARDENED),
-        *(replace(config, invariants=UPSTREAM_HOLDS) for config in upstream),
-        replace(small("mixed", {"Theirs": [1], "LostRuns": 1}), invariants=("VersionNeverReused",)),
-        *(
-            replace(small(formula, constants), specification=formula, properties=tuple(LIVENESS))
-            for formula, constants in FAIR
-        ),
-    ]
+    def judge(self, mutant: Mutant | None, *, every_layer: bool = False) -> Outcome:
+        """Return the first of the quick layers that tells the mutant, or all layers that do. None is the right code."""
 
+        def ask() -> Outcome:
+            if mutant is not None:
+                plant(mutant)
+            self._clear_caches()
+            outcome = {}
+            for layer in LAYERS if every_layer else QUICK_LAYERS:
+                if where := self._ask(layer, mutant):
+                    outcome[layer] = where
+                    if not every_layer:
+                        break
+            return outcome
 
-def right_graphs(some: list[manifest.Config]) -> list[Right]:
-    """TLC's graphs, computed once for all mutants of the model."""
-    found = []
-    for index, result, graph in tlc.state_graphs([config.job() for config in some], parallel=2):
-        assert graph is not None, (some[index].name, result)
-        assert result.depth is not None
-        found.append((index, Right(some[index], graph, result.depth)))
-    return [right for _, right in sorted(found, key=lambda it: it[0])]
+        return _in_child(ask)
 
+    def _record_space(self, space: Space) -> None:
+        self._clear_caches()
+        with self._recording("graph", space.name, space.starts_right):
+            queue = [space.start()]
+        known = {queue[0]: queue[0]}
+        for state in queue:
+            with self._recording("graph", space.name, partial(space.agrees_in, state)):
+                found = space.steps(state)
+            space.right_steps[state] = [(action, known.setdefault(target, target)) for action, target in found]
+            queue += list(islice(reversed(known), len(known) - len(queue)))
+        assert space.is_as_in_tlc(), f"the right model differs from TLC in {space.name}"
 
-def judge_model(mutant: Mutant | None, rights: list[Right]) -> Outcome:
-    """Every layer's verdict on a mutated model (None: on the right one, which no layer may reject)."""
-    outcome: Outcome = {}
-    try:
-        with planted(mutant) as modules:
-            for right in rights:
-                (_explore if right.config.specification == "Spec" else _fair)(modules, right, outcome)
-                if len(outcome) == 3:  # all that a space can tell
-                    break
-            if mutant is None or mutant.module in ("document", "store"):  # no contract calls another module
-                outcome.update(("contracts", verdict) for verdict in islice(_contracts(modules), 1))
-            _jobs(modules, outcome)
-    except Exception as error:  # a mutant may fail anywhere, at import too
-        for layer in LAYERS:
-            outcome.setdefault(layer, f"{type(error).__name__} on the way")
-    return outcome
+    def _record_check(self, layer: str, name: str, check: Callable[[], None]) -> None:
+        self._clear_caches()
+        with self._recording(layer, name, partial(_passes, check)):
+            try:
+                check()
+            except (Exception, pytest.fail.Exception) as error:
+                raise AssertionError(f"the right code fails {name}: {error!r}") from error
 
+    @contextmanager
+    def _recording(self, layer: str, where: str, probe: Probe) -> Iterator[None]:
+        """Register the probe under the lines that the body executes."""
+        lines = set()
 
-def _explore(modules: dict[str, ModuleType], right: Right, outcome: Outcome) -> None:
-    """One exploration serves three layers."""
-    twin, invariants = modules["twin_etcd"], modules["etcd"].INVARIANTS
-    checks = {name: invariants[name] for name in right.config.invariants}
-    raw: Counter[Any] = Counter()
-    limit = 2 * len(right.graph.states)
-    try:
-        config = twin.model_config(right.config)
-        explorer = modules["explorer"].Explorer(config)
-        found = explorer.explore(
-            checks, max_states=limit, on_edge=lambda source, action, target: raw.update([(source, action, target)])
+        def on_line(frame: FrameType, event: str, argument: object) -> Any:
+            lines.add((frame.f_code.co_filename, frame.f_lineno))
+            return on_line
+
+        before = sys.gettrace()
+        sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename in self._files else None)
+        try:
+            yield
+        finally:
+            sys.settrace(before)
+        self._probes[layer, where, frozenset(lines)].append(probe)
+
+    def _clear_caches(self) -> None:
+        for cache in self._caches:
+            cache.cache_clear()
+
+    def _ask(self, layer: str, mutant: Mutant | None) -> str:
+        """Return where the layer tells the planted mutant, or "" if it does not."""
+        if layer in QUICK_LAYERS:
+            return next(filter(None, (_tell(*it, PROBE_LIMIT_S) for it in self._reaching(layer, mutant))), "")
+        if layer == "hypothesis":
+            return _tell("drawn jobs", partial(_passes, _play_jobs)) if self._subject.name == "etcd" else ""
+        holds = (lambda it: it.search()[0]) if layer == "counts" else (lambda it: not it.search()[1])
+        return next(filter(None, (_tell(space.name, partial(holds, space)) for space in self._spaces)), "")
+
+    def _reaching(self, layer: str, mutant: Mutant | None) -> Iterator[tuple[str, Probe]]:
+        """Yield the probes that execute the mutant's statement, first one for each path through the code."""
+        lines = set() if mutant is None else {(file_of(mutant.module), line) for line in mutant.lines}
+        groups = (
+            [(where, probe) for probe in probes]
+            for (its_layer, where, executed), probes in self._probes.items()
+            if its_layer == layer and (mutant is None or not lines.isdisjoint(executed))
         )
-    except Exception as error:
-        for layer in ("graph", "counts", "invariants"):
-            outcome.setdefault(layer, f"{type(error).__name__} in '{right.config.name}'")
-        return
-    have = (found.states, found.edges, found.depth) if found.complete else ("more than", limit, "states")
-    want = (len(right.graph.states), right.graph.edges.total(), right.depth)
-    if have != want:
-        outcome.setdefault("counts", f"{have} for {want} in '{right.config.name}'")
-    for name, violation in found.violations.items():
-        outcome.setdefault("invariants", f"{name} after {len(violation.run)} steps in '{right.config.name}'")
-    if "graph" not in outcome and (not found.complete or _graph(twin, config, explorer, raw) != right.graph):
-        outcome["graph"] = f"'{right.config.name}'"
+        return filter(None, chain.from_iterable(zip_longest(*groups)))
 
 
-def _fair(modules: dict[str, ModuleType], right: Right, outcome: Outcome) -> None:
-    """The same for fair steps; what must come to pass counts among the invariants. The search knows no depth."""
-    config, formula = modules["twin_etcd"].model_config(right.config), right.config.specification
-    liveness = modules["liveness"]
+def _examples(module: ModuleType) -> Iterator[tuple[str, Callable[[], None]]]:
+    """Yield each case of each test of the module. Starting pytest for a mutant would take far longer than they do."""
+    for name, test in vars(module).items():
+        if name.startswith("test_") and not is_hypothesis_test(test):
+            tables = [mark.args for mark in getattr(test, "pytestmark", ()) if mark.name == "parametrize"]
+            cases = (
+                [{names: row} if isinstance(names, str) else dict(zip(names, row, strict=True)) for row in rows]
+                for names, rows in tables
+            )
+            for case in product(*cases):
+                yield name, partial(test, **ChainMap(*case))
+
+
+def _is_cache_of_the_model(it: object) -> bool:
+    return type(it) is functools._lru_cache_wrapper and it.__module__.startswith(
+        ("rallypoint.model", "rallypoint.tla.tools.twin")
+    )
+
+
+def _passes(check: Callable[[], None]) -> bool:
+    check()
+    return True
+
+
+def _play_jobs() -> None:
+    job_machine.play(job_machine.job_machine(job_machine.MODULES), JOBS)
+
+
+def _tell(where: str, probe: Probe, limit_s: float = LAYER_LIMIT_S) -> str:
+    """Return ``where`` if the probe fails, raises or does not end, and "" otherwise."""
+    signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)
     try:
-        verdicts = liveness.check(
-            config,
-            modules["etcd"].LIVENESS.values(),
-            ttls=TTLS_RUN_OUT[formula],
-            max_states=2 * len(right.graph.states),
-        )
-        graph = modules["twin"].model_graph(config, modules["twin_etcd"].tla_state, formula)
-    except Exception as error:
-        for layer in ("graph", "counts", "invariants"):
-            outcome.setdefault(layer, f"{type(error).__name__} in '{right.config.name}'")
-        return
-    have = (len(graph.states), graph.edges.total())
-    want = (len(right.graph.states), right.graph.edges.total())
-    if have != want:
-        outcome.setdefault("counts", f"{have} for {want} in '{right.config.name}'")
-    for name, verdict in verdicts.items():
-        if verdict.violation:
-            outcome.setdefault("invariants", f"{name} in '{right.config.name}'")
-    if graph != right.graph:
-        outcome.setdefault("graph", f"'{right.config.name}'")
+        return "" if probe() else where
+    except (AssertionError, pytest.fail.Exception):
+        return where
+    except (Exception, EndlessError) as error:
+        return f"{where}: {type(error).__name__}"
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
-def _graph(twin: ModuleType, config: Any, explorer: Any, raw: Counter[Any]) -> Graph | None:
-    """The model's graph in TLC's values; None if a state has no such form."""
-    known: dict[Any, Any] = {}
+def _in_child(function: Callable[[], Any]) -> Any:
+    """Return what the function returns in a forked process. If it fails there, that is an error and no kill."""
 
-    def state(code: Any) -> Any:
-        if code not in known:
-            known[code] = twin.tla_state(config, explorer.decode(code))
-        return known[code]
+    def interrupt(*_: object) -> None:
+        raise EndlessError
 
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            gc.freeze()  # Otherwise the collector would copy all pages of the parent.
+            signal.signal(signal.SIGVTALRM, interrupt)
+            os.write(writer, json.dumps(function()).encode())
+        except Exception:
+            traceback.print_exc()
+        finally:
+            os._exit(0)
+    os.close(writer)
     try:
-        edges: Counter[Any] = Counter()
-        for (source, action, target), count in raw.items():
-            edges[state(source), action, state(target)] += count
-        return Graph.from_edges([state(explorer.encode(twin.system.initial(config)))], edges)
-    except Exception:  # a mutant's state may have no counterpart at all
-        return None
-
-
-def _contracts(modules: dict[str, ModuleType]) -> Iterator[str]:
-    for module in ("document_contracts", "etcd_contracts"):
-        for contract in modules[module].CONTRACTS:
-            verdict = modules["running"].judge(contract, examples=CONTRACT_EXAMPLES)
-            if verdict.failure is not None:
-                yield contract.name
-
-
-def _jobs(modules: dict[str, ModuleType], outcome: Outcome) -> None:
-    try:
-        modules["job_machine"].play(modules["job_machine"].job_machine(modules), JOBS)
-    except Exception as error:
-        outcome.setdefault("hypothesis", str(error).partition(" violated")[0] or type(error).__name__)
-
-
-def _told_before(mutant: TlaMutant) -> str:
-    """Where the stored matrix has it told: each space costs a JVM, so that one is tried first."""
-    stored = json.loads(MATRIX.read_text(encoding="utf-8"))["mutants"]
-    return next((one["told"].get("graph", "") for one in stored if one["name"] == mutant.name), "")
-
-
-def _bounded(right: Right, place: Path) -> tlc.Job:
-    """A mutant's states may have no end: one step beyond the right graph is enough to tell it."""
-    job = replace(right.config, properties=()).job()  # liveness means nothing in a part of a graph
-    text = f'---- MODULE Bounded ----\nEXTENDS {job.module}, TLC\nNear == TLCGet("level") <= {right.depth + 1}\n====\n'
-    (place / "Bounded.tla").write_text(text, encoding="utf-8")
-    return replace(job, spec_dir=place, module="Bounded", cfg=f"{job.cfg}\nCONSTRAINT Near\n")
-
-
-def judge_tla(mutant: TlaMutant, rights: list[Right]) -> Outcome:
-    """TLC on the mutated specification against the right graph: its verdict, its counts, its edges."""
-    outcome: Outcome = {}
-    with tempfile.TemporaryDirectory(prefix="rallypoint-mutant-") as place:
-        for name, text in mutant.texts().items():
-            Path(place, f"{name}.tla").write_text(text, encoding="utf-8")
-        for right in sorted(rights, key=lambda it: it.config.name not in _told_before(mutant)):
-            result, graph = tlc.state_graph(replace(right.config.job(), spec_dir=Path(place), timeout_s=20))
-            if "not finished" in result.reason:
-                result, graph = tlc.state_graph(_bounded(right, Path(place)))
-                assert result.verdict in ("holds", "violated"), f"{mutant.name}: no kill: {result.reason}"
-            assert result.states, f"{mutant.name}: TLC did not start, which is no kill: {result.reason}"
-            if result.verdict != "holds":
-                outcome.setdefault("invariants", f"{result.violates or result.reason} in '{right.config.name}'")
-            counts = (result.states, result.edges, result.depth)
-            if counts != (len(right.graph.states), right.graph.edges.total(), right.depth):
-                outcome.setdefault("counts", f"{counts} in '{right.config.name}'")
-            if graph != right.graph:
-                outcome.setdefault("graph", f"'{right.config.name}'")
-                break
-    return outcome
+        with open(reader, "rb") as pipe:
+            answer = pipe.read()
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+    assert answer, "the process of the mutant has ended without a verdict"
+    return json.loads(answer)

@@ -1,61 +1,59 @@
-"""The kill matrix: every chosen mutant against every layer, and the survivors with their reasons."""
+"""The stored kill matrix: one record for each mutant, and for each protocol when and on what it was computed."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import json
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
 
-from layers import LAYERS, Outcome, Right, judge_model, judge_tla
-from mutate import Mutant, TlaMutant
+from layers import LAYERS, Outcome
+from mutate import Mutant
+from rallypoint.cli.check.mutants import SOURCES, fingerprint, load
 from rich.table import Table
+from survivors import REASONS
+from tla_mutants import TlaMutant
+
+Record = dict[str, Any]
 
 
-@dataclass(frozen=True)
-class Line:
-    mutant: Mutant | TlaMutant
-    outcome: Outcome
-    seconds: float
-
-    @property
-    def side(self) -> str:
-        return "TLA+" if isinstance(self.mutant, TlaMutant) else self.mutant.module
+def record(protocol: str, mutant: Mutant | TlaMutant, outcome: Outcome) -> Record:
+    side = "TLA+" if isinstance(mutant, TlaMutant) else mutant.module
+    reason = "" if outcome else REASONS.get(mutant.name, "")
+    return {"name": mutant.name, "protocol": protocol, "side": side, "told": outcome, "reason": reason}
 
 
-def judged(mutant: Mutant | TlaMutant, rights: list[Right]) -> Line:
-    started = time.perf_counter()
-    outcome = judge_tla(mutant, rights) if isinstance(mutant, TlaMutant) else judge_model(mutant, rights)
-    return Line(mutant, outcome, time.perf_counter() - started)
+def stored(file: Path, protocol: str, *, current: bool = True) -> dict[str, Record]:
+    """Return the protocol's records by name. With ``current``, there are none unless they are about today's sources."""
+    found = load(file) if file.is_file() else {"protocols": {}, "mutants": []}
+    if current and found["protocols"].get(protocol, {}).get("fingerprint") != fingerprint(protocol):
+        return {}
+    return {one["name"]: one for one in found["mutants"] if one["protocol"] == protocol}
 
 
-def matrix(
-    mutants: Iterable[Mutant | TlaMutant], rights: list[Right], on_line: Callable[[Line], None] | None = None
-) -> list[Line]:
-    lines = []
-    for mutant in mutants:
-        lines.append(judged(mutant, rights))
-        if on_line is not None:
-            on_line(lines[-1])
-    return lines
+def store(file: Path, protocol: str, records: list[Record], *, possible: int, head: dict[str, Any]) -> None:
+    """Replace the protocol's records, and keep those of the others. ``possible`` is how many mutants it has in all."""
+    before = load(file) if file.is_file() else {"protocols": {}, "mutants": []}
+    today = datetime.now(timezone.utc).date().isoformat()
+    protocols = before["protocols"] | {
+        protocol: {"date": today, "fingerprint": fingerprint(protocol), "possible": possible}
+    }
+    mutants = [one for one in before["mutants"] if one["protocol"] != protocol] + records
+    mutants.sort(key=lambda one: list(SOURCES).index(one["protocol"]))
+    fields = {**head, "layers": LAYERS, "protocols": {name: protocols[name] for name in SOURCES if name in protocols}}
+    lines = [f"  {json.dumps(name)}: {json.dumps(value)}," for name, value in fields.items()]
+    rows = ",\n".join(f"    {json.dumps(one)}" for one in mutants)
+    unfinished = file.with_suffix(".part")
+    unfinished.write_text("\n".join(["{", *lines, '  "mutants": [', rows, "  ]", "}", ""]), encoding="utf-8")
+    unfinished.replace(file)
 
 
-def summary(lines: list[Line]) -> Table:
-    """One row per mutated module: how many mutants each layer tells, and how many none does."""
-    table = Table("mutated", "mutants", *LAYERS, "killed", "survive", title="Kill matrix by layer")
-    sides = [*dict.fromkeys(line.side for line in lines)]
-    for name, group in [*((side, [line for line in lines if line.side == side]) for side in sides), ("all", lines)]:
-        by_layer = [str(sum(layer in line.outcome for line in group)) for layer in LAYERS]
-        killed = sum(bool(line.outcome) for line in group)
-        table.add_row(name, str(len(group)), *by_layer, str(killed), str(len(group) - killed))
-    return table
-
-
-def details(lines: list[Line], reasons: dict[str, str]) -> Table:
-    """One row per mutant: what each layer said; for a survivor, why it may live."""
-    table = Table("mutant", *LAYERS, title="Every mutant")
-    for line in lines:
-        if line.outcome:
-            table.add_row(line.mutant.name, *(line.outcome.get(layer, "-") for layer in LAYERS))
-        else:
-            table.add_row(line.mutant.name, f"survives: {reasons.get(line.mutant.name, 'UNEXPLAINED')}")
+def summary(protocol: str, records: list[Record]) -> Table:
+    """One row for each mutated module: how many mutants each layer has told, and how many none has."""
+    table = Table("mutated", "mutants", *LAYERS, "killed", "survive", title=f"Kill matrix of {protocol}")
+    groups = {side: [one for one in records if one["side"] == side] for side in (one["side"] for one in records)}
+    for name, group in {**groups, "all": records}.items():
+        by_layer = [sum(layer in one["told"] for one in group) for layer in LAYERS]
+        killed = sum(bool(one["told"]) for one in group)
+        table.add_row(name, *map(str, (len(group), *by_layer, killed, len(group) - killed)))
     return table

@@ -1,98 +1,21 @@
-"""Single mutations of the model's source and of the TLA+ text: which there are, and how to plant one.
+"""Single mutations of the model's source: which there are, and how to plant one.
 
-May live here: the list, and the loading of a mutated model beside the right one. Must not live here: how a mutant is
-recognised (``layers.py``).
-
-A mutant of the model is named ``module.function kind n``: kind and number of the mutation within its function, so a
-name outlives changes elsewhere. Every second function gives one mutant; the checksum of its name picks both. Functions
-that are new, or that others lean on, give all of theirs (``THOROUGH``).
+A mutant is named ``module.function kind n``, such as "etcd3.worker.notice and-or 1". It is numbered within its
+function, so its name outlives changes elsewhere. Only the bodies of functions and methods are mutated.
 """
 
 from __future__ import annotations
+import __future__
 
 import ast
-import copy
-import importlib.util
-import sys
-import zlib
+import inspect
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache, reduce
+from importlib import import_module
 from pathlib import Path
-from types import ModuleType
-
-import rallypoint.model
-import rallypoint.model.etcd.fair
-import rallypoint.spec.etcd
-import rallypoint.tla.tools.twin_etcd
-from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.modules import sources
-
-MODEL_DIR = Path(rallypoint.model.__path__[0])
-CONTRACTS_DIR = Path(__file__).parent.parent / "model"
-MUTATED = {
-    **{
-        module: f"etcd/{module}.py"
-        for module in (
-            "document",
-            "store",
-            "rules",
-            "participant",
-            "table",
-            "standing",
-            "wants",
-            "worker",
-            "pytorch",
-            "system",
-        )
-    },
-    "fair": "fair.py",
-    "relation": "relation.py",
-}
-"""The mutated modules, and their files in ``MODEL_DIR``."""
-
-THOROUGH = {
-    "system._forget",  # the floor of the version numbers
-    "participant.is_foreign",  # bounds
-    "wants.await_address",
-    "worker._on_foreign",
-    "worker._counter",
-    "pytorch.cut_off",
-    "participant.introduce",
-    "worker.notice",  # a member that sees its version closed
-    "worker.reenter",  # mixed groups
-    "system.told",
-    "system.keys_of",
-}
-
-RELOADED = (
-    "rallypoint.model.relation",
-    "rallypoint.model.etcd.document",
-    "rallypoint.model.etcd.store",
-    "rallypoint.model.etcd.rules",
-    "rallypoint.model.etcd.participant",
-    "rallypoint.model.etcd.table",
-    "rallypoint.model.etcd.standing",
-    "rallypoint.model.etcd.wants",
-    "rallypoint.model.etcd.worker",
-    "rallypoint.model.etcd.pytorch",
-    "rallypoint.model.etcd.variants",
-    "rallypoint.model.etcd.system",
-    "rallypoint.model.fair",
-    "rallypoint.model.etcd.fair",
-    "rallypoint.model.explorer",
-    "rallypoint.spec.members",
-    "rallypoint.spec.etcd",
-    "rallypoint.spec.liveness",
-    "rallypoint.tla.tools.twin",
-    "rallypoint.tla.tools.twin_etcd",
-    "document_contracts",
-    "etcd_contracts",
-    "running",
-    "job_machine",
-)
-"""What depends on the mutated modules, in the order of their dependence."""
+from types import CodeType
 
 OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Eq: ast.NotEq,
@@ -110,14 +33,17 @@ OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
 
 @dataclass(frozen=True)
 class Mutant:
-    """One change of one module. ``at``: the node's place in ``ast.walk``."""
+    """One change of one function. ``module`` is below ``rallypoint.model``.
+
+    ``at`` is the changed node's place in ``ast.walk`` of the function, and ``lines`` are those of its statement.
+    """
 
     module: str
     function: str
     kind: str
     number: int
-    at: int
-    line: int
+    at: int = 0
+    lines: range = range(0)
 
     @property
     def name(self) -> str:
@@ -175,170 +101,57 @@ def _functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.Funct
             yield from _functions(node, f"{node.name}.")
 
 
+def file_of(module: str) -> str:
+    return inspect.getfile(import_module(f"rallypoint.model.{module}"))
+
+
+@cache
+def _definitions(module: str) -> dict[str, ast.FunctionDef]:
+    return dict(_functions(ast.parse(Path(file_of(module)).read_text(encoding="utf-8"))))
+
+
 def candidates(module: str) -> list[Mutant]:
-    """Every mutation of every function body of the module, in the order of the source."""
-    tree = _tree(module)
-    places = {id(node): at for at, node in enumerate(ast.walk(tree))}
+    """Return every mutation of every function of the module, in the order of the source."""
     found = []
-    for function, definition in _functions(tree):
+    for function, definition in _definitions(module).items():
+        places = {node: at for at, node in enumerate(ast.walk(definition))}
+        lines = {  # The walk is breadth first, so the innermost statement comes last.
+            node: range(statement.lineno, (statement.end_lineno or 0) + 1)
+            for statement in places
+            if isinstance(statement, ast.stmt)
+            for node in ast.walk(statement)
+        }
         numbers: Counter[str] = Counter()
-        for statement in definition.body:
-            for node in ast.walk(statement):
-                for kind, fits, _ in KINDS:
-                    if fits(node):
-                        numbers[kind] += 1
-                        line = getattr(node, "lineno", 0)
-                        found.append(Mutant(module, function, kind, numbers[kind], places[id(node)], line))
+        for node in (node for statement in definition.body for node in ast.walk(statement)):
+            for kind in (kind for kind, fits, _ in KINDS if fits(node)):
+                numbers[kind] += 1
+                found.append(Mutant(module, function, kind, numbers[kind], places[node], lines[node]))
     return found
 
 
-def every_mutant() -> list[Mutant]:
-    return [mutant for module in MUTATED for mutant in candidates(module)]
-
-
-def chosen() -> list[Mutant]:
-    """One mutant of every second function that has any, and every mutant of the thorough ones."""
-    by_function: dict[str, list[Mutant]] = {}
-    for mutant in every_mutant():
-        by_function.setdefault(f"{mutant.module}.{mutant.function}", []).append(mutant)
-    sums = {function: zlib.crc32(function.encode()) for function in by_function}
-    found = []
-    for name, mutants in by_function.items():
-        if name in THOROUGH:
-            found.extend(mutants)
-        elif sums[name] % 2:
-            found.append(mutants[sums[name] // 2 % len(mutants)])
-    return found
-
-
-def _tree(module: str) -> ast.Module:
-    return ast.parse((MODEL_DIR / MUTATED[module]).read_text(encoding="utf-8"))
-
-
-def mutated(mutant: Mutant) -> ast.Module:
-    tree = copy.deepcopy(_tree(mutant.module))
-    node = next(node for at, node in enumerate(ast.walk(tree)) if at == mutant.at)
+def _mutated(mutant: Mutant) -> tuple[ast.FunctionDef, str]:
+    """Return the changed function, and the change as text."""
+    definition = ast.parse(ast.unparse(_definitions(mutant.module)[mutant.function])).body[0]
+    assert isinstance(definition, ast.FunctionDef)
+    node = list(ast.walk(definition))[mutant.at]
+    before = ast.unparse(getattr(node, "test", node))
     next(change for kind, _, change in KINDS if kind == mutant.kind)(node)
-    return ast.fix_missing_locations(tree)
+    return definition, f"{before} -> {ast.unparse(getattr(node, 'test', node))}"
 
 
-@contextmanager
-def planted(mutant: Mutant | None) -> Iterator[dict[str, ModuleType]]:
-    """Fresh modules by their last name, one of them mutated (None: none). The modules in use are put back."""
-    kept = {name: sys.modules.pop(name, None) for name in RELOADED}
-    fresh: dict[str, ModuleType] = {}
-    try:
-        for name in RELOADED:
-            fresh[name.rpartition(".")[2]] = _load(name, mutant)
-        yield fresh
-    finally:
-        for name, module in kept.items():
-            _place(name, module)
+def describe(mutant: Mutant) -> str:
+    return f"line {mutant.lines.start}: {_mutated(mutant)[1]}"
 
 
-def _load(name: str, mutant: Mutant | None) -> ModuleType:
-    package, _, leaf = name.rpartition(".")
-    folder = Path(sys.modules[package].__path__[0]) if package else CONTRACTS_DIR
-    path = folder / f"{leaf}.py"
-    spec = importlib.util.spec_from_file_location(name, path)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    _place(name, module)
-    is_mutated = mutant is not None and path == MODEL_DIR / MUTATED[mutant.module]
-    source = mutated(mutant) if mutant is not None and is_mutated else ast.parse(path.read_text(encoding="utf-8"))
-    exec(compile(source, str(path), "exec"), module.__dict__)
-    return module
+def compiled(mutant: Mutant) -> CodeType:
+    """Return the code of the changed function."""
+    definition, _ = _mutated(mutant)
+    tree = ast.fix_missing_locations(ast.Module([definition], []))
+    module = compile(tree, mutant.name, "exec", flags=__future__.annotations.compiler_flag)
+    return next(code for code in module.co_consts if isinstance(code, CodeType) and code.co_name == definition.name)
 
 
-def _place(name: str, module: ModuleType | None) -> None:
-    package, _, leaf = name.rpartition(".")
-    if module is None:
-        sys.modules.pop(name, None)
-    else:
-        sys.modules[name] = module
-    if module is not None and package:
-        setattr(sys.modules[package], leaf, module)
-
-
-# ------------------------------------------------------------------------------------------------------------- TLA+
-
-
-@dataclass(frozen=True)
-class TlaMutant:
-    """A text that occurs once in Rendezvous.tla and the modules that build on it, and what stands there instead."""
-
-    name: str
-    old: str
-    new: str
-
-    def texts(self) -> dict[str, str]:
-        right = sources(SPEC_DIR, "RendezvousVariants")
-        places = "".join(right.values()).count(self.old)
-        assert places == 1, f"{self.name}: {places} places"
-        return {name: text.replace(self.old, self.new) for name, text in right.items()}
-
-
-TLA_MUTANTS = (
-    TlaMutant("Joined: freezes early", "j.size = MaxOf(x) THEN Frozen(j)", "j.size >= MinOf(x) THEN Frozen(j)"),
-    TlaMutant("ConfirmedBy: repetitions count", "key \\notin Elements(d.keeps)", "TRUE"),
-    TlaMutant(
-        "ConfirmedBy: count starts at 1", '!.status = "final", !.waiting = 0', '!.status = "final", !.waiting = 1'
-    ),
-    TlaMutant("Announced: not once", "IF x.id \\in Elements(d.waiters) THEN d", "IF FALSE THEN d"),
-    TlaMutant("RankOf: one more", "id => k <= m) - 1", "id => k <= m)"),
-    TlaMutant(
-        "Covered: at least",
-        "Covered(d) == Cardinality(Elements(d.keeps)) = d.size",
-        "Covered(d) == Cardinality(Elements(d.keeps)) <= d.size",
-    ),
-    TlaMutant("Enter: keeps its lease", 'Leaving(x, "leave", "create")', 'Idle(x, "create")'),
-    TlaMutant("Dispatch: ignores the missing", "ELSE IF missing # {} THEN Seeing", "ELSE IF FALSE THEN Seeing"),
-    TlaMutant("Hurried: only when frozen", ' \\/ (d.status = "joinable" /\\ d.size >= MinOf(x))', ""),
-    TlaMutant("Gathered: waits for no confirmation", "id) \\in store.ready", "id) \\in store.keys"),
-    TlaMutant("Readied: brings a lease back", "IF key \\in store.keys \\ store.ready", "IF key \\notin store.ready"),
-    TlaMutant("ToJoin: each for itself", 'IF Leader(d) = None THEN "join"', 'IF TRUE THEN "join"'),
-    TlaMutant(
-        "Apply: final keeps its TTL", "x.seen, d, Hurried(d, x))", 'x.seen, d, Hurried(d, x) \\/ x.pc = "confirm")'
-    ),
-    TlaMutant(
-        "Apply: bump from anything",
-        'store.count = (IF r.op = "create" THEN NoCount ELSE r.m)',
-        'store.count <= (IF r.op = "create" THEN NoCount ELSE r.n)',
-    ),
-    TlaMutant("Bump: fatal", 'Overtaken(x) == At(x, "read")', 'Overtaken(x) == At(x, "fatal")'),
-    TlaMutant("OwnsLastCall: the first", "x.rank = MinOf(x) - 1", "x.rank = 0"),
-    TlaMutant("Refused: rereads", "IF d = NoDoc THEN StartOver(x) ELSE Phase", "Phase"),
-    TlaMutant("LoseReply: even if nothing changed", "    /\\ store' # store\n", ""),
-    TlaMutant("Held: no grace for a new key", 'IF x.pc = "confirm" /\\ x.lease = None', "IF FALSE"),
-    TlaMutant(
-        "DocumentExpires: keeps the mark", "[store EXCEPT !.doc = NoDoc, !.ttl = FALSE]", "[store EXCEPT !.doc = NoDoc]"
-    ),
-    TlaMutant("Foreign: never", "Foreign(x, d) == d.bounds", "Foreign(x, d) == FALSE /\\ d.bounds"),
-    TlaMutant(
-        "OnForeign: waits on",
-        'Seeing(x, "destroy", d) ELSE Dispatch(x, d, {})',
-        "Seeing(x, x.pc, d) ELSE Dispatch(x, d, {})",
-    ),
-    TlaMutant("OthersHaveStayed: at any moment", "OthersHaveStayed(i) == Quiet /\\ ", "OthersHaveStayed(i) == "),
-    TlaMutant(
-        "Opened: other bounds", "Joined(Joinable(x.version, Bounds(x))", "Joined(Joinable(x.version, <<Min, Max>>)"
-    ),
-    TlaMutant("Met: never mixed", "!.mixed = IsMixed(d)", "!.mixed = FALSE"),
-    TlaMutant("Counted: the floor stays", "!.count = n, !.floor = IF n > @ THEN n ELSE @]", "!.count = n]"),
-    TlaMutant("LastNumber: of the counter alone", "store.floor > store.count THEN", "FALSE THEN"),
-    TlaMutant("Recount: from zero", "!.version = store.floor]", "!.version = 0]"),
-    TlaMutant("OnAddress: waits on", "/\\ Missing(x) = {} THEN [x EXCEPT", "THEN [x EXCEPT"),
-    TlaMutant("Apply: closed for ever", "ClosedOf(x.seen, x.outcome), ClosedTtl", "ClosedOf(x.seen, x.outcome), FALSE"),
-    TlaMutant("Remember: closed for ever", "THEN [hist EXCEPT !.closed = FALSE] ELSE hist", "THEN hist ELSE hist"),
-    TlaMutant(
-        "SeeClosed: in any version",
-        '"member" /\\ IsDone(x)',
-        '"member" /\\ IsDone([x EXCEPT !.version = store.doc.version])',
-    ),
-    TlaMutant("MembershipStatus: spares disturb", " /\\ HasRoom(x) THEN", " THEN"),
-    TlaMutant("CutOff: goes on", "TheirCutOff(x) == IF x.pc \\in Ended", "TheirCutOff(x) == IF TRUE"),
-    TlaMutant("Reenter: leaves a mixed version at once", "IF x.mixed \\/ x.lease", "IF x.lease"),
-    TlaMutant("RunOut: at any moment", "RunOut == Quiet /\\ ", "RunOut == "),
-    TlaMutant("LastCallEnds: at any moment", "LastCallEnds(i) == Quiet /\\ ", "LastCallEnds(i) == "),
-    TlaMutant("MeetAgain: untold", "MembershipStatus(w[i]) > 0 /\\ MeetsAgain(i)", "MeetsAgain(i)"),
-)
+def plant(mutant: Mutant) -> None:
+    """Replace the function's code, for all that have imported it. It is not undone, so call it in a child process."""
+    function = reduce(getattr, mutant.function.split("."), import_module(f"rallypoint.model.{mutant.module}"))
+    inspect.unwrap(getattr(function, "fget", function)).__code__ = compiled(mutant)

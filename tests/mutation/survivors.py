@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+_QUOTE = "It changes only how much of a broken text the error quotes."
+_NO_REPETITION = "A node of ours finds itself listed and does not write again: nothing repeats in these spaces."
+
 REASONS: dict[str, str] = {
-    "document._version constant 1": "how much of a broken text its error quotes",
-    "rules.without constant 1": "the configurations name their switches; tests/tla plants differences by without()",
-    "wants._confirmed constant 1": "a HARDENED worker finds itself confirmed, never repeats: equal on these rules",
-    "worker._all_confirmed and-or 1": "it takes three workers; test_worker has such a document",
-    "worker.should_abort_wait guard 1": "only an agent's exit barrier asks it, which is no step here; test_worker asks",
-    "pytorch.leases comparison 1": "only fair steps ask it, and the fair spaces here are ours; test_worker asks",
-    "worker._wrong_bounds constant 2": "stands for bounds that a document without them would have: it is never asked",
-    "ConfirmedBy: repetitions count": "a HARDENED worker finds itself confirmed, never repeats: equal on these rules",
-    "Announced: not once": "a HARDENED waiter finds itself listed and never repeats: equal on these rules",
+    "etcd.document._version constant 1": _QUOTE,
+    "ConfirmedBy: repetitions count": _NO_REPETITION,
+    "Announced: not once": _NO_REPETITION,
+    "etcd3.document.parse constant 2": _QUOTE,
+    "etcd3.participant._find constant 1": "The slice is only asked whether it is empty, so its length does not matter.",
+    "etcd3.participant._opened_at constant 1": "Callers pass a view without a document only if it is empty.",
+    "etcd3.participant.others comparison 2": "Only the leader, who is left out, shares the revision of the document.",
+    "etcd3.system._settled guard 1": "It only saves work: a store that has not changed is settled already.",
+    "dynamic.agent.moves constant 1": "It stands in for a missing world size, and a member always has one.",
+    "dynamic.system._batches constant 2": "It also asks for combinations of more nodes than there are, and gets none.",
+    "job.codec.decode constant 1": _QUOTE,
+    "job.identity._merge constant 1": "Both callers pass tuples of equal length, so zip's strict never matters.",
+    "job.ranks.natural_key constant 2": "Text and numbers alternate in every key, so this number only meets itself.",
+    "job.system.moves constant 1": "Coming late matters only without a roster or in a second call: not in this model.",
 }

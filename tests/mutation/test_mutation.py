@@ -1,77 +1,134 @@
-"""Do the project's checks tell a model that is wrong in one place? A sample always, the whole matrix when slow.
+"""Do the project's checks tell a model that is wrong in one place? A sample in CI, and the whole matrix when slow.
 
-``python benchmarks/mutation.py`` prints the matrix.
+No test here compares the stored matrix with today's sources: the page of ``rallypoint check --html`` says if it is old.
 """
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "model"))
+ROOT = Path(__file__).parents[2]
+sys.path.insert(0, str(ROOT / "tests" / "model"))
 
-from layers import Right, configs, judge_model, right_graphs
-from matrix import matrix
-from mutate import THOROUGH, TLA_MUTANTS, Mutant, chosen, every_mutant, mutated
-from survivors import REASONS
+from layers import LAYERS, Judge  # noqa: E402
+from matrix import record, store, stored  # noqa: E402
+from mutate import Mutant, compiled  # noqa: E402
+from rallypoint.cli.check import mutants  # noqa: E402
+from reference import reference  # noqa: E402
+from subjects import SUBJECTS  # noqa: E402
+from tla_mutants import TLA_MUTANTS, judge_tla  # noqa: E402
 
-SAMPLE = (
-    "document.join comparison 1",
-    "document.confirm and-or 2",
-    "store.enabled comparison 1",
-    "worker._dispatch comparison 8",
-    "relation.pay constant 1",
-)
-"""Mutants of the model for the default run; one of the TLA+ is the sixth."""
+SAMPLES = {
+    "etcd": {
+        "graph": "etcd.document._list not 1",
+        "contracts": "etcd.document._int and-or 2",
+        "tests": "etcd.worker.should_abort_wait guard 1",
+    },
+    "etcd3": {
+        "graph": "etcd3.participant.is_closed comparison 1",
+        "contracts": "etcd3.document._is_sound and-or 1",
+        "tests": "etcd3.standing.horizon branches 1",
+    },
+    "dynamic": {
+        "graph": "dynamic.document.completed constant 1",
+        "contracts": "dynamic.document.without guard 1",
+        "tests": "dynamic.worker.is_leaving comparison 1",
+    },
+    "job": {
+        "graph": "job.rules.Rules.is_worker_failure not 1",
+        "contracts": "job.node.decide_in_mixed_round comparison 1",
+        "tests": "job.check_bounds guard 1",
+    },
+}
+"""For each protocol and layer, a mutant that this layer is the first to tell if there is only the first space."""
 
-SPACES = ("hardened {'Min': 1, 'LostReplies': 1}", "'Min': 1, 'Closes': 1}")
 
-
-@pytest.fixture(scope="module")
-def rights() -> list[Right]:
-    """One configuration with faults for each rule set."""
-    return right_graphs([config for config in configs() if config.name.endswith(SPACES)])
-
-
-def _named(name: str) -> Mutant:
-    return next(mutant for mutant in every_mutant() if mutant.name == name)
+def named(protocol: str, name: str) -> Mutant:
+    return next(mutant for mutant in SUBJECTS[protocol].every_mutant() if mutant.name == name)
 
 
 @pytest.mark.ci
-def test_there_are_enough_mutants_and_each_changes_its_module() -> None:
-    mutants = chosen()
-    assert len(mutants) >= 30
-    assert len(TLA_MUTANTS) >= 10
-    assert len({mutant.name for mutant in every_mutant()}) == len(every_mutant())
-    for mutant in mutants:
-        compile(mutated(mutant), mutant.name, "exec")
-    assert {f"{mutant.module}.{mutant.function}" for mutant in mutants} >= THOROUGH
-    assert all(mutant.texts() for mutant in TLA_MUTANTS)
+@pytest.mark.parametrize("protocol", SUBJECTS)
+def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
+    subject = SUBJECTS[protocol]
+    every, chosen = subject.every_mutant(), subject.chosen()
+    assert len({mutant.name for mutant in every}) == len(every)
+    assert len(chosen) >= 90
+    assert all(compiled(mutant).co_name == mutant.function.rpartition(".")[2] for mutant in chosen)
+    assert {f"{mutant.module}.{mutant.function}" for mutant in chosen} >= (subject.thorough or set())
+    assert all(mutant.texts() for mutant in subject.tla_mutants)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("protocol", SUBJECTS)
+def test_each_layer_passes_the_right_code_and_kills_a_mutant(protocol: str, tmp_path: Path) -> None:
+    subject, sample = SUBJECTS[protocol], SAMPLES[protocol]
+    judge = Judge(subject, [reference(subject.spaces()[0], tmp_path)])
+    assert judge.judge(None) == {}
+    assert {name: [*judge.judge(named(protocol, name))] for name in sample.values()} == {
+        name: [layer] for layer, name in sample.items()
+    }
+    if protocol == "etcd":
+        assert judge.judge(None, every_layer=True) == {}
+        assert {*judge.judge(named(protocol, sample["graph"]), every_layer=True)} == {*LAYERS}
+
+
+@pytest.mark.ci
+def test_tlc_passes_the_right_specification_and_kills_a_mutant(tmp_path: Path) -> None:
+    references, mutant = [reference(SUBJECTS["etcd"].spaces()[0], tmp_path)], TLA_MUTANTS[0]
+    assert judge_tla(replace(mutant, new=mutant.old), references) == {}
+    assert "graph" in judge_tla(mutant, references)
+
+
+def test_a_protocol_replaces_only_its_own_part_of_the_matrix(tmp_path: Path) -> None:
+    file, mutant = tmp_path / "mutation.json", Mutant("job.node", "decide", "guard", 1)
+    other = record("etcd3", Mutant("etcd3.worker", "step", "guard", 1), {"graph": "a space"})
+    store(file, "job", [record("job", mutant, {})], possible=1, head={})
+    store(file, "etcd3", [other], possible=1, head={})
+    store(file, "job", [record("job", mutant, {"tests": "a test"})], possible=1, head={})
+    assert stored(file, "etcd3") == {other["name"]: other}
+    assert [one["told"] for one in stored(file, "job").values()] == [{"tests": "a test"}]
+    file.write_text(file.read_text().replace(mutants.fingerprint("job"), "of other sources"))
+    assert (len(stored(file, "job")), len(stored(file, "etcd3"))) == (0, 1)
+
+
+@pytest.mark.parametrize("release", ["fe4b8a2", "1e64590"])
+def test_the_matrix_of_a_release_still_opens(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    command = ["git", "show", f"{release}:benchmarks/results/mutation.json"]
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if shown.returncode:
+        pytest.skip(f"not checked: this clone does not have {release}")
+    monkeypatch.setattr(mutants, "MATRIX", tmp_path / "mutation.json")
+    mutants.MATRIX.write_bytes(shown.stdout)
+    found, count = mutants.matrix(), len(json.loads(shown.stdout)["mutants"])
+    assert (found["protocols"]["etcd"]["planted"], found["current"]) == (count, False)
+    store(mutants.MATRIX, "job", [], possible=0, head={})
+    assert len(stored(mutants.MATRIX, "etcd", current=False)) == count
+
+
+def test_the_stored_matrix_explains_each_survivor_of_each_protocol() -> None:
+    found = mutants.matrix()
+    assert [*found["protocols"]] == [*SUBJECTS]
+    assert found["unexplained"] == []
 
 
 def test_the_documented_example_plants_something() -> None:
-    page = Path(__file__).parents[2] / "docs/verification/review.md"
-    [wanted] = re.findall(r"benchmarks/mutation.py --only (\S+)", page.read_text(encoding="utf-8"))
-    assert any(wanted in mutant.name for mutant in every_mutant())
-
-
-@pytest.mark.ci
-def test_the_right_model_passes_every_layer(rights: list[Right]) -> None:
-    assert judge_model(None, rights) == {}
-
-
-@pytest.mark.ci
-def test_a_sample_is_killed(rights: list[Right]) -> None:
-    lines = matrix([*map(_named, SAMPLE), TLA_MUTANTS[0]], rights)
-    assert [line.mutant.name for line in lines if not line.outcome] == []
+    page = (ROOT / "docs/verification/review.md").read_text(encoding="utf-8")
+    [(protocol, wanted)] = re.findall(r"benchmarks/mutation.py (\w+) --only (\S+)", page)
+    assert any(wanted in mutant.name for mutant in SUBJECTS[protocol].every_mutant())
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
-def test_every_survivor_has_a_reason() -> None:
-    rights = right_graphs(configs())
-    lines = matrix([*chosen(), *TLA_MUTANTS], rights)
-    assert {line.mutant.name for line in lines if not line.outcome} == set(REASONS)
+@pytest.mark.parametrize("protocol", SUBJECTS)
+def test_every_survivor_has_a_reason(protocol: str, tmp_path: Path) -> None:
+    command = [sys.executable, ROOT / "benchmarks" / "mutation.py", protocol, "--out", tmp_path / "mutation.json"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=2300, check=False)
+    assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr

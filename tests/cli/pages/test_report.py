@@ -30,9 +30,9 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 sys.path.extend(str(Path(__file__).parents[3] / place) for place in ("benchmarks", "tests/mutation", "tests/model"))
 
-from matrix import Line
+from matrix import record, store
 from mutate import Mutant
-from mutation import record, store
+from results import surroundings
 
 NAMES = ["crash", "closing-upstream"]
 HOST = socket.gethostname()
@@ -53,16 +53,10 @@ def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
 
 def planted(file: Path) -> Path:
     """A matrix as the benchmark stores it: one mistake was caught, one need not be, one should have been."""
-    caught, spared, missed = (
-        Mutant(*one, 1, 0, 0)
-        for one in (("document", "join", "guard"), ("rules", "without", "constant"), ("worker", "_wait", "guard"))
-    )
-    lines = [
-        Line(caught, {"graph": "another one", "counts": "3 states"}, 0.1),
-        Line(spared, {}, 0.1),
-        Line(missed, {}, 0.1),
-    ]
-    store(file, [record(line) for line in lines], whole=False)
+    caught = record("etcd", Mutant("etcd.document", "join", "guard", 1), {"graph": "another one", "counts": "3 states"})
+    spared = record("etcd", Mutant("etcd.document", "_version", "constant", 1), {})
+    missed = record("etcd", Mutant("etcd.worker", "_wait", "guard", 1), {})
+    store(file, "etcd", [caught, spared, missed], possible=9, head=surroundings())
     return file
 
 
@@ -174,17 +168,18 @@ def test_planted_mistakes_are_told_with_their_date(
     browser = shown("#planted")
     text = browser.find_element(By.ID, "planted").text
     assert "1 of 3 caught" in text
-    assert f"Computed on {datetime.now(timezone.utc):%Y-%m-%d}" in text
+    assert f"etcd: 3 of 9 possible mistakes, computed on {datetime.now(timezone.utc):%Y-%m-%d}" in text
     assert "have changed since" not in text
     browser.find_element(By.CSS_SELECTOR, "#planted .item > summary").click()
     [missed] = browser.find_elements(By.CSS_SELECTOR, "#planted tr.bad")
-    assert missed.text == "worker._wait guard 1 none"
-    assert "need not be: the configurations name their switches" in browser.find_element(By.ID, "planted").text
+    assert missed.text == "etcd.worker._wait guard 1 none"
+    assert "need not be: It changes only how much" in browser.find_element(By.ID, "planted").text
 
     monkeypatch.setattr(mutants, "MATRIX", tmp_path / "mutation.json")
     assert mutants.matrix() is None
     stored = json.loads(planted(tmp_path / "mutation.json").read_text())
-    mutants.MATRIX.write_text(json.dumps({**stored, "fingerprint": "of before"}))
+    stored["protocols"]["etcd"]["fingerprint"] = "of before"
+    mutants.MATRIX.write_text(json.dumps(stored))
     assert "have changed since" in page([], {}, {}, Seen())
 
 

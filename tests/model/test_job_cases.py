@@ -1,14 +1,17 @@
-"""The job's pure functions at larger sizes, and in the cases that its state spaces leave out."""
+"""The job's pure functions at larger sizes, and in the cases that its state spaces leave out.
+
+The examples also judge mutants, so they use no fixtures.
+"""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rallypoint.model.job import planning
+from rallypoint.model.job import node, planning, system
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.identity import Launch, merge_launches, why_another_job
 from rallypoint.model.job.ranks import Offer, assign_ranks, order_nodes
-from rallypoint.model.job.record import Member, Record
-from rallypoint.model.job.roster import Roster
+from rallypoint.model.job.record import Member, Record, roll_call
+from rallypoint.model.job.roster import Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
 
 LAST = Record("job", "last", 5, "interrupted", restarts=2)
@@ -100,7 +103,7 @@ def test_a_newcomer_with_a_taken_rank_is_refused_alone():
 def test_only_arguments_that_differ_among_the_members_may_differ(command, is_same):
     launches = merge_launches([Launch("r", ("train", "1")), Launch("r", ("train", "2"))])
     why = why_another_job(Launch("r", tuple(command.split())), launches, came_late=True, ran_before=False)
-    assert (why == "") == is_same
+    assert why == ("" if is_same else "it ran another command")
 
 
 @pytest.mark.parametrize("text", [b"", b"{}", b"[1]", b'["a","b",true]', b"[" * 100_000, b"\xff"], ids=range(6))
@@ -112,3 +115,71 @@ def test_an_invalid_record_is_refused(text):
 def test_the_fields_of_a_later_release_are_ignored():
     record = LAST._replace(admitted=("a",), probed=0)
     assert decode(Record, encode((*record, "later"))) == record
+
+
+@pytest.mark.parametrize(("low", "high"), [(0, 1), (2, 1), (1, 2.0), (True, 1)])
+def test_bounds_that_no_job_can_have_are_refused(low, high):
+    with pytest.raises(ValueError, match="must be"):
+        Rules(low, high)
+
+
+@pytest.mark.parametrize("came_late", [True, False])
+def test_a_job_without_a_record_of_its_command_is_the_own_only_for_a_node_that_saw_it_run(came_late):
+    why = why_another_job(Launch("r", ("train",)), (), came_late=came_late, ran_before=False)
+    assert why == ("it left no record of its command" if came_late else "")
+
+
+@pytest.mark.parametrize(
+    ("suspect", "is_replaced", "kind"),
+    [("a", True, node.STAND_DOWN), ("a", False, node.RESTART), ("b", True, node.RESTART)],
+)
+def test_only_the_node_that_is_to_be_replaced_stands_down(suspect, is_replaced, kind):
+    record = LAST._replace(suspect=suspect, replace_suspect=is_replaced)
+    assert node.decide(Rules(1, 9), node.Node("a", "last", 0), node.Observation(record)).kind == kind
+
+
+def test_only_the_probed_node_gives_a_sign_of_life():
+    seen = node.Observation(LAST._replace(phase="running", probed=1))
+    actions = [node.decide(Rules(1, 9), node.Node("a", "last", rank), seen) for rank in (0, 1)]
+    assert actions == [node.Action(node.WAIT), node.Action(node.WRITE, LAST._replace(phase="running"))]
+
+
+def test_a_resumed_round_keeps_its_ranks_in_whichever_order_the_nodes_are_back():
+    offers = [offer(name, known=LAST, last_rank=rank, workers_running=True) for rank, name in enumerate("abc")]
+    call = roll_call([it.member for it in offers], "abc", {})
+    planned = planning.plan_round(Rules(1, 9), LAST._replace(phase="regrouping"), call, offers[::-1], "new")
+    assert (planned.action, planned.nodes) == (planning.RESUME, tuple(offers))
+
+
+def test_nobody_attends_a_round_that_is_over_or_has_no_roll_call():
+    assert not planning.is_attended(LAST, roll_call([offer("a").member], "a", {}))
+    assert not planning.is_attended(LAST._replace(phase="running"), None)
+
+
+def test_a_rank_conflict_before_the_first_round_refuses_all_nodes():
+    offers = offer("a", node_rank=0), offer("b", node_rank=0), offer("c", node_rank=1)
+    assert plan(Record(), *offers) == planning.Plan(planning.REFUSE, Record(), offers)
+
+
+@pytest.mark.parametrize(("suspect", "has_one"), [("a", True), ("b", False)])
+def test_the_restart_limit_is_that_of_the_node_that_failed_first(suspect, has_one):
+    call = roll_call([Member("a", "a", "a", max_restarts=3), Member("b", "b", "b", max_restarts=2)], "ab", {})
+    assert Rules(1, 9).has_restart_left(LAST._replace(suspect=suspect), call) == has_one
+
+
+def test_the_model_keeps_only_the_first_report_of_the_recorded_round():
+    store = system.Store(LAST, reports=frozenset({("0", "finished")}))
+    assert system._reported(store, "0", LAST.round, "withdrawn") == store
+    assert system._reported(store, "1", LAST.round - 1, "withdrawn") == store
+
+
+@pytest.mark.parametrize(
+    ("summary", "text"),
+    [
+        (RoundSummary(1, nodes=2), "round 1: 2 nodes"),
+        (RoundSummary(2, nodes=1, previous_nodes=1, down_s=2.5), "round 2: 1 node; down 2.5 s"),
+        (RoundSummary(3, nodes=2, previous_nodes=1, changes=("b joined",)), "round 3: 2 nodes (was 1); b joined"),
+    ],
+)
+def test_the_summary_of_a_round_names_what_has_changed(summary, text):
+    assert str(summary) == text

@@ -1,30 +1,14 @@
-"""One planted bug per function of ``document.py`` and ``store.py`` of ``model/etcd/``: what its contracts are worth."""
+"""Planted bugs for ``document.py`` and ``store.py`` of ``model/etcd/``: one at least for each function and contract."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
+from contract import Faulty, Plant, after, instead
+from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
-
-Faulty = Callable[..., Any]
-
-
-@dataclass(frozen=True)
-class Plant:
-    """A bug in ``owner.name``: ``make(the right function)`` is the wrong one. ``found_by``: contract that tells."""
-
-    owner: Any
-    name: str
-    about: str
-    make: Callable[[Faulty], Faulty]
-    found_by: str
-
-    @property
-    def id(self) -> str:
-        return f"{self.owner.__name__.rpartition('.')[2]}.{self.name}: {self.about}"
 
 
 def _renders_sorted(right: Faulty) -> Faulty:
@@ -65,8 +49,8 @@ def _swaps_blindly(right: Faulty) -> Faulty:
 
 def _forgets_where(right: Faulty) -> Faulty:
     def apply(store: etcd.Store, request: etcd.Request) -> Any:
-        after, reply = right(store, request)
-        return after, etcd.Failed(reply.code) if isinstance(reply, etcd.Failed) else reply
+        changed, reply = right(store, request)
+        return changed, etcd.Failed(reply.code) if isinstance(reply, etcd.Failed) else reply
 
     return apply
 
@@ -83,9 +67,9 @@ def _overwrites_directories(right: Faulty) -> Faulty:
 
 def _forgets_parents(right: Faulty) -> Faulty:
     def write(store: etcd.Store, key: str, value: str | None, ttl: bool) -> etcd.Store:
-        after: etcd.Store = right(store, key, value, ttl)
+        written: etcd.Store = right(store, key, value, ttl)
         known = {name for name, _ in store.nodes} | {key}
-        return replace(after, nodes=tuple(item for item in after.nodes if item[0] in known))
+        return replace(written, nodes=tuple(item for item in written.nodes if item[0] in known))
 
     return write
 
@@ -99,7 +83,54 @@ def _lists_all_below(right: Faulty) -> Faulty:
     return listing
 
 
+def _guesses(right: Faulty) -> Faulty:
+    def parse(text: str) -> Any:
+        try:
+            return right(text)
+        except BrokenDocumentError:
+            return docs.Document(docs.CLOSED)
+
+    return parse
+
+
+def _ignores_the_index(right: Faulty) -> Faulty:
+    def apply(store: etcd.Store, request: etcd.Request) -> Any:
+        return right(store, etcd.Put(request.key, request.value, request.ttl))
+
+    return apply
+
+
 PLANTS = (
+    Plant(docs, "parse", "guesses at what is broken", _guesses, "known_breaks_are_broken"),
+    Plant(docs, "parse", "guesses at a strange field", _guesses, "strange_fields_are_broken"),
+    Plant(docs, "parse", "guesses at a missing field", _guesses, "missing_fields_are_broken"),
+    Plant(
+        docs,
+        "parse",
+        "takes any text for a number",
+        instead(lambda text: docs.Document(docs.CLOSED, len(text))),
+        "only_broken_is_raised",
+    ),
+    Plant(docs, "join", "drops unknown fields", after(lambda d: replace(d, extra=())), "unknown_fields_survive"),
+    Plant(docs, "freeze", "skips the confirmations", after(lambda d: replace(d, status=docs.FINAL)), "steps_are_rows"),
+    Plant(docs, "rank_of", "knows nobody", instead(lambda d, me: None), "rank_is_remembered"),
+    Plant(docs, "confirm", "is never final", after(lambda d: replace(d, status=docs.FROZEN)), "confirm_counting"),
+    Plant(docs, "confirm", "counts a second time", _counts_repetitions, "confirm_twice_is_once"),
+    Plant(
+        docs,
+        "confirm",
+        "takes the first key only",
+        lambda right: lambda d, *keys, once: right(d, *keys[:1], once=once),
+        "all_confirm_at_once",
+    ),
+    Plant(
+        docs,
+        "freeze",
+        "in any status",
+        lambda right: lambda d: right(replace(d, status=docs.JOINABLE)),
+        "wrong_status_is_refused",
+    ),
+    Plant(etcd, "apply", "ignores the index", _ignores_the_index, "index_swaps_compare"),
     Plant(
         docs, "parse", "drops unknown fields", lambda right: lambda text: replace(right(text), extra=()), "round_trip"
     ),

@@ -1,0 +1,30 @@
+"""The contracts of each protocol, the bugs that are planted to test them, and the modules that they cover."""
+
+from __future__ import annotations
+
+import document_contracts
+import dynamic_contracts
+import etcd3_contracts
+import etcd_contracts
+import etcd_plants
+import job_contracts
+
+CONTRACTS = {
+    "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
+    "etcd3": etcd3_contracts.CONTRACTS,
+    "dynamic": dynamic_contracts.CONTRACTS,
+    "job": job_contracts.CONTRACTS,
+}
+PLANTS = {
+    "etcd": etcd_plants.PLANTS,
+    "etcd3": etcd3_contracts.PLANTS,
+    "dynamic": dynamic_contracts.PLANTS,
+    "job": job_contracts.PLANTS,
+}
+COVERED = {
+    "etcd": ("document", "store"),
+    "etcd3": ("document", "store"),
+    "dynamic": ("document", "store"),
+    "job": ("codec", "identity", "node", "planning", "ranks", "record"),
+}
+"""The modules in which every public function has a contract and a planted bug."""

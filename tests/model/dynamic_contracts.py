@@ -1,0 +1,200 @@
+"""What the document and the store in ``model/dynamic`` promise, and bugs that break each promise."""
+
+from __future__ import annotations
+
+from contract import Contract, Plant, after, instead
+from hypothesis import strategies as st
+from rallypoint.model.dynamic import document as docs
+from rallypoint.model.dynamic import store as stores
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.store import Await, Confirm, Done, Find, Found, Gather, Publish, Store, Swap, View
+
+NAMES = ("a", "b", "c")
+ABSENT, INSIDE, WAITING, SPARE = range(4)
+Places = tuple[int, int, int]
+"""Where each of the three nodes is in a document."""
+
+
+def having(places: Places, *some: int) -> tuple[str, ...]:
+    return tuple(name for name, place in zip(NAMES, places, strict=True) if place in some)
+
+
+def moved(places: Places, node: int, place: int) -> Places:
+    return (*places[:node], place, *places[node + 1 :])
+
+
+def document_of(places: Places, **fields: object) -> Document:
+    return Document(
+        participants=tuple((name, 0) for name in having(places, INSIDE)),
+        waiting=having(places, WAITING),
+        spares=having(places, SPARE),
+        beating=having(places, INSIDE, WAITING, SPARE),
+        **fields,
+    )
+
+
+def a_node_is_in_one_place(places: Places, node: int, low: int) -> None:
+    """Joining, asking and standing by move this node only, and give it a heartbeat. The min-th starts the last call."""
+    if places[node] == INSIDE:
+        return
+    before, name = document_of(places), NAMES[node]
+    assert docs.asked(before, name) == document_of(moved(places, node, WAITING))
+    assert docs.spared(before, name) == document_of(moved(places, node, SPARE))
+    is_enough = len(before.participants) + 1 == low
+    assert docs.joined(before, name, low, 3) == document_of(moved(places, node, INSIDE), last_call=is_enough)
+
+
+def who_leaves_is_forgotten(places: Places, node: int, low: int) -> None:
+    """Below min nodes, the last call is off. Removing a node that is not there changes nothing at all."""
+    goes_on = places[node] == ABSENT or len(having(moved(places, node, ABSENT), INSIDE)) >= low
+    left = docs.without(document_of(places, last_call=True), (NAMES[node],), low)
+    assert left == document_of(moved(places, node, ABSENT), last_call=goes_on)
+
+
+def ranks_follow_the_names(places: Places, size: int) -> None:
+    names = having(places, INSIDE)
+    document = docs.completed(document_of(places, last_call=True), size)
+    ranked = tuple((name, rank) for rank, name in enumerate(names))
+    assert document == document_of(places, complete=True, size=size)._replace(participants=ranked)
+    assert docs.inside(document) == names
+
+
+def members_are_listed_by_rank(first: int) -> None:
+    """PyTorch's nodes may order the names in another way than we do."""
+    document = Document(participants=tuple((name, (n - first) % 3) for n, name in enumerate(NAMES)))
+    assert docs.members(document) == (*NAMES[first:], *NAMES[:first])
+
+
+def a_round_ends_with_its_last_participant(size: int, gone: int, number: int) -> None:
+    """Until then the others keep their ranks, and the round its size."""
+    ranked = tuple((name, rank) for rank, name in enumerate(NAMES[:size]))
+    before = Document(number, True, participants=ranked, beating=NAMES[:size], size=size)
+    rest = before._replace(participants=ranked[gone:], beating=NAMES[gone:size])
+    assert docs.without(before, NAMES[:gone], 1) == (rest if gone < size else Document(number + 1))
+
+
+def closing_keeps_the_nodes(places: Places, has_failed: bool) -> None:
+    outcome = "failed" if has_failed else ""
+    assert docs.closed(document_of(places), outcome) == document_of(places, closed=True, outcome=outcome)
+
+
+def plain_nodes_are_known_by_their_suffix(node: int) -> None:
+    assert docs.is_plain(NAMES[node] + docs.PLAIN)
+    assert not docs.is_plain(docs.PLAIN + NAMES[node])
+
+
+def a_swap_compares(seen: int, keeps_lost: bool) -> None:
+    """It writes only over what its author has seen. Either way the reply says what is there, and who of it is lost."""
+    store = Store(Document(1, beating=("a", "b")), silent=("b",))
+    request = Swap(store.document._replace(round=seen), Document(7, beating=("a", "b") if keeps_lost else ("a",)))
+    view, lost = View(store.document, ("b",)), ("b",) if keeps_lost else ()
+    written = Store(request.document, silent=lost), View(request.document, lost)
+    assert stores.enabled(store, request, view)
+    assert stores.apply(store, request, view) == (written if seen == 1 else (store, view))
+
+
+def confirmations_count_in_their_round(confirmed: list[tuple[int, int]], wanted: list[int]) -> None:
+    """A gather ends when each wanted rank has confirmed this very round, in whichever order and however often."""
+    store, view = Store(), View(Document())
+    for number, rank in confirmed:
+        store, reply = stores.apply(store, Confirm(number, rank), view)
+        assert reply == Done()
+    ranks = [rank for number, rank in confirmed if number == 0]
+    assert store.of_round(0).confirmed == tuple(rank for rank in range(3) if rank in ranks)
+    request, have_all = Gather(0, tuple(wanted), view), all(rank in ranks for rank in wanted)
+    assert stores.enabled(store, request, view) == have_all
+    assert stores.apply(store, request, view) == (store, Found("" if have_all else None, view))
+
+
+def a_wait_ends_with_news(published: int, seen: int) -> None:
+    """News is the address of this round, or a view other than the one that was seen. ``seen`` 2 stands for none."""
+    view, known = View(Document()), (View(Document()), View(Document(), ("a",)), None)[seen]
+    store, _ = stores.apply(Store(), Publish(published, "host:1"), view)
+    assert stores.enabled(store, Await(known), view) == (seen != 0)
+    assert stores.apply(store, Await(known), view) == (store, view)
+    assert stores.enabled(store, Find(0, known), view) == (published == 0 or seen == 1)
+    assert stores.apply(store, Find(0, known), view) == (store, Found("host:1" if published == 0 else None, view))
+
+
+def a_loss_is_never_unlearnt(silent: int, known: int) -> None:
+    """Node a may take any of the other silent nodes for lost, at least those that it did before, and first all."""
+    store = Store(silent=NAMES[:silent])
+    told = [view.lost for view in stores.views(store, "a", View(Document(), NAMES[1 : known + 1]))]
+    options = [lost for lost in (("b", "c"), ("b",), ("c",), ()) if set(lost) <= set(store.silent)]
+    assert told == [lost for lost in options if set(NAMES[1 : min(known + 1, silent)]) <= set(lost)]
+
+
+_two, _three, _few = st.integers(0, 1), st.integers(0, 2), st.integers(1, 3)
+_places = st.tuples(*[st.integers(ABSENT, SPARE)] * 3)
+
+CONTRACTS = (
+    Contract(a_node_is_in_one_place, ("joined", "asked", "spared"), {"places": _places, "node": _three, "low": _few}),
+    Contract(who_leaves_is_forgotten, ("without",), {"places": _places, "node": _three, "low": _few}),
+    Contract(ranks_follow_the_names, ("completed", "inside"), {"places": _places, "size": _three}),
+    Contract(members_are_listed_by_rank, ("members",), {"first": _three}),
+    Contract(a_round_ends_with_its_last_participant, ("without",), {"size": _few, "gone": _few, "number": _three}),
+    Contract(closing_keeps_the_nodes, ("closed",), {"places": _places, "has_failed": st.booleans()}),
+    Contract(plain_nodes_are_known_by_their_suffix, ("is_plain",), {"node": _three}),
+    Contract(a_swap_compares, ("apply", "enabled"), {"seen": _three, "keeps_lost": st.booleans()}),
+    Contract(
+        confirmations_count_in_their_round,
+        ("apply", "enabled", "also"),
+        {"confirmed": st.lists(st.tuples(_two, _three), max_size=3), "wanted": st.lists(_three, max_size=2)},
+    ),
+    Contract(a_wait_ends_with_news, ("apply", "enabled"), {"published": _two, "seen": _three}),
+    Contract(a_loss_is_never_unlearnt, ("views",), {"silent": st.integers(0, 3), "known": _three}),
+)
+
+_PLACE, _RANKS = "a_node_is_in_one_place", "ranks_follow_the_names"
+PLANTS = (
+    Plant(docs, "joined", "starts no last call", after(lambda it: it._replace(last_call=False)), _PLACE),
+    Plant(docs, "asked", "has no heartbeat", after(lambda it: it._replace(beating=())), _PLACE),
+    Plant(docs, "spared", "goes on waiting", after(lambda it: it._replace(waiting=it.spares)), _PLACE),
+    Plant(
+        docs,
+        "without",
+        "leaves the last call on",
+        after(lambda it: it._replace(last_call=True)),
+        "who_leaves_is_forgotten",
+    ),
+    Plant(
+        docs,
+        "without",
+        "reuses the round's number",
+        after(lambda it: it._replace(round=0)),
+        "a_round_ends_with_its_last_participant",
+    ),
+    Plant(docs, "completed", "leaves no size", after(lambda it: it._replace(size=0)), _RANKS),
+    Plant(docs, "inside", "names all that live", instead(lambda it: it.beating), _RANKS),
+    Plant(docs, "members", "goes by name", after(lambda names: tuple(sorted(names))), "members_are_listed_by_rank"),
+    Plant(docs, "closed", "drops the outcome", after(lambda it: it._replace(outcome="")), "closing_keeps_the_nodes"),
+    Plant(
+        docs,
+        "is_plain",
+        "looks anywhere",
+        instead(lambda node: docs.PLAIN in node),
+        "plain_nodes_are_known_by_their_suffix",
+    ),
+    Plant(
+        stores,
+        "apply",
+        "swaps blindly",
+        lambda right: lambda store, swap, view: right(store, Swap(store.document, swap.document), view),
+        "a_swap_compares",
+    ),
+    Plant(
+        stores,
+        "also",
+        "keeps only the last",
+        instead(lambda ranks, rank: (rank,)),
+        "confirmations_count_in_their_round",
+    ),
+    Plant(stores, "enabled", "never waits", instead(lambda store, request, view: True), "a_wait_ends_with_news"),
+    Plant(
+        stores,
+        "views",
+        "forgets losses",
+        lambda right: lambda store, node, known: right(store, node, None),
+        "a_loss_is_never_unlearnt",
+    ),
+)

@@ -1,0 +1,440 @@
+"""What the functions of ``model/job`` promise, and bugs that break each promise.
+
+The arguments include what the job's state spaces leave out: explicit node ranks, a second job, Slurm, mixed rounds.
+"""
+
+from __future__ import annotations
+
+from contract import Contract, Plant, after, instead
+from hypothesis import strategies as st
+from rallypoint.model.job import FAILED, SUCCEEDED, codec, identity, node, planning, ranks
+from rallypoint.model.job import record as records
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.ranks import Offer
+from rallypoint.model.job.record import (
+    ACTIVE,
+    ENDED,
+    FINISHED,
+    FINISHING,
+    INTERRUPTED,
+    LEFT,
+    NOT_STARTED,
+    PRESENT,
+    REGROUPING,
+    RUNNING,
+    SUSPECTED,
+    WITHDRAWN,
+    Member,
+    Record,
+    RollCall,
+)
+from rallypoint.model.job.rules import Rules
+
+PHASES = (RUNNING, FINISHING, SUSPECTED, REGROUPING, INTERRUPTED, NOT_STARTED, SUCCEEDED, FAILED)
+WORKERS = (RUNNING, SUCCEEDED, FAILED)
+NAMES = ("a", "b", "c", "d")
+REPORTS = (PRESENT, FINISHED, WITHDRAWN, LEFT, None, None)
+HERE, DONE, REJOINS, HAS_LEFT, SILENT, LOST = range(6)
+"""How a member stands, as an index of REPORTS. Only a lost one has no heartbeat."""
+
+
+def offer(name: str, **fields: object) -> Offer:
+    return Offer(Member(name, name, name, label=name), **fields)
+
+
+def call_of(standings: list[int], standbys: int = 0, max_restarts: int = 0) -> RollCall:
+    members = [Member(name, f"ticket {name}", f"id {name}", max_restarts, name) for name in NAMES[: len(standings)]]
+    pairs = list(zip(members, standings, strict=True))
+    living = [*(it.rendezvous_id for it, standing in pairs if standing != LOST), *("x", "y")[:standbys]]
+    reports = {it.ticket: REPORTS[standing] for it, standing in pairs if REPORTS[standing]}
+    return records.roll_call(members, living, reports)
+
+
+def worker_ranks_are_dense(counts: list[tuple[bool, int]]) -> None:
+    """The workers are numbered from 0 without a gap, over the whole job and within each role."""
+    offers = [offer(NAMES[n], role="a" if is_a else "b", workers=count) for n, (is_a, count) in enumerate(counts)]
+    for rank, (mine, given) in enumerate(zip(offers, ranks.assign_ranks(offers), strict=True)):
+        everyone, alike = [it.workers for it in offers], [it.workers * (it.role == mine.role) for it in offers]
+        assert given == (rank, len(offers), sum(everyone[:rank]), sum(everyone), sum(alike[:rank]), sum(alike))
+
+
+def a_requested_rank_comes_before_the_last_one(asked: int, last: int, is_recent: bool) -> None:
+    """Node d asks for a rank and node c had one. Of the others, the store's host comes first."""
+    known = Record(round_id="last" if is_recent else "older")
+    offers = [offer("a"), offer("b", hosts_store=True), offer("c", known=known, last_rank=last)]
+    names = [it.member.node for it in ranks.order_nodes([*offers, offer("d", node_rank=asked)], "last")]
+    placed = {"d": asked, "c": last} if is_recent and last != asked else {"d": asked}
+    assert {name: names.index(name) for name in placed} == placed
+    assert [name for name in names if name not in placed] == [name for name in "bac" if name not in placed]
+
+
+def numbers_in_names_sort_as_numbers(one: int, other: int) -> None:
+    assert (ranks.natural_key(f"gpu{one}-z") < ranks.natural_key(f"gpu{other}-a")) == (one < other)
+    assert ranks.natural_key(f"gpu{one}") < ranks.natural_key(f"npu{other}")
+
+
+def a_rank_that_is_requested_twice_is_a_conflict(asked: list[int]) -> None:
+    offers = [offer(NAMES[n], node_rank=rank if rank >= 0 else None) for n, rank in enumerate(asked)]
+    conflict, explicit = ranks.find_rank_conflict(offers), [rank for rank in asked if rank >= 0]
+    assert (conflict is None) == (len(set(explicit)) == len(explicit))
+    assert conflict is None or (conflict[0] != conflict[1] and conflict[0].node_rank == conflict[1].node_rank)
+
+
+def the_roll_call_accounts_for_every_member(standings: list[int], standbys: int) -> None:
+    def having(*some: int) -> tuple[int, ...]:
+        return tuple(rank for rank, standing in enumerate(standings) if standing in some)
+
+    call = call_of(standings, standbys)
+    assert (call.finished, call.withdrawn, call.silent) == (having(DONE), having(REJOINS), having(SILENT))
+    assert call.missing == having(HAS_LEFT, LOST)
+    assert (call.available, call.waiting) == (len(standings) - len(call.missing) + standbys, ("x", "y")[:standbys])
+
+
+def only_repeated_failures_make_a_streak(streak: int, restarts: int, is_same: bool) -> None:
+    """A streak ends when another node fails first, or the membership changes. Neither transition costs a restart."""
+    before = Record(phase=RUNNING, restarts=restarts, suspect="a", streak=streak)
+    name = "a" if is_same else "b"
+    assert records.suspected(before, name) == before._replace(phase=SUSPECTED, suspect=name, streak=streak * is_same)
+    assert records.interrupted(before) == Record(phase=INTERRUPTED, restarts=restarts, cause=records.MEMBERSHIP_CHANGE)
+
+
+def records_survive_their_text(number: int, missing: list[int], is_full: bool) -> None:
+    record = Record(
+        "job",
+        round=number,
+        missing=tuple(missing),
+        probed=number or None,
+        admitted=("a",) * number if is_full else None,
+    )
+    assert codec.decode(Record, codec.encode(record)) == record
+    assert codec.decode(Offer, codec.encode(offer("a", known=record))) == offer("a", known=record)
+
+
+def only_the_same_job_may_exit_idle(words: list[tuple[int, int, int]], late: bool, before: bool, done: bool) -> None:
+    """Each word is given for two members and for this node. Only where the members differ, this node may differ too."""
+    first, second, mine = (Launch("r", tuple(NAMES[word[n]] for word in words)) for n in range(3))
+    launches = identity.merge_launches([first, second])
+    why = identity.why_another_job(mine, launches, came_late=late, ran_before=before, finished_before=done)
+    is_same = all(one != other or one == own for one, other, own in words)
+    assert (why == "") == (is_same and not done and not (late and before))
+
+
+def a_newcomer_runs_the_program_of_its_role(program: int, argument: int, has_role: bool, is_relaunch: bool) -> None:
+    """A relaunch needs the same arguments too. A role that the job does not have yet may run anything."""
+    theirs = Launch("r", ("a", "a"))
+    mine = Launch("r" if has_role else "other", (NAMES[program], NAMES[argument]))
+    is_foreign = has_role and (program != 0 or (is_relaunch and argument != 0))
+    assert identity.runs_other_command(mine, [theirs], is_relaunch=is_relaunch) == is_foreign
+
+
+def another_slurm_step_is_another_job(job: int, step: int, late: bool) -> None:
+    theirs, mine = Launch("r", ("train",), ("0", "0")), Launch("r", ("train",), (str(job), str(step)))
+    why = identity.why_another_job(mine, [theirs], came_late=late, ran_before=False)
+    assert (why != "") == ((job, step) != (0, 0))
+    assert identity.is_later_slurm_launch(mine.slurm, [theirs]) == (job == 0 and step != 0)
+    assert not identity.is_later_slurm_launch((), [theirs, Launch("r", ("train",))])
+
+
+def a_host_is_free_once_its_node_has_finished_and_left(label: int, has_finished: bool, is_alive: bool) -> None:
+    member = Member("a", "a", "id", label=("gpu1", "gpu1[7]", "gpu10", "gpu2")[label])
+    call = RollCall((member,), (0,) * has_finished, (), (), (), 0)
+    is_free = identity.has_finished_and_left("gpu1", call, ["id"] * is_alive)
+    assert is_free == (label < 2 and has_finished and not is_alive)
+
+
+def a_round_starts_only_when_the_last_is_over(phase: int, standings: list[int], running: bool, is_new: bool) -> None:
+    """No plan starts workers beside others, or in a job that has ended. Only a new job starts its restarts anew."""
+    record = Record("job", "last", 4, PHASES[phase], restarts=2)
+    call = call_of(standings) if record.phase in ACTIVE else None
+    offers = [offer("x", workers_running=running, predecessor="job" * is_new)]
+    plan = planning.plan_round(Rules(1, 4), record, call, offers, "new")
+    is_attended = call is not None and any(standing in (HERE, SILENT) for standing in standings)
+    assert planning.is_attended(record, call) == is_attended
+    is_complete = call is not None and all(standing == DONE for standing in standings)
+    if (record.phase in ENDED or is_complete) and not is_new:
+        assert plan == planning.Plan(planning.EXIT, record._replace(phase=SUCCEEDED) if is_complete else record)
+    elif running or is_attended or record.phase == REGROUPING:
+        assert plan.action == planning.RETRY
+    else:
+        opened = Record("new", "new", 5, RUNNING) if is_new else Record("job", "new", 5, RUNNING, restarts=2)
+        assert plan[:3] == (planning.START, opened, tuple(offers))
+
+
+def the_next_round_waits_for_whom_it_expects(phase: int, joined: int, expected: int, living: int, places: int) -> None:
+    """``places`` says who is admitted: anybody, only the members, or the standby x too."""
+    record = Record(phase=PHASES[phase], expected=expected, admitted=(None, (), ("x",))[places])
+    is_between = record.phase in (INTERRUPTED, REGROUPING)
+    assert planning.is_everyone_here(record, joined, living) == (is_between and expected <= joined >= living)
+    assert planning.is_place_reserved(record, "x") == (is_between and places == 1)
+    assert planning.is_undecided(record) == (phase < 4)
+
+
+def without_a_restart_the_job_counts_on_enough_nodes(is_over: bool, is_change: bool, expected: int, left: int) -> None:
+    """That is so only after a change of membership which seemed to leave min nodes."""
+    cause = records.MEMBERSHIP_CHANGE if is_change else records.WORKER_FAILURE
+    record = Record(phase=INTERRUPTED if is_over else RUNNING, restarts=1, cause=cause, expected=expected)
+    counts_on_it = planning.counts_on_next_round(Rules(2, 3), record, 1 + left)
+    assert counts_on_it == (is_over and is_change and expected > 1 and not left)
+
+
+def decided(phase: int, standings: list[int], max_restarts: int, **seen: bool) -> tuple[Record, node.Action]:
+    """Return the record, and what rank 0 does once it has reported what ``standings`` says of it."""
+    record = Record() if PHASES[phase] == NOT_STARTED else Record("job", "round", 1, PHASES[phase], suspect="a")
+    report = REPORTS[standings[0]] or ""
+    me = node.Node("a", "round", 0, False, SUCCEEDED if report == FINISHED else RUNNING, report, report == LEFT)
+    call = call_of(standings, 0, max_restarts)
+    return record, node.decide(Rules(2, 3), me, node.Observation(record, broken=True, call=call, **seen))
+
+
+def success_needs_every_member(phase: int, standings: list[int], grace_over: bool, barrier_over: bool) -> None:
+    """A member exits with the job's outcome only if there is one, and records success only if all have finished."""
+    record, action = decided(phase, standings, 0, grace_over=grace_over, barrier_over=barrier_over)
+    assert (action.kind == node.EXIT) == (record.phase in ENDED)
+    is_complete = record.phase == FINISHING and all(standing == DONE for standing in standings)
+    assert (action.record.phase == SUCCEEDED) == is_complete
+
+
+def only_a_worker_failure_costs_a_restart(others: list[int], max_restarts: int, grace_over: bool) -> None:
+    """It is one if every member has answered the roll call. Without a restart left, it fails the job."""
+    _, action = decided(PHASES.index(SUSPECTED), [HERE, *others], max_restarts, grace_over=grace_over)
+    have_answered = all(standing in (HERE, DONE) for standing in others)
+    assert (action.kind == node.WAIT) == (SILENT in others and not grace_over)
+    assert action.record.restarts == (have_answered and max_restarts > 0)
+    assert (action.record.cause == records.WORKER_FAILURE) == have_answered
+    assert not have_answered or action.record.phase == (INTERRUPTED if max_restarts else FAILED)
+
+
+def without_the_record_a_node_counts_for_itself(workers: int, left: int, is_told: bool, leaving: bool) -> None:
+    """This is so in a round with PyTorch's nodes, and while the store is away."""
+    expected = (node.RESTART if is_told else node.WAIT, node.EXIT, node.RESTART if left else node.EXIT)[workers]
+    assert node.decide_in_mixed_round(WORKERS[workers], left, is_told) == expected
+    me = node.Node("a", "round", 0, workers=WORKERS[workers], leaving=leaving)
+    assert node.gives_up_without_store(me, left, is_told) == (leaving or is_told or (workers, left) == (2, 0))
+
+
+def members_keep_their_places(standings: list[int], standbys: int, high: int, replaces: bool) -> None:
+    """Standbys are admitted only to the places that remain, and all are if the next round has room."""
+    call = call_of(standings, standbys)
+    staying = len(standings) - len(call.missing) - replaces
+    if 0 <= staying <= high:
+        record = Rules(1, high).reserve_places(Record(replace_suspect=replaces), call)
+        assert record.expected == staying + standbys
+        assert record.admitted == (("x", "y")[: high - staying] if staying + standbys >= high else None)
+
+
+def a_node_that_must_go_fails_only_a_job_that_needs_it(phase: int, others: int, low: int, is_first: bool) -> None:
+    """A job needs its store while it runs, and min nodes to start. The store's host stays while others may need it."""
+    rules, record = Rules(low, 2), Record("job", "job" if is_first else "later", phase=PHASES[phase])
+    stranded = record._replace(phase=FAILED, cause=records.ADDRESS_UNREACHABLE)
+    assert rules.address_unreachable(record, others) == (
+        stranded if phase < 4 and is_first and others < low else record
+    )
+    storeless = record._replace(phase=FAILED, cause=records.STORE_HOST_LEFT)
+    assert rules.store_host_leaves(record) == (storeless if phase < 5 else record)
+    assert rules.store_host_stays(others, is_early=is_first) == (others >= low or is_first)
+    assert not Rules(1, 1).store_host_stays(0, is_early=is_first)
+
+
+_flag, _two, _three, _four = st.booleans(), st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)
+_phase = st.integers(0, len(PHASES) - 1)
+_standings = st.lists(st.integers(HERE, LOST), min_size=1, max_size=3)
+
+CONTRACTS = (
+    Contract(
+        without_a_restart_the_job_counts_on_enough_nodes,
+        ("counts_on_next_round",),
+        {"is_over": _flag, "is_change": _flag, "expected": _four, "left": _two},
+    ),
+    Contract(
+        a_newcomer_runs_the_program_of_its_role,
+        ("runs_other_command",),
+        {"program": _two, "argument": _two, "has_role": _flag, "is_relaunch": _flag},
+    ),
+    Contract(
+        worker_ranks_are_dense,
+        ("assign_ranks",),
+        {"counts": st.lists(st.tuples(_flag, st.integers(1, 8)), min_size=1, max_size=4)},
+    ),
+    Contract(
+        a_requested_rank_comes_before_the_last_one,
+        ("order_nodes",),
+        {"asked": _four, "last": _four, "is_recent": _flag},
+    ),
+    Contract(
+        numbers_in_names_sort_as_numbers,
+        ("natural_key",),
+        {"one": st.integers(0, 12), "other": st.integers(0, 12)},
+        False,
+    ),
+    Contract(
+        a_rank_that_is_requested_twice_is_a_conflict,
+        ("find_rank_conflict",),
+        {"asked": st.lists(st.integers(-1, 2), max_size=4)},
+    ),
+    Contract(the_roll_call_accounts_for_every_member, ("roll_call",), {"standings": _standings, "standbys": _three}),
+    Contract(
+        only_repeated_failures_make_a_streak,
+        ("suspected", "interrupted"),
+        {"streak": _three, "restarts": _three, "is_same": _flag},
+    ),
+    Contract(
+        records_survive_their_text,
+        ("encode", "decode"),
+        {"number": _three, "missing": st.lists(_three, max_size=2), "is_full": _flag},
+        False,
+    ),
+    Contract(
+        only_the_same_job_may_exit_idle,
+        ("merge_launches", "why_another_job"),
+        {
+            "words": st.lists(st.tuples(_two, _two, _three), min_size=1, max_size=2),
+            "late": _flag,
+            "before": _flag,
+            "done": _flag,
+        },
+    ),
+    Contract(
+        another_slurm_step_is_another_job,
+        ("why_another_job", "is_later_slurm_launch"),
+        {"job": _two, "step": _two, "late": _flag},
+        False,
+    ),
+    Contract(
+        a_host_is_free_once_its_node_has_finished_and_left,
+        ("has_finished_and_left", "host_of"),
+        {"label": _four, "has_finished": _flag, "is_alive": _flag},
+    ),
+    Contract(
+        a_round_starts_only_when_the_last_is_over,
+        ("plan_round", "is_attended"),
+        {"phase": _phase, "standings": _standings, "running": _flag, "is_new": _flag},
+    ),
+    Contract(
+        the_next_round_waits_for_whom_it_expects,
+        ("is_everyone_here", "is_place_reserved", "is_undecided"),
+        {"phase": _phase, "joined": _three, "expected": _three, "living": _three, "places": _three},
+    ),
+    Contract(
+        success_needs_every_member,
+        ("decide",),
+        {"phase": _phase, "standings": _standings, "grace_over": _flag, "barrier_over": _flag},
+    ),
+    Contract(
+        only_a_worker_failure_costs_a_restart,
+        ("decide",),
+        {"others": _standings, "max_restarts": _two, "grace_over": _flag},
+    ),
+    Contract(
+        without_the_record_a_node_counts_for_itself,
+        ("decide_in_mixed_round", "gives_up_without_store"),
+        {"workers": _three, "left": _three, "is_told": _flag, "leaving": _flag},
+    ),
+    Contract(
+        members_keep_their_places,
+        ("Rules.reserve_places",),
+        {"standings": _standings, "standbys": _three, "high": st.integers(1, 4), "replaces": _flag},
+    ),
+    Contract(
+        a_node_that_must_go_fails_only_a_job_that_needs_it,
+        ("Rules.address_unreachable", "Rules.store_host_leaves", "Rules.store_host_stays"),
+        {"phase": _phase, "others": _three, "low": st.integers(1, 2), "is_first": _flag},
+    ),
+)
+
+_ALWAYS, _NEVER = instead(lambda *_, **__: True), instead(lambda *_, **__: False)
+_STREAK, _TEXT, _IDLE = (
+    "only_repeated_failures_make_a_streak",
+    "records_survive_their_text",
+    "only_the_same_job_may_exit_idle",
+)
+_START, _NEXT = "a_round_starts_only_when_the_last_is_over", "the_next_round_waits_for_whom_it_expects"
+_ALONE = "without_the_record_a_node_counts_for_itself"
+PLANTS = (
+    Plant(planning, "counts_on_next_round", "always", _ALWAYS, "without_a_restart_the_job_counts_on_enough_nodes"),
+    Plant(identity, "runs_other_command", "never", _NEVER, "a_newcomer_runs_the_program_of_its_role"),
+    Plant(identity, "host_of", "keeps the pid", instead(str), "a_host_is_free_once_its_node_has_finished_and_left"),
+    Plant(
+        ranks,
+        "assign_ranks",
+        "knows no roles",
+        after(lambda given: [it._replace(first_role_rank=it.first_rank) for it in given]),
+        "worker_ranks_are_dense",
+    ),
+    Plant(
+        ranks,
+        "order_nodes",
+        "ignores requests",
+        instead(lambda offers, last: offers),
+        "a_requested_rank_comes_before_the_last_one",
+    ),
+    Plant(ranks, "natural_key", "sorts as text", instead(lambda name: name), "numbers_in_names_sort_as_numbers"),
+    Plant(
+        ranks,
+        "find_rank_conflict",
+        "finds none",
+        instead(lambda offers: None),
+        "a_rank_that_is_requested_twice_is_a_conflict",
+    ),
+    Plant(
+        records,
+        "roll_call",
+        "misses nobody",
+        after(lambda call: call._replace(missing=())),
+        "the_roll_call_accounts_for_every_member",
+    ),
+    Plant(records, "suspected", "forgets the streak", after(lambda it: it._replace(streak=0)), _STREAK),
+    Plant(records, "interrupted", "costs a restart", after(lambda it: it._replace(restarts=it.restarts + 1)), _STREAK),
+    Plant(codec, "encode", "drops the last field", lambda right: lambda value: right(value[:-1]), _TEXT),
+    Plant(codec, "decode", "returns a list", after(list), _TEXT),
+    Plant(identity, "merge_launches", "keeps the first", instead(lambda launches: launches[:1]), _IDLE),
+    Plant(identity, "why_another_job", "sees no reason", instead(lambda *_, **__: ""), _IDLE),
+    Plant(identity, "is_later_slurm_launch", "never", _NEVER, "another_slurm_step_is_another_job"),
+    Plant(
+        identity,
+        "has_finished_and_left",
+        "while it lives",
+        lambda right: lambda label, call, living: right(label, call, ()),
+        "a_host_is_free_once_its_node_has_finished_and_left",
+    ),
+    Plant(
+        planning,
+        "plan_round",
+        "calls no roll",
+        lambda right: lambda rules, record, call, *more: right(rules, record, None, *more),
+        _START,
+    ),
+    Plant(planning, "is_attended", "never", _NEVER, _START),
+    Plant(planning, "is_everyone_here", "always", _ALWAYS, _NEXT),
+    Plant(planning, "is_place_reserved", "always", _ALWAYS, _NEXT),
+    Plant(planning, "is_undecided", "never", _NEVER, _NEXT),
+    Plant(Rules, "has_succeeded", "at any time", _ALWAYS, "success_needs_every_member"),
+    Plant(
+        node,
+        "decide",
+        "restarts for free",
+        after(lambda it: it._replace(record=it.record._replace(restarts=0))),
+        "only_a_worker_failure_costs_a_restart",
+    ),
+    Plant(
+        node,
+        "decide_in_mixed_round",
+        "restarts for ever",
+        lambda right: lambda workers, left, is_told: right(workers, 1, is_told),
+        _ALONE,
+    ),
+    Plant(node, "gives_up_without_store", "never", _NEVER, _ALONE),
+    Plant(
+        Rules,
+        "reserve_places",
+        "admits anybody",
+        after(lambda it: it._replace(admitted=None)),
+        "members_keep_their_places",
+    ),
+    Plant(
+        Rules,
+        "store_host_leaves",
+        "tells nobody",
+        instead(lambda rules, record: record),
+        "a_node_that_must_go_fails_only_a_job_that_needs_it",
+    ),
+)

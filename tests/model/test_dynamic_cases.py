@@ -1,0 +1,264 @@
+"""Examples of single decisions in the dynamic rendezvous. They also judge mutants, so they use no fixtures."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from rallypoint.model.dynamic import batch, fair, heartbeats, pytorch, system, variants
+from rallypoint.model.dynamic import document as docs
+from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
+from rallypoint.model.dynamic.store import HUNG, Round, Store, Swap, View
+from rallypoint.model.dynamic.system import Budget, Config, History
+from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
+
+RULES = Rules(2, 6)
+
+
+def round_of(names: str, **fields: object) -> Document:
+    """Return the complete round 4 with these participants."""
+    ranked = tuple((name, rank) for rank, name in enumerate(names))
+    return Document(4, True, participants=ranked, beating=tuple(names), size=len(names))._replace(**fields)
+
+
+def member(roster: str = "ab", **fields: object) -> Worker:
+    return replace(Worker("a", MEMBER, None, 4, 0, len(roster), tuple(roster)), **fields)
+
+
+@pytest.mark.parametrize(
+    ("worker", "document", "status"),
+    [
+        (member(), round_of("ab"), (0, False, "")),
+        (member(), round_of("ab", waiting=("x", "y")), (2, False, "2 nodes waiting to join")),
+        (member(), round_of("ab", closed=True, outcome="failed"), (1, True, "a node has failed for good")),
+        (member(then="wait"), round_of("ab"), (1, True, "the exchange of ranks in round 4 was broken off")),
+        (member(), round_of("a", closed=True), (0, False, "")),
+        (member(), round_of("ab", closed=True, round=5), (1, True, "round 4 is over")),
+        (member(), round_of("b", closed=True), (1, True, "round 4 has lost a")),
+        (member("abcdef"), round_of("abcdef", waiting=("x",)), (0, False, "")),
+        (member(pc="closed"), Document(), (0, False, "")),
+        (member(), round_of("ab", round=5), (1, True, "round 4 is over")),
+        (member(), round_of("ab", complete=False), (1, True, "round 4 is over")),
+        (member("abcd"), round_of("a"), (1, True, "round 4 has lost b, c, d")),
+        (member("abcde"), round_of("a"), (1, True, "round 4 has lost b, c, d and others")),
+    ],
+)
+def test_what_a_member_is_told(worker: Worker, document: Document, status: tuple[int, bool, str]) -> None:
+    assert machine.membership_status(RULES, worker, View(document)) == status
+
+
+@pytest.mark.parametrize(
+    ("pc", "document", "reason"),
+    [
+        ("foreign", Document(bounds=(1, 3)), "the run is for --nnodes=1:3, and this node has --nnodes=2:6"),
+        ("mismatch", None, "PyTorch's handler, as rank 0, has given no address"),
+        ("timed_out", None, "timed_out"),
+        ("find", None, "waiting for the address of rank 0, b"),
+        ("wait", None, "waiting"),
+        ("enter", Document(), "asking to join"),
+        ("wait", round_of("bc", spares=("a",)), "waiting as a standby until a node is lost"),
+        ("wait", round_of("bc", waiting=("a",)), "waiting until the running round of 2 nodes admits this node"),
+        ("wait", round_of("a", complete=False), "waiting for nodes: 1 of at least 2 nodes joined"),
+    ],
+)
+def test_what_a_node_says_that_it_waits_for(pc: str, document: Document | None, reason: str) -> None:
+    worker = Worker("a", pc, None if document is None else View(document), roster=("b", "a"))
+    assert machine.reason(RULES, worker).startswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("pc", "then", "reason"),
+    [
+        ("failed", "", "failed"),
+        ("find", "", "waiting for the address of rank 0"),
+        ("sync", "join", "operation join: waiting"),
+        ("add", "join", "operation join: about to write (add)"),
+        ("barrier", "", "waiting until the other nodes have finished"),
+    ],
+)
+def test_what_is_said_of_a_plain_node(pc: str, then: str, reason: str) -> None:
+    config = Config(RULES, 1, Budget())
+    assert system.reason(config, Worker("0.0" + docs.PLAIN, pc, then=then)) == reason
+
+
+def test_a_node_sends_heartbeats_until_it_has_ended() -> None:
+    beating = [pc for pc in ("wait", *machine.ENDED) if machine.leases(RULES, Worker("a", pc)) == (("a", 10),)]
+    assert beating == ["wait", MEMBER]
+
+
+def test_a_node_that_withdraws_or_closes_is_leaving() -> None:
+    assert [pc for pc in machine.TABLE if machine.is_leaving(Worker("a", pc))] == ["withdraw", "close"]
+
+
+def test_a_plain_member_is_never_told_that_its_round_is_stale() -> None:
+    assert pytorch.membership_status(pytorch.Rules(2, 6), member(), View(Document(waiting=("x",)))) == (1, False, "")
+
+
+def test_the_bounds_of_a_run_do_not_count_once_only_plain_nodes_are_left() -> None:
+    left = Document(beating=("a", "x" + docs.PLAIN), bounds=(1, 3))
+    assert RULES.bounds_agreed(Worker("a"), left)
+    assert not RULES.bounds_agreed(Worker("b"), left)
+
+
+def test_a_deadline_ends_a_withdrawal_and_the_wait_for_nodes_with_other_bounds() -> None:
+    assert machine.deadline(RULES, Worker("a", "withdraw", then="overruled")) == Worker("a", "overruled")
+    assert machine.deadline(RULES, Worker("a", "foreign")) == Worker("a", "mismatch")
+
+
+def test_only_a_member_of_an_open_run_removes_lost_nodes() -> None:
+    assert machine.upkeep(RULES, member(), View(round_of("ab"), ("b",))) == Swap(round_of("ab"), round_of("a", size=2))
+    assert machine.upkeep(RULES, member(), View(round_of("ab", closed=True), ("b",))) is None
+    assert machine.upkeep(RULES, member(pc="closed"), View(round_of("ab"), ("b",))) is None
+
+
+def test_who_waits_behind_a_full_round_is_made_a_standby() -> None:
+    asked = docs.asked(round_of("ab"), "x")
+    assert machine.upkeep(Rules(2, 2), member(), View(asked)) == Swap(asked, docs.spared(asked, "x"))
+
+
+def test_a_plain_node_that_waits_writes_with_its_heartbeat_who_is_dead() -> None:
+    view = View(round_of("ab", complete=False), ("b",))
+    assert pytorch.decide(pytorch.Rules(2, 6), Worker("a", "sync", then="join"), view).pc == "keep"
+
+
+# --- batches and heartbeats, at their limits ----------------------------------------------------------------------
+
+
+def test_each_stage_of_a_round_has_a_list_of_its_own() -> None:
+    workers = (Worker("a", "enter", View(round_of("b", complete=it))) for it in (True, False))
+    assert [batch.stage(RULES, worker) for worker in workers] == ["4-complete-2-6", "4-open-2-6"]
+
+
+def test_a_batch_starts_the_last_call_only_by_reaching_the_minimum() -> None:
+    """A node with another minimum may have left a round with enough nodes and no last call."""
+    assert not batch.batched(RULES, round_of("ab", complete=False), "c").last_call
+    assert batch.batched(RULES, round_of("a", complete=False), "c").last_call
+
+
+def test_a_batch_gives_no_ranks_before_the_round_is_complete() -> None:
+    assert batch.batched(RULES, Document(), "ab").participants == (("a", 0), ("b", 0))
+
+
+def test_a_round_that_is_too_full_has_no_room_for_a_batch() -> None:
+    assert Rules(1, 1).batch_room(round_of("ab", complete=False)) == 0
+
+
+@pytest.mark.parametrize(("complete", "enough"), [(True, 2), (False, 4)])
+def test_a_batch_is_due_with_the_node_that_empties_or_fills_the_round(complete: bool, enough: int) -> None:
+    now = round_of("ab", complete=complete)
+    assert [batch.is_due(RULES, now, count, 0, 0) for count in (enough - 1, enough)] == [False, True]
+
+
+def test_a_batch_is_due_as_soon_as_it_has_been_quiet_for_long_enough() -> None:
+    assert batch.is_due(RULES, Document(), 1, 0, batch.QUIET_S_PER_NODE * RULES.max_workers)
+
+
+def test_a_lease_stands_for_all_of_its_ticks() -> None:
+    assert not heartbeats.should_lead("a", round_of("ab"), LeaderLease("b"), heartbeats.LEASE_TICKS, is_current=True)
+
+
+@pytest.mark.parametrize(("before", "age", "at"), [(None, 1, 49), (Heard(b"0", 3), -5, 50), (None, 9, 48)])
+def test_a_new_heartbeat_is_dated_between_the_earliest_time_and_now(
+    before: Heard | None, age: float, at: float
+) -> None:
+    assert heartbeats.hear(before, b"1", age, now=50, earliest=48) == Heard(b"1", at)
+
+
+def test_a_heartbeat_that_is_read_for_the_first_time_is_half_a_ttl_old_at_most() -> None:
+    assert [heartbeats.earliest_unseen(50, since, ttl=10) for since in (0, 48)] == [45, 48]
+
+
+def test_a_node_is_silent_after_exactly_one_ttl() -> None:
+    assert heartbeats.silent({"a": Heard(b"", 40), "b": Heard(b"", 41)}, now=50, ttl=10) == {"a"}
+
+
+# --- the system ---------------------------------------------------------------------------------------------------
+
+FIRST = member(id="0.0")
+DESERTED = round_of("b")._replace(participants=(("0.0", 0),), beating=("0.0",))
+"""A round of which the node FIRST is the only one left."""
+
+
+def test_a_node_with_other_bounds_has_both_of_them() -> None:
+    assert system.rules_of(Config(RULES, 1, Budget(), others=(0,), other_bounds=(1, 3)), FIRST) == Rules(1, 3)
+
+
+def test_a_batch_of_the_model_takes_along_any_nodes_of_ours_with_the_same_bounds() -> None:
+    config = Config(RULES, 5, Budget(), theirs=(3,), others=(4,), batches=True)
+    moves = system.moves(config, Store(), Worker("0.0", "enter", View(Document())))
+    batches = [docs.inside(move.store.document) for move in moves if move.action == "Batch"]
+    assert batches == [("0.0", "1.0"), ("0.0", "2.0"), ("0.0", "1.0", "2.0")]
+
+
+def test_a_node_that_gives_up_closes_the_run_only_without_the_rule_against_it() -> None:
+    for rules, actions in (RULES, []), (variants.without("leave")(2, 6), ["CloseForAll"]):
+        moves = system.moves(Config(rules, 1, Budget()), Store(), Worker("0.0", "mismatch"))
+        assert [move.action for move in moves] == actions
+
+
+@pytest.mark.parametrize("away", ["", HUNG])
+def test_a_member_learns_nothing_from_a_store_that_hangs(away: str) -> None:
+    moves = system.moves(Config(RULES, 1, Budget()), Store(DESERTED._replace(closed=True), away=away), FIRST)
+    assert ("SeeClosed" in [move.action for move in moves]) == (not away)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_reopened"),
+    [
+        (Document(closed=True), Document(round=1), True),
+        (Document(4, closed=True), round_of("a", closed=True), True),
+        (round_of("a", closed=True), round_of("a", closed=True, round=5), True),
+        (round_of("ab", closed=True), round_of("a", closed=True), False),
+        (Document(closed=True), docs.NOTHING, False),
+    ],
+)
+def test_the_history_notices_a_closed_run_that_goes_on(before: Document, after: Document, is_reopened: bool) -> None:
+    """The right rules never do this, so no state space with them shows that the invariants could see it."""
+    assert system.remember(RULES, History(), Store(before), Store(after)) == History(reopened=is_reopened)
+
+
+@pytest.mark.parametrize("confirmed", [(), (1,)])
+def test_the_history_notices_an_address_before_all_have_confirmed(confirmed: tuple[int, ...]) -> None:
+    before = Store(round_of("ab"), (Round(4, confirmed),))
+    after = before.with_round(Round(4, confirmed, "a@4"))
+    assert system.remember(RULES, History(), before, after) == History(unconfirmed=not confirmed)
+
+
+def test_each_node_that_comes_or_goes_is_a_reason_for_one_more_round() -> None:
+    """A pause is both."""
+    reasons = {"restarts": 1, "pauses": 2, "crashes": 1, "rejoins": 1, "deadlines": 1, "lost_runs": 1, "hangs": 1}
+    assert {name: fair.most_rounds(Config(RULES, 3, Budget(**{name: 1}))) - 2 for name in reasons} == reasons
+
+
+@pytest.mark.parametrize(
+    ("store", "rejoins", "meets_again"),
+    [
+        (Store(DESERTED), 4, True),
+        (Store(DESERTED), 3, False),
+        (Store(DESERTED, away=HUNG), 4, False),
+        (Store(DESERTED, silent=("0.0",)), 4, False),
+    ],
+)
+def test_a_member_meets_again_if_it_can_be_told_and_there_is_a_reason(
+    store: Store, rejoins: int, meets_again: bool
+) -> None:
+    config = Config(RULES, 1, Budget(rejoins=rejoins))
+    state = system.State(store, (FIRST,), Budget(), History())
+    assert ("MeetAgain" in [step.action for _, step in fair.steps(config, state, True)]) == meets_again
+
+
+def test_nobody_owes_a_fault_and_the_store_owes_its_answer() -> None:
+    config = Config(RULES, 1, Budget(crashes=1))
+    state = system.State(Store(DESERTED, away=HUNG), (FIRST,), config.budget, History())
+    owed = {step.action: who for who, step in fair.steps(config, state, True)}
+    assert owed == {"Crash": None, "AnswerAgain": fair.STORE}
+
+
+def test_the_wait_of_a_plain_node_times_out_when_nothing_else_is_owed() -> None:
+    config = Config(RULES, 2, Budget(), theirs=(1,))
+    state = start = system.initial(config)
+    for action in ("Sync", "Write", "TimesOut"):
+        [state] = [step.state for _, step in fair.steps(config, state, True) if (step.slot, step.action) == (1, action)]
+    assert state.workers == (start.workers[0], Worker("1.0" + docs.PLAIN, "sync", then="late"))

@@ -1,0 +1,203 @@
+"""Examples of single decisions on etcd v3. They also judge mutants, so they use no fixtures."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.etcd3 import document as docs
+from rallypoint.model.etcd3 import store as etcd3
+from rallypoint.model.etcd3 import system
+from rallypoint.model.etcd3 import worker as machine
+from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Grant, Modified, Node, NoLease, Put, Revoke, Txn
+from rallypoint.model.etcd3.worker import Rules
+from rallypoint.model.text import describe_other_bounds
+
+# --- etcd ---------------------------------------------------------------------------------------------------------
+
+K, ONE = Node("/r/k", "a", 1, 1, "l"), Done()
+DIALOGUE: tuple[tuple[etcd3.Request, etcd3.Reply, int], ...] = (
+    (Txn((), (Put("/r/k", "a", "l"),)), NoLease(), 0),
+    (Grant("l", 10), ONE, 0),
+    (Grant("l", 10), ONE, 0),
+    (Txn((Created("/r/k", 0),), (Put("/r/k", "a", "l"),), (), "/r/"), Done(True, (K,)), 1),
+    (Txn((Created("/r/k", 0),), (Put("/r/k", "b", "l"),), (), "/r/"), Done(False, (K,)), 1),
+    (Txn((Modified("/r/k", 1),), (Put("/r/k", "b", "l"), Put("/s", "", None))), ONE, 2),
+    (Txn((Modified("/r/k", 1),), (Delete("/r/k"),), (Delete("/none"),)), Done(False), 2),
+    (Txn((Created("/r/k", 1),), (), (), "/r/"), Done(True, (Node("/r/k", "b", 1, 2, "l"),)), 2),
+    (Await("/r/", None), Done(view=(Node("/r/k", "b", 1, 2, "l"),)), 2),
+    (Revoke("l"), ONE, 3),
+    (Revoke("l"), ONE, 3),
+    (Await("/", None), Done(view=(Node("/s", "", 2, 2),)), 3),
+)
+"""Request, reply, and etcd's revision after it."""
+
+
+def test_a_dialogue_with_every_kind_of_request() -> None:
+    store = etcd3.Store()
+    for number, (request, reply, revision) in enumerate(DIALOGUE):
+        store, got = etcd3.apply(store, request)
+        assert (got, store.revision) == (reply, revision), f"line {number}: {request}"
+
+
+def test_a_watch_waits_for_a_difference() -> None:
+    store = etcd3.Store((K,), ("l",), 1)
+    assert not etcd3.enabled(store, Await("/r/", (K,)))
+    assert etcd3.enabled(store, Await("/r/", ()))
+    assert etcd3.enabled(store, Await("/r/", None))
+    assert not etcd3.enabled(store, Await("/other/", ()))
+
+
+# --- the document -------------------------------------------------------------------------------------------------
+
+
+def test_a_document_survives_its_text() -> None:
+    frozen = docs.freeze(docs.opened("a", 1, 2), ["a", "b"])
+    for document in (docs.opened("a", 1, 2), frozen, docs.tell_of(docs.finalise(frozen, "host:1"), 3)):
+        assert docs.parse(docs.render(document)) == document
+    assert docs.thaw(frozen) == docs.opened("a", 1, 2)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"status": "other"},
+        {"members": ["b", "a"]},
+        {"members": ["a", "a"]},
+        {"members": ["a", "b", "c"]},
+        {"members": []},
+        {"members": None},
+        {"members": ["a", 1]},
+        {"min": 0},
+        {"max": "2"},
+        {"waiting": None},
+        {"surplus": 1},
+    ],
+    ids=str,
+)
+def test_what_no_leader_writes_is_refused(changes: dict[str, Any]) -> None:
+    text = json.dumps({**json.loads(docs.render(docs.freeze(docs.opened("a", 1, 2), ["a"]))), **changes})
+    with pytest.raises(BrokenDocumentError, match="not a rendezvous document"):
+        docs.parse(text)
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", "1", '{"status":"joinable"}'])
+def test_other_texts_are_refused(text: str) -> None:
+    with pytest.raises(BrokenDocumentError):
+        docs.parse(text)
+
+
+# --- the machine --------------------------------------------------------------------------------------------------
+
+
+def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too() -> None:
+    rules, finished = Rules(1, 2), machine.Worker("a", machine.MEMBER, version=4)
+    final = docs.render(docs.finalise(docs.freeze(docs.opened("a", 1, 2), ("a", "b")), "h:1"))
+
+    def run(version: int, mark: str | None = None, text: str = final) -> etcd3.View:
+        closed = () if mark is None else (Node(machine.closed_key(rules), mark, 9, 9),)
+        return (*closed, Node(machine.version_key(rules), text, version, version))
+
+    useful = [(), run(4), run(4, ""), run(4, "succeeded 4"), run(5, text=docs.render(docs.opened("b", 1, 2)))]
+    vain = [run(5), run(5, "succeeded 5"), run(4, "failed 4")]
+    assert not any(machine.should_abort_wait(rules, finished, view) for view in useful)
+    assert all(machine.should_abort_wait(rules, finished, view) for view in vain)
+
+
+RULES = Rules(2, 6)
+OPENED = docs.opened("a", 2, 6)
+PAIR = docs.finalise(docs.freeze(OPENED, "ab"), "h:1")
+
+
+def view_of(document: docs.Document | None, workers: str = "", mark: str | None = None) -> etcd3.View:
+    """Return version 4 with this document, and these workers, who have asked since it was opened."""
+    nodes = [Node(machine.worker_key(RULES, name), '{"min":2,"max":6}', 5, 5) for name in workers]
+    if document is not None:
+        nodes.append(Node(machine.version_key(RULES), docs.render(document), 4, 6))
+    if mark is not None:
+        nodes.append(Node(machine.closed_key(RULES), mark, 9, 9))
+    return tuple(sorted(nodes))
+
+
+def member(name: str = "b", rank: int = 1, version: int = 4) -> machine.Worker:
+    return machine.Worker(name, machine.MEMBER, version=version, rank=rank, world=2, lease=name)
+
+
+@pytest.mark.parametrize(
+    ("worker", "view", "status"),
+    [
+        (member(), view_of(PAIR), (0, False, "")),
+        (member("a", 0), view_of(docs.tell_of(PAIR, 2)), (2, False, "2 nodes waiting to join")),
+        (member(), view_of(PAIR, mark="failed 4"), (1, True, "a node has failed for good")),
+        (member(), view_of(None, mark="succeeded 4"), (0, False, "")),
+        (replace(member(), pc="closed"), view_of(None), (0, False, "")),
+        (member(), view_of(None), (1, True, "version 4 is over: it has lost a member")),
+        (member(version=3), view_of(PAIR), (1, True, "version 3 is over: it has lost a member")),
+        (member("b", 0), view_of(PAIR), (1, True, "version 4 is another one of this number: etcd was set back")),
+    ],
+)
+def test_what_a_member_is_told(worker: machine.Worker, view: etcd3.View, status: tuple[int, bool, str]) -> None:
+    assert machine.membership_status(RULES, worker, view) == status
+
+
+def test_only_rank_0_watches_the_keys_of_the_others() -> None:
+    assert [machine.horizon(RULES, it) for it in (member("a", 0), member("b", 1))] == ["/", "/run/"]
+
+
+def test_a_member_that_a_late_registration_has_put_into_the_next_version_leaves() -> None:
+    assert machine.upkeep(RULES, member(version=3), view_of(docs.freeze(OPENED, "ab"))) == Revoke("b")
+    assert machine.upkeep(RULES, member(version=3), view_of(OPENED)) is None
+
+
+@pytest.mark.parametrize(
+    ("pc", "view", "reason"),
+    [
+        ("mismatch", view_of(docs.opened("a", 1, 3)), describe_other_bounds((1, 3), (2, 6))),
+        ("foreign", None, "checking whether the leader is alive"),
+        ("timed_out", None, "timed_out"),
+        ("gather", None, "waiting for nodes"),
+        ("wait", (), "waiting for the leader"),
+        ("confirm", view_of(OPENED), "confirming"),
+        ("wait", view_of(PAIR), "waiting until the running round of 2 nodes admits this node"),
+        ("wait", view_of(OPENED), "waiting for the leader a: the round is joinable"),
+        ("gather", view_of(OPENED, "abc"), "waiting for nodes: 3 of up to 6 nodes joined"),
+        ("gather", view_of(docs.freeze(OPENED, "abcd")), "waiting for b, c, d to confirm"),
+        ("gather", view_of(docs.freeze(OPENED, "abcde")), "waiting for b, c, d and others to confirm"),
+    ],
+)
+def test_what_a_node_says_that_it_waits_for(pc: str, view: etcd3.View | None, reason: str) -> None:
+    assert machine.reason(RULES, machine.Worker("a", pc, view, 4)) == reason
+
+
+def test_a_withdrawal_that_takes_too_long_is_given_up() -> None:
+    leaving = machine.deadline(RULES, machine.Worker("a", "wait", lease="a"))
+    assert leaving == machine.Worker("a", "leave", lease="a", then="timed_out")
+    assert machine.deadline(RULES, leaving) == machine.Worker("a", "timed_out")
+
+
+def test_a_node_of_an_older_release_closes_without_looking() -> None:
+    assert machine.want(RULES, machine.Worker("a", "close")) == Txn((), (Put("/run/closed", "", "a/closed"),))
+
+
+@pytest.mark.parametrize(
+    ("published", "confirmed", "mark", "history"),
+    [
+        (3, "6", None, system.History(4)),
+        (4, "6", None, system.History(4, reused=True)),
+        (3, "5", None, system.History(4, unconfirmed=True)),
+        (3, "6", "failed 4", system.History(4, reopened=True)),
+    ],
+)
+def test_the_history_notices_a_version_that_must_not_have_become_final(
+    published: int, confirmed: str, mark: str | None, history: system.History
+) -> None:
+    """The right rules never do this, so no state space with them shows that the invariants could see it."""
+    confirmation = Node(machine.confirmed_key(RULES, "b"), confirmed, 7, 7)
+    before, after = (
+        system.Etcd(etcd3.Store((confirmation, *view_of(document, "ab", mark))))
+        for document in (docs.freeze(OPENED, "ab"), PAIR)
+    )
+    assert system.remember(RULES, system.History(published), before, after) == history
