@@ -70,8 +70,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (
-            "the machine that --rdzv-endpoint names must be one of the nodes, and let the others reach this port. "
-            "If that address is forwarded to a node, give the node --rdzv-conf=is_host=1"
+            "the machine that --rdzv-endpoint or --master-addr names must be one of the nodes, and let the others "
+            "reach this port. If that address is forwarded to a node, give the node --rdzv-conf=is_host=1"
         )
         place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves, store.close)
         return _handler(params, options, place._replace(first_node_number=FIRST_FOLLOWER_ID), LeaderClient, agent_store)

@@ -81,7 +81,9 @@ def _one_report(sight: RunInspector, run_id: str) -> Report:
         with suppress(UnusableError):
             others = list(sight.reports(leases=False))
         near = difflib.get_close_matches(run_id, others, n=10, cutoff=0) or others[:10]
-        there = f"there are {', '.join(near)}{', ...' if len(others) > 10 else ''}" if others else "there is none"
+        there = (
+            f"the ids here are {', '.join(near)}{', ...' if len(others) > 10 else ''}" if others else "there is none"
+        )
         todo = "check --run-id, and --prefix if the job has an etcd_prefix of its own"
         where = f"{sight.first.place} on {sight.first.endpoint}: {there}{sight.unseen}"
         raise UnusableError(f"no run '{run_id}'", where, todo)

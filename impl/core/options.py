@@ -165,7 +165,7 @@ OPTION_TABLE = {
             "timeout join_timeout",
             parse_duration,
             "s",
-            "how long a node waits for a round or the store; torchrun sets 900",
+            "how long a node waits for a round or the store; under torchrun the default is 900",
         ),
         ("last_call_timeout", parse_duration_or_zero, "s", "how long to wait for more nodes once MIN have joined"),
         ("node_rank rank", _parse_rank, "number", "this node's `GROUP_RANK`; `--node-rank` sets it"),
@@ -187,7 +187,7 @@ OPTION_TABLE = {
             "keep_alive_max_attempt",
             parse_duration,
             "number",
-            "missed heartbeats until a node is lost; 3 if it is not given",
+            "missed heartbeats until a node is lost; 3 if it is not given, which makes 9 s",
         ),
     ),
     **_rows(

@@ -251,14 +251,14 @@ def own_ports() -> dict[str, str]:
     with find_free_port() as client, find_free_port() as peer:
         urls = [f"http://localhost:{one.getsockname()[1]}" for one in (client, peer)]
     told = f"--listen-client-urls {urls[0]} --advertise-client-urls {urls[0]} --listen-peer-urls {urls[1]}"
-    return {"etcd --enable-v2": f"etcd --enable-v2 {told}", HERE: urls[0].removeprefix("http://")}
+    return {"etcd --data-dir": f"etcd {told} --data-dir", HERE: urls[0].removeprefix("http://")}
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("script", [one for one in in_language("sh") if one.values[0].runs])
 def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], tmp_path: Path) -> None:
     """In an empty folder, with the files that its page has one save."""
-    changes = {".venv/bin/": "", **(own_ports if "etcd --enable-v2" in script.text else {HERE: endpoint})}
+    changes = {".venv/bin/": "", **(own_ports if "etcd --data-dir" in script.text else {HERE: endpoint})}
     texts = {"script.sh": f"trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script.text}"}
     for block in BLOCKS:
         if block.page == script.page and (name := re.match(r"# (\w+\.py)\n", block.text)):
@@ -373,10 +373,10 @@ def test_the_chinese_page_has_the_commands_of_the_english_ones() -> None:
 def test_the_readme_counts_the_defects() -> None:
     count = sum(not row.same_as for row in DEFECTS.values())
     only_c10d = sum(row.area == "c10d" and not row.same_as for row in DEFECTS.values())
-    both = len(DEFECTS) - count
+    both = len({row.same_as for row in DEFECTS.values() if row.same_as})
     for page in ("README.md", "README.zh.md"):
         [sentence] = re.findall(r"\[\d+ .*", (ROOT / page).read_text())
-        assert list(map(int, re.findall(r"\b\d+\b", sentence))) == [count, only_c10d, count - only_c10d - both, both]
+        assert list(map(int, re.findall(r"\b\d+\b", sentence))) == [count, only_c10d, both, count - only_c10d - both]
 
 
 def test_every_page_is_in_the_index() -> None:

@@ -81,7 +81,7 @@ def test_something_else_listens_at_the_endpoint():
 def test_no_host_ever_comes():
     job = started("BC", conf="join_timeout=1")
     for node in "BC":
-        assert "the machine that --rdzv-endpoint names must be one of the nodes" in error_of(job, node)
+        assert "the machine that --rdzv-endpoint or --master-addr names must be one of the nodes" in error_of(job, node)
 
 
 @isolated(200)
