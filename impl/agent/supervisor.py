@@ -10,6 +10,7 @@ import logging
 import os
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -44,6 +45,7 @@ from torch.distributed.elastic.rendezvous import (
 
 ADDRESS_TIMEOUT_S = 3.0
 OWN_ADDRESS_TIMEOUT_S = 10.0  # The name in --local-addr may appear a moment after its node.
+COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them times out and withdraws.
 RETRY_PAUSE_S = 0.2
 MAX_RETRY_PAUSE_S = 2.0
 
@@ -169,14 +171,24 @@ class Supervisor:
         patience = GRACE_S + options.last_call_timeout + options.health_timeout * bool(options.health_command)
         is_urgent = planning.counts_on_next_round(self._rules, self._known, self._spec.max_restarts)
         if is_urgent and patience < self._rendezvous.timeout:
-            with suppress(RendezvousTimeoutError, RendezvousConnectionError):
-                return self._handler.next_rendezvous(patience)
-            with suppress(RendezvousConnectionError):
-                if len(self._rendezvous.living_nodes()) < self._rules.min_nodes:
-                    members = story.list_nodes(self._job.read_roster(self._known.round_id).members)
-                    problem = f"rendezvous timed out after {patience:g} s: not all of {members} have come back"
-                    raise RendezvousTimeoutError(f"{problem}; {story.TOO_FEW_NODES}")
+            too_few = threading.Event()
+            timer = threading.Timer(patience - COUNT_AHEAD_S, self._note_if_too_few, [too_few])
+            timer.start()
+            try:
+                with suppress(RendezvousTimeoutError, RendezvousConnectionError):
+                    return self._handler.next_rendezvous(patience)
+            finally:
+                timer.cancel()
+            if too_few.is_set():
+                members = story.list_nodes(self._job.read_roster(self._known.round_id).members)
+                problem = f"rendezvous timed out after {patience:g} s: not all of {members} have come back"
+                raise RendezvousTimeoutError(f"{problem}; {story.TOO_FEW_NODES}")
         return self._handler.next_rendezvous()
+
+    def _note_if_too_few(self, too_few: threading.Event) -> None:
+        with suppress(RendezvousError):
+            if len(self._rendezvous.living_nodes()) < self._rules.min_nodes:
+                too_few.set()
 
     def _start_round(self, info: RendezvousInfo) -> Round:
         assert info.bootstrap_store_info is not None

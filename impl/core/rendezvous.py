@@ -67,9 +67,10 @@ class ChangeBell(Protocol):
 
 
 class Rendezvous(ABC, Generic[W]):
-    """Only ``membership_status`` and ``is_closed`` may be called from several threads at once. Timeouts are in seconds.
+    """Only ``membership_status``, ``is_closed`` and ``living_nodes`` may be called from several threads at once.
 
-    Raises ValueError for invalid arguments. All requests raise RendezvousConnectionError and RendezvousStateError.
+    Timeouts are in seconds. Raises ValueError for invalid arguments.
+    All requests raise RendezvousConnectionError and RendezvousStateError.
     """
 
     where = "etcd"

@@ -10,7 +10,7 @@ import pytest
 from rallypoint.live.network import isolated
 
 ROOT = Path(__file__).parents[2]
-BASE = ("model.errors", "model.job", "impl.core")
+BASE = ("model.errors", "model.text", "model.job", "impl.core")
 MAY_IMPORT = {
     "model": (),
     "impl/core": BASE,

@@ -60,13 +60,27 @@ def test_too_few_nodes_without_a_restart_fail_the_job_and_name_the_lost_one(back
 @pytest.mark.parametrize("backend", [C10D, "rallypoint-etcd3"])
 @isolated(300)
 def test_a_standby_that_is_lost_with_a_member_is_not_waited_for_until_the_join_timeout(backend):
-    supervisor.GRACE_S = 12
+    supervisor.GRACE_S = 20
     job = Job(backend, "2", conf="last_call_timeout=1").started("AB")
     job.add_standby("C")
     for node in "CB":
         job.kill(node)
     job.ends(A=1)
     job.says("A", "too few nodes remain and no restart is left")
+
+
+@isolated(300)
+def test_a_node_that_is_only_slow_to_come_back_is_waited_for():
+    supervisor.GRACE_S = 6
+    job = Job(C10D, "2", conf="last_call_timeout=1")
+    job.start("A")
+    job.start("B")
+    job.trains("AB")
+    job.start("C", conf="health_command=test ! -e slow || sleep 12")
+    job.says("C", "rallypoint: waiting")
+    job.touch("slow")
+    job.kill("B")
+    job.trains("AC")
 
 
 @isolated(300)
