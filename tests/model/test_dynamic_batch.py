@@ -69,3 +69,9 @@ def test_a_batch_is_due_when_it_is_full_or_old_or_has_stopped_growing(count, ope
 
 def test_a_member_that_has_withdrawn_since_it_listed_itself_is_left_out():
     assert batch.company(Document(beating=("a",)), newcomers="n", named="ab") == {"a", "n"}
+
+
+@pytest.mark.parametrize(("roster", "is_broken"), [("", False), ("a", True), ("ab", False)])
+def test_a_larger_round_with_the_same_number_is_not_a_members_own(roster, is_broken):
+    larger = Document(complete=True, participants=(("a", 0), ("b", 1)))
+    assert machine.is_broken(Worker("a", version=0, roster=tuple(roster)), larger) == is_broken
