@@ -137,7 +137,7 @@ def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytes
             if store.host() == "127.0.0.2":
                 return address(store)
             wait_for_another(1, second)
-            monkeypatch.setattr(first._rdzv_impl, "leave", lambda: None)  # killed
+            monkeypatch.setattr(first._rdzv_impl, "leave", lambda: die(first))
             raise ConnectionAbortedError("lost")
 
         monkeypatch.setattr(WorkerStore, "address", lost)

@@ -208,6 +208,7 @@ def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(check, "load_manifest", lambda: select(load_manifest(), NAMES))
     for part in ("_tla", "_torchrun", "_live", "_whole_jobs"):
         monkeypatch.setattr(check, part, lambda *_: iter(()))
+    monkeypatch.setattr("rallypoint.tla.tools.proof.PROOFS", {"meeting": "Meeting"})
     assert main(["check", "--html", str(tmp_path / "report.html")]) == 0
     text = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "All 4 claims hold" in text, "two of the model, two of the proof"
