@@ -28,6 +28,7 @@ START_TIMEOUT_S = 90
 RECOVERY_TIMEOUT_S = 60
 STABLE_S = 0.5  # A round that ends sooner does not count as a recovery.
 POLL_INTERVAL_S = 0.1
+IDLE_S = 30
 FAILURE_PERIOD_S = 30
 FAILURES = 3
 ROUNDS = 1000
@@ -123,7 +124,7 @@ def grow(launcher: Launcher, size: int) -> Values:
 def idle_agents(launcher: Launcher, size: int) -> Values:
     """Nothing happens. The workers talk over Unix sockets, so all traffic on loopback is the agents'."""
     _job = _running_job(launcher, str(size), string.ascii_uppercase[:size])
-    return {"idle_kb_s": idle_traffic(size)}
+    return {"idle_kb_s": idle_traffic(size, IDLE_S)}
 
 
 def train(launcher: Launcher, size: int) -> Values:
@@ -167,7 +168,7 @@ def progress_share(checkpoints: Sequence[float], start: float, length: float) ->
 def restart_often(launcher: Launcher, size: int, rounds: int = ROUNDS) -> Values:
     """The workers fail at once in every round. The memory is that of the first node, which hosts a TCPStore."""
     job = Job(launcher, str(size), max_restarts=10 * rounds)
-    job.command = ["sh", "-c", 'echo "$RALLYPOINT_ROUND" >round.$$ && mv round.$$ round; exit 1']
+    job.command = ["sh", "-c", 'echo "$RALLYPOINT_ROUND" >$JOB_NODE.part && mv $JOB_NODE.part round; exit 1']
     job.add(string.ascii_uppercase[:size])
     file, values, deadline = job.path / "round", {}, time.monotonic() + ROUNDS_TIMEOUT_S
     for name, share in SAMPLES.items():

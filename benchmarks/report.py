@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import recovery
+import scale
 import simulation
 from launchers import C10D, C10D_TUNED, C10D_UNSHARED, FT, OUR_C10D, OUR_ETCD3, OURS, STATIC, Launcher
-from machine import IDLE_S
 from results import RESULTS, RUNS, SIDE_BY_SIDE, Record, Results
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -159,7 +159,7 @@ def page(results: Results) -> str:
         versions=", ".join(f"{name} {version}" for name, version in results.versions.items()),
         runs=RUNS,
         shared_load=statistics.median(shares or [0]),
-        idle_s=IDLE_S,
+        idle_s=scale.IDLE_S,
         recovery=recovery,
         cluster=simulation.CLUSTER,
         latency_ms=simulation.CLUSTER.latency * 1000,

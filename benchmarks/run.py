@@ -1,4 +1,4 @@
-"""Measure the figures of docs/reference/benchmarks.md. It takes about 20 minutes, on a machine that does nothing else.
+"""Measure the figures of docs/reference/benchmarks.md. It takes about 25 minutes, on a machine that does nothing else.
 
 Every run has a network of its own, and is saved when it ends. The exit code is 1 if the harness failed in a run.
 """
@@ -47,7 +47,7 @@ PARTS: dict[str, Callable[[Launcher, int], Values]] = {
 }
 RUN_TIMEOUT_S = 600
 START_INTERVAL_S = 0.5
-MAX_CPU_SHARE = 0.5  # Side by side, the next run starts only while the machine is less busy than this.
+MAX_CPU_SHARE = 0.6  # Side by side, the next run starts only while the machine is less busy than this.
 
 
 class Run(NamedTuple):
@@ -75,7 +75,7 @@ def _runs(mode: str, *rows: tuple[str, Sequence[Launcher], Sequence[int]], count
 PLAN = (
     *_runs(ALONE, ("standby", (*OURS, FT), [3]), ("shrink", OURS, [3]), ("failure", (*OURS, FT), [3])),
     *_runs(ALONE, ("idle-handlers", (*OURS, FT), [256]), ("rendezvous", [STATIC], [256])),
-    *_runs(ALONE, ("large", OURS, [1024]), count=2),
+    *_runs(ALONE, ("large", OURS, [1024]), count=1),
     *_runs(SIDE_BY_SIDE, ("memory", [OUR_C10D], [2]), count=1),
     *_runs(
         SIDE_BY_SIDE,
@@ -189,7 +189,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         run.launcher.preload()
     inspect.stack()  # PyTorch's handlers call it, and the first call looks at every module.
     gc.freeze()  # Otherwise a collection in a fork would copy all of torch.
-    print(f"{len(runs)} runs; all {len(PLAN)} take about 20 minutes", flush=True)
+    print(f"{len(runs)} runs; all {len(PLAN)} take about 25 minutes", flush=True)
     failed = False
     for run, record in execute(runs):
         if isinstance(record, Record):

@@ -23,7 +23,7 @@ import report  # noqa: E402
 import scale  # noqa: E402
 import simulation  # noqa: E402
 from launchers import OUR_C10D, OUR_ETCD3, STATIC, Launcher  # noqa: E402
-from results import SIDE_BY_SIDE, NotReachedError, Record, Results, surroundings  # noqa: E402
+from results import RESULTS, SIDE_BY_SIDE, NotReachedError, Record, Results, surroundings  # noqa: E402
 
 COSTS = simulation.Costs(first=0.0, request=0.001, request_byte=0.0, read=0.0001, write=0.0002, byte=0.0)
 
@@ -149,6 +149,13 @@ def test_a_foreign_file_is_refused_and_stays(
     assert run.main(["--resume", "--out", str(file)]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
     assert file.read_text() == before
+
+
+def test_the_documentation_shows_the_stored_figures() -> None:
+    results, advice = Results.load(RESULTS), "run python benchmarks/report.py"
+    assert report.PAGE.read_text() == report.page(results), advice
+    for readme, words in report.READMES.items():
+        assert report.summary(results, words) in readme.read_text(), advice
 
 
 def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_path: Path) -> None:
