@@ -33,12 +33,14 @@ EVENTS = {
 ENGLISH = {
     "head": "Seconds until the workers of a job on 3 nodes communicate again (median of {runs} runs, {cores} cores, "
     "`make figures`). `c10d` of torch {torch} and ft_launcher {ft} are tuned, and rallypoint has its defaults.",
-    "link": "[Settings, ranges, and up to 1,024 nodes](docs/reference/benchmarks.md).",
+    "link": "The runs of `c10d`, and all those of the last two rows, ran side by side, which can add a second. "
+    "[Settings, ranges, and up to 1,024 nodes](docs/reference/benchmarks.md).",
 }
 CHINESE = {
     "head": "3 个节点的作业，从事件发生到 worker 恢复通信所需的秒数（{runs} 次运行的中位数，{cores} 核，"
     "`make figures`）。torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优，rallypoint 使用默认设置。",
-    "link": "[设置、波动范围，以及多达 1,024 个节点的结果](docs/reference/benchmarks.md)。",
+    "link": "`c10d` 一列和最后两行是并行测量的，可能因此多出约一秒。"
+    "[设置、波动范围，以及多达 1,024 个节点的结果](docs/reference/benchmarks.md)。",
     "a worker fails": "一个 worker 失败",
     "a standby replaces a killed node": "备用节点接替被终止的节点",
     "the job shrinks after a kill": "节点被终止后作业缩容",
