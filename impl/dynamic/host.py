@@ -40,7 +40,7 @@ class TcpStoreBackend:
         self._key = f"torch.rendezvous.{run_id}"
         self._server: TCPStore | None = None
         self.connection = TcpStore(host, port, timedelta(seconds=timeout))
-        self._serve()
+        self.serve_if_host()
         self.rounds = TcpStore(host, self.connection.port, timedelta(seconds=timeout))
 
     def serves(self) -> bool:
@@ -67,7 +67,7 @@ class TcpStoreBackend:
             text = self.connection.compare_set(self._key, expected, desired, pulse=bell)
             return None if text == NO_STATE else (b64decode(text), text)
         except DistNetworkError:
-            self._serve()
+            self.serve_if_host()
             raise
         except ValueError as error:
             raise RendezvousStateError(f"the key {self._key} holds no state: name another --rdzv-id") from error
@@ -89,7 +89,8 @@ class TcpStoreBackend:
             while time.monotonic() < deadline and (found := self.get_state()) and load_state(found[0]).closed:
                 time.sleep(RETRY_PAUSE_S)
 
-    def _serve(self) -> None:
+    def serve_if_host(self) -> None:
+        """Start the store if this node is the endpoint, and the port is free by now."""
         if self._server is None and self.may_host() and (server := serve(self.connection.port)) is not None:
             self._server = server
             self.connection.port = server.port

@@ -24,6 +24,7 @@ from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
 from rallypoint.model.dynamic.store import Swap, View
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.job.codec import decode, encode
+from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
 HEARTBEAT_KEYS = "rp/"  # It is short, because the leader sends it for every node in every tick.
@@ -85,7 +86,11 @@ class LeaderClient(StateClient):
 
     def _read_state(self) -> None:
         self._must_read = True
-        self._bell.listen()
+        try:
+            self._bell.listen()
+        except DistNetworkError:
+            self._backend.serve_if_host()
+            raise
         began = time.monotonic()
         super()._read_state()
         self._must_read = self._is_behind = False

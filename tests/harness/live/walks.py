@@ -48,7 +48,7 @@ class Profile:
 
 
 PROFILES = {
-    "ci": Profile(300, False, 0.15, 0.9),
+    "ci": Profile(600, False, 0.15, 0.9),
     "nightly": Profile(3600, False, 0.99, 1.0),
     "deep": Profile(6 * 3600, True, 0.99, 1.0),
 }
