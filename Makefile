@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
-	@echo 'make test    the quick tests, under 3 minutes   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=1 all'
+	@echo 'make test    the quick tests   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=1 all'
 	@echo 'make lint    ruff, and mypy --strict on the package as it is installed'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
