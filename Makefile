@@ -59,7 +59,7 @@ lint: setup
 	@$(PIP) -q --no-deps --target build/typecheck .
 	MYPYPATH=build/typecheck $(BIN)/python -m mypy --strict -p rallypoint
 
-# Not in CI: an environment of its own for each version, in .matrix (see docs/verification/conformance.md).
+# Not in CI: an environment of its own for each version, in .matrix (see docs/verification/pytorch.md).
 matrix: setup
 	@$(BIN)/python -m rallypoint.cli.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 

@@ -345,7 +345,7 @@ def test_the_picture_is_the_one_drawn_from_the_transition_table() -> None:
 
 
 def test_the_track_record_gives_the_steps_that_the_manifest_expects() -> None:
-    text = (ROOT / "docs/verification/track_record.md").read_text()
+    text = (ROOT / "docs/verification/pytorch.md").read_text()
     rows = re.findall(r"^\| (.+?) \| .+? \| (\d+) \| `rallypoint explore (\S+)` \|$", text, re.M)
     assert len(rows) >= 5
     assert {name: int(steps) for _, steps, name in rows} == {name: CONFIGS[name].expected.steps for _, _, name in rows}
