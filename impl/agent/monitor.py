@@ -24,7 +24,7 @@ SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its ag
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 1.0
 POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the bounds above.
-IDLE_POLL_INTERVAL_S = 10.0  # Where a bell tells of changes, this finds those whose writer could not ring it.
+IDLE_POLL_INTERVAL_S = 10.0  # Where a bell tells of changes, this finds those whose ring was lost.
 
 
 class RoundMonitor:

@@ -1,6 +1,6 @@
 """The keys of a job that outlive its rounds. This module reads and writes them, and decides nothing.
 
-record              the job record (``model/job/record.py``); small, because every member polls it
+record              the job record (``model/job/record.py``); small, because every member reads it
 roster/ROUND_ID     the members of that round and the job's history; written before the record names the round
 report/TICKET       what one member has reported in its round
 dead/TICKET         another node has seen that member's process end; this only explains the loss in the log
@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from rallypoint.impl.core.rendezvous import ChangeBell, rendezvous_errors
+from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.record import Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
@@ -41,7 +41,7 @@ class JobStore:
 
     def read_record(self) -> Record:
         """Return the record as it is now."""
-        self._record_text = self._read("record")
+        self._record_text = self._read(JOB_RECORD_KEY)
         return decode_stored(Record, self._record_text) if self._record_text else Record()
 
     def watch_record(self) -> None:
@@ -58,7 +58,7 @@ class JobStore:
         """Write the record, unless it has changed since the last ``read_record``."""
         text = encode(record)
         with _connection_errors():
-            is_written = bool(self._store.compare_set("record", self._record_text, text) == text)
+            is_written = bool(self._store.compare_set(JOB_RECORD_KEY, self._record_text, text) == text)
             if is_written and self._bell is not None:
                 self._bell.ring()
         return is_written

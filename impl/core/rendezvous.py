@@ -35,6 +35,7 @@ logger = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 10.0  # seconds at most for writes outside the barrier, repeated until they are answered
 LEAVE_TIMEOUT_S = 1.0  # seconds at most for giving up the lease; else it is left to its TTL
+JOB_RECORD_KEY = "record"  # Its name in the ``job_store``.
 
 
 @contextmanager

@@ -15,8 +15,9 @@ from rallypoint.impl.core.identity import encode_members, host_of, new_identity
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
-from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
+from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.etcd3.bell import WatchBell
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put_fields
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
@@ -148,6 +149,9 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         self._job_lease = StoreLease(
             EtcdV3(http), f"{self._directory}/job3", max(STORE_TTL_S, 2 * self.rules.closed_ttl)
         )
+        self._job_keys = KeyValue3(http, self._job_lease.name, self._job_lease)
+        self._job_bell = WatchBell(http, *self._job_keys.names(JOB_RECORD_KEY.encode()))
+        weakref.finalize(self, self._job_bell.close)
         weakref.finalize(self, self._job_lease.release)
         weakref.finalize(self, self._driver.revoke_leases)
         with self._translated_errors():
@@ -189,7 +193,10 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         name = self._job_lease.name
         with contextlib.suppress(EtcdUnavailable, UnusableError):  # An earlier job may have left it about to expire.
             EtcdV3(self._http).renew(machine.Lease(name, 0), time.monotonic() + POLL_TIMEOUT_S)
-        return EtcdStore(KeyValue3(self._http, name, self._job_lease), name, timedelta(seconds=POLL_TIMEOUT_S))
+        return EtcdStore(self._job_keys, name, timedelta(seconds=POLL_TIMEOUT_S))
+
+    def job_bell(self) -> WatchBell:
+        return self._job_bell
 
     def living_nodes(self) -> frozenset[str]:
         prefix = machine.worker_key(self.rules, "")
@@ -254,6 +261,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
     def leave(self) -> None:
         lease = self._driver.resign().lease
+        self._job_bell.close()
         self._job_lease.release()
         if self._store_lease is not None:
             self._store_lease.release()

@@ -1,0 +1,63 @@
+"""Tells of the changes of one key by a watch, without any traffic while there is none."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from rallypoint.impl.core.outage import POLL_TIMEOUT_S
+from rallypoint.impl.etcd3.client import WatchCache
+from rallypoint.impl.transport.connections import Stream
+from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
+from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.model.errors import UnusableError
+
+MAX_WATCH_AGE_S = 120.0  # A proxy may forget a quiet connection without ending it.
+
+
+class WatchBell:
+    """A ``ChangeBell`` that etcd rings. Without a running watch it always rings, so that its listener polls."""
+
+    def __init__(self, http: Etcd3Http, key: str) -> None:
+        self._http = http
+        self._key = key
+        self._watch: WatchCache | None = None
+        self._expires = 0.0
+        self._known_revision = 0
+
+    def listen(self) -> None:
+        if self._running_watch() is None:
+            self._start_watch()
+        self._known_revision = 0 if self._watch is None else self._watch.revision
+
+    def has_rung(self) -> bool:
+        watch = self._running_watch()
+        return watch is None or watch.revision != self._known_revision
+
+    def ring(self) -> None:
+        """Do nothing, because etcd tells of every write."""
+
+    def close(self) -> None:
+        """End the watch. The object stays usable."""
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
+
+    def _running_watch(self) -> WatchCache | None:
+        if self._watch is not None:
+            is_doubtful = self._watch.turn != self._http.turn or time.monotonic() >= self._expires
+            with suppress(UnusableError):
+                if not is_doubtful and self._watch.apply_events(0):
+                    return self._watch
+            self.close()
+        return None
+
+    def _start_watch(self) -> None:
+        turn, now = self._http.turn, time.monotonic()
+        with suppress(EtcdUnavailable, UnusableError):
+            stream = self._http.stream(
+                "/watch", {"create_request": {"key": as_base64(self._key)}}, now + POLL_TIMEOUT_S
+            )
+            if isinstance(stream, Stream):
+                self._watch = WatchCache(self._key, stream, self._http.endpoint, turn)
+                self._expires = now + MAX_WATCH_AGE_S
