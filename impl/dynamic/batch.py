@@ -2,6 +2,9 @@
 
 rallypoint/RUN/batch/STAGE/names    the nodes that wait for the next batch, one in each line; "+" marks a newcomer
 rallypoint/RUN/batch/STAGE/count    how many they are; the node that makes it 1 writes the batch
+
+The names stay on the list until they are written. So when waiting nodes take over from a writer that is only slow, the
+first write that succeeds serves them all.
 """
 
 from __future__ import annotations
@@ -44,8 +47,9 @@ class Batcher:
                 mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
                 if self._store.append_and_count(names, f"{mark}{worker.id}\n", count) == 1:
                     self._collect(worker, count, deadline)
-                    listed = self._store.take(names, count).decode(errors="replace").split("\n")
+                    listed = _lines(self._store.read_and_delete(names, count))
                     self._write(worker, stage, listed, deadline)
+                    self._strike_off(names, listed)
                     return
                 patience = batch.window(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
                 worker = self._wait_for_writer(worker, stage, min(deadline, time.monotonic() + patience))
@@ -79,7 +83,18 @@ class Batcher:
             after = batch.batched(self._rules, view.document, batch.company(view.document, newcomers, listed))
             view = self._client.perform(Swap(view.document, after), deadline)
 
+    def _strike_off(self, names: str, listed: list[str]) -> None:
+        """Remove these lines from the list, and keep those that have come since."""
+        if later := set(_lines(self._store.read_and_delete(names, names))).difference(listed):
+            self._store.append(names, "".join(f"{line}\n" for line in later))
+
     def _wait_for_writer(self, worker: Worker, stage: str, deadline: float) -> Worker:
         while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), deadline)):
             worker = machine.step(self._rules, worker, view)
+        if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
+            worker = machine.step(self._rules, worker, self._client.current_view())
         return worker
+
+
+def _lines(text: bytes) -> list[str]:
+    return text.decode(errors="replace").split("\n")[:-1]

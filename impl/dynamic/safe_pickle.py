@@ -11,6 +11,7 @@ import io
 import pickle
 import pickletools
 import re
+from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
@@ -35,7 +36,8 @@ def _short_steps() -> re.Pattern[bytes]:
     counted = b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256))
     kinds = [steps(size) + b"." * size for size in (1, 2, 4, 8)]
     kinds.append(b"%s(?:%s)" % (steps(pickletools.TAKEN_FROM_ARGUMENT1), counted))
-    return re.compile(b"(?:(?:%s)%s*)+" % (b"|".join(kinds), steps(0)), re.DOTALL)
+    # The lookahead makes a group of steps atomic. Otherwise a way back is kept for each, at 50 times the pickle's size.
+    return re.compile(b"(?:(?=((?:(?:%s)%s*){1,64}))\\1)+" % (b"|".join(kinds), steps(0)), re.DOTALL)
 
 
 _SHORT_STEPS = _short_steps()  # ten times as fast as a walk by pickletools
@@ -64,16 +66,28 @@ class _RestrictedUnpickler(pickle.Unpickler):
         if type(value) in _SCALARS:
             return value
         if type(value) is self.node:
-            if (node := self._nodes.get(value)) is None:
-                node = self._nodes[value] = _node(vars(value))
-            return node
+            return self._rebuild_each([value], depth)[0]
         if type(value) in (dict, set) and depth >= MAX_STATE_DEPTH:
             raise ValueError(f"it is nested more than {MAX_STATE_DEPTH} levels deep")
         if type(value) is dict:
-            return {self.rebuild(key, depth + 1): self.rebuild(item, depth + 1) for key, item in value.items()}
+            keys, items = self._rebuild_each(value, depth + 1), self._rebuild_each(value.values(), depth + 1)
+            return dict(zip(keys, items, strict=True))
         if type(value) is set:
-            return {self.rebuild(item, depth + 1) for item in value}
+            return set(self._rebuild_each(value, depth + 1))
         raise ValueError(f"it holds a {type(value).__name__}")
+
+    def _rebuild_each(self, values: Collection[Any], depth: int) -> list[Any]:
+        """Every node of a run does this for all the others, so the usual collections take no call for each item."""
+        if (kinds := _kinds(values)) <= _SCALARS:
+            return list(values)
+        if kinds != {self.node}:
+            return [self.rebuild(value, depth) for value in values]
+        self._nodes.update({value: _node(vars(value)) for value in values if value not in self._nodes})
+        return [self._nodes[value] for value in values]
+
+
+def _kinds(values: Iterable[object]) -> set[type]:
+    return set(map(type, values))
 
 
 def _node(fields: dict[str, Any]) -> _NodeDesc:
@@ -81,7 +95,7 @@ def _node(fields: dict[str, Any]) -> _NodeDesc:
     if kinds != (str, int, int) or len(fields) != len(kinds):
         raise ValueError("a node is not an address with two numbers")
     node = object.__new__(_NodeDesc)
-    vars(node).update(fields)  # as pickle does it, and faster than the constructor of a frozen class
+    object.__setattr__(node, "__dict__", fields)  # This is faster than the constructor of a frozen class.
     return node
 
 
@@ -107,9 +121,9 @@ def unpickle_state(state: bytes) -> _RendezvousState:
             if type(fields.get(name)) not in kinds:
                 raise ValueError(f"its {name} is missing or of the wrong kind")
         for name in ("participants", "wait_list", "redundancy_list", "last_heartbeats"):
-            if not all(type(node) is _NodeDesc for node in fields[name]):
+            if _kinds(fields[name]) - {_NodeDesc}:
                 raise ValueError(f"its {name} has something else than nodes")
-        if not all(type(rank) is int for rank in fields["participants"].values()):
+        if _kinds(fields["participants"].values()) - {int}:
             raise ValueError("a participant's rank is no number")
         if not all(type(beat) is datetime and beat.tzinfo for beat in fields["last_heartbeats"].values()):
             raise ValueError("its last_heartbeats are no times with a time zone")

@@ -280,11 +280,11 @@ class TcpStore(Store):
         with self._request(Query.APPEND, body) as line:
             return line.receive("=q")
 
-    def take(self, key: Text, counter: Text) -> bytes:
-        """Delete both keys of ``append_and_count`` in one round trip, and return what was appended."""
-        deletions = _encode_request(Query.DELETE_KEY, key) + _encode_request(Query.DELETE_KEY, counter)
-        with self._request(Query.COMPARE_SET, _encode_key(key) + 2 * _encode_value(ABSENT) + deletions) as line:
-            value, _, _ = line.text(), line.receive("=q"), line.receive("=q")
+    def read_and_delete(self, key: Text, deleted: Text) -> bytes:
+        """Return the value of one key, or b"" if it is absent, and delete that or another key, in one round trip."""
+        body = _encode_key(key) + 2 * _encode_value(ABSENT) + _encode_request(Query.DELETE_KEY, deleted)
+        with self._request(Query.COMPARE_SET, body) as line:
+            value, _ = line.text(), line.receive("=q")
         return value.removeprefix(ABSENT)
 
     def check(self, keys: Iterable[Text]) -> bool:

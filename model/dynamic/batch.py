@@ -17,8 +17,8 @@ from rallypoint.model.dynamic.worker import Rules, Worker
 
 MIN_NODES = 17  # Fewer nodes are through before a batch would be full.
 QUIET_S_PER_NODE = 0.0005
-WINDOW_S_PER_NODE = 0.003
-MAX_WINDOW_S = 3.0
+WINDOW_S_PER_NODE = 0.008
+MAX_WINDOW_S = 8.0
 
 
 def may_batch(worker: Worker) -> bool:

@@ -148,6 +148,24 @@ def test_many_nodes_meet_in_few_writes_and_leave_no_batch_behind(writer_stalls):
         assert [key for key in TcpStore("127.0.0.1", PORT).list_keys() if "/batch/" in key] == []
 
 
+@isolated(200)
+def test_the_nodes_that_take_over_from_a_slow_writer_write_its_whole_batch_at_once():
+    size, write, writers = batch.MIN_NODES, Batcher._write, itertools.count()
+    batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = 0.1  # A busy machine must not end a batch early.
+
+    def first_one_is_slow(batcher, *rest):
+        if not next(writers):
+            assert wait_until(lambda: batcher._client.read_view().document.participants, LONG)
+        write(batcher, *rest)
+
+    with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
+        nodes = [run.make(nodes=(size, size), **STEADY) for _ in range(size)]
+        with mock.patch.object(Batcher, "_write", first_one_is_slow):
+            assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
+        assert changes_of_state(run) == 1
+        assert [key for key in TcpStore("127.0.0.1", PORT).list_keys() if "/batch/" in key] == []
+
+
 @isolated(100)
 def test_members_whose_clocks_are_ahead_of_all_heartbeats_meet_again():
     class Ahead(datetime):

@@ -196,7 +196,8 @@ def test_a_bell_rings_once_for_each_listen(libuv: bool) -> None:
     store.delete_keys("ab")
     assert [store.check([key]) for key in "abc"] == [False, False, True]
     assert [store.append_and_count("list", name, "count") for name in "xy"] == [1, 2]
-    assert [store.take("list", "count") for _ in range(2)] == [b"xy", b""]
+    assert store.read_and_delete("list", "count") == b"xy"
+    assert [store.read_and_delete("list", "list") for _ in range(2)] == [b"xy", b""]
     many = [f"many/{number}" for number in range(600)]
     store.multi_set(many, many)
     assert store.multi_get(many) == [key.encode() for key in many]
