@@ -54,14 +54,22 @@ def _verdict(outcome: Outcome, held: str) -> str:
 @click.command("defects")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option("--list", "only_list", is_flag=True, help="Only list the defects.")
-@click.option("--area", type=click.Choice(AREAS), help="Only the defects of one area.")
+@click.option(
+    "--area",
+    type=click.Choice(AREAS),
+    help="Only the defects of one part of PyTorch: the backend c10d, the backend etcd (legacy), the backend etcd-v2, "
+    "EtcdStore (store) or EtcdServer (server).",
+)
 @json_option
 def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: Path | None) -> int:
-    """Show the defects of PyTorch's rendezvous, and the same scenarios on rallypoint's.
+    """Reproduce the defects of PyTorch's rendezvous, and run the same scenarios on rallypoint.
 
-    Each scenario plays twice with real servers and real faults: with the unmodified class of the installed torch
-    ("upstream"), and with ours. ID is the id of a defect or of a public report. All scenarios take about 15 minutes.
-    The exit code is 0 if upstream fails in each of them, or is repaired in the installed torch, and ours never fails.
+    Each scenario runs twice with real servers and real faults: with the unmodified class of the installed torch
+    ("upstream"), and with rallypoint's. ID is the id of a defect or of a public report. All scenarios together take
+    about 15 minutes.
+
+    The exit code is 0 if rallypoint never fails, and upstream fails in each scenario whose defect is not fixed in the
+    installed torch.
     """
     chosen = _chosen(ids, area)
     console = wide_console()
@@ -82,7 +90,7 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
             ours = pool.submit(mine.run, defect.id, OURS, defect.bound)
             rows.append(row := Row(defect, upstream.result(), ours.result()))
             console.print(f"{defect.id}: {row.on_ours}, upstream {row.on_upstream}")
-    console.print(table("track record", ("id", "what", "upstream", "rallypoint", "s"), map(_cells, rows), lines=True))
+    console.print(table("defects", ("id", "what", "upstream", "rallypoint", "s"), map(_cells, rows), lines=True))
     good = bool(rows) and all(row.good for row in rows)
     summary = (
         f"rallypoint holds {sum(row.on_ours == HOLDS for row in rows)} of {len(rows)}, upstream fails "

@@ -16,7 +16,7 @@ from rallypoint.cli.shared.sight import RunInspector, inspector_options
 @click.option("--remove", is_flag=True, help="Delete the keys. Without this option, nothing is changed.")
 @json_option
 def command(remove: bool, json_file: Path | None, **options: str) -> int:
-    """List all runs, and say whose keys nobody needs any more. With --remove, delete these keys.
+    """List all runs, and say which of them have only unused keys left. With --remove, delete these keys.
 
     The exit code is 0, or 2 with one line on stderr if the server cannot be used.
     """

@@ -47,9 +47,9 @@ PROFILES = ("ci", "nightly", "deep")
 OWN = dict(zip(PROFILES, PROFILES, strict=True))
 SMALLER = {"nightly": "ci", "deep": "nightly"}
 HUNT = {"nightly": 600.0, "deep": 1800.0}
-EVERY_FAULT = "drawn jobs of our workers, with every fault"
-MIXED = "with PyTorch's workers among ours"
-ALONE = "PyTorch's workers in the place of ours: their defects must show"
+EVERY_FAULT = "random jobs of rallypoint nodes, with every kind of fault"
+MIXED = "PyTorch's nodes and rallypoint's in one job"
+ALONE = "PyTorch's nodes alone: their known defects must appear"
 PARTS: Mapping[str, Part] = {
     "ours": _drawn(EVERY_FAULT, OWN, JobSpace()),
     **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, JobSpace(name)) for name in list(backends())[1:]},
@@ -66,7 +66,7 @@ PARTS: Mapping[str, Part] = {
     "upstream-dynamic": _drawn(ALONE, HUNT, JobSpace("rallypoint-etcd-v2", (UPSTREAM,))),
     "walks": Part("the model's own runs, step by step", OWN, walks.play_profile),
     "mutants": Part(
-        "planted faults: a judge refuses each",
+        "mutants: the checks must catch each",
         dict.fromkeys(("nightly", "deep"), tuple(FAULTS)),
         lambda names, *_: kills.play_faults(names, wide_console()),
     ),
@@ -75,15 +75,15 @@ PARTS: Mapping[str, Part] = {
 
 @click.command("live")
 @click.argument("parts", nargs=-1, metavar="[PART]...", type=click.Choice(list(PARTS)))
-@click.option("--profile", type=click.Choice(PROFILES), default="ci", show_default=True, help="How many jobs to play.")
+@click.option("--profile", type=click.Choice(PROFILES), default="ci", show_default=True, help="How many jobs to run.")
 @click.option("--seed", default=1, show_default=True, help="The same seed gives the same jobs and walks.")
-@file_option("--coverage", "coverage", "Add what was seen of the model to the table in this file.", read=True)
+@file_option("--coverage", "coverage", "Add the model coverage of this run to the table in this file.", read=True)
 def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | None) -> int:
-    """Play jobs on a real etcd or TCPStore, with real processes and real faults, and judge them.
+    """Run jobs on a real etcd or TCPStore with real processes, inject faults, and check the invariants.
 
     A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, upstream, upstream-dynamic, walks or
     mutants. The default is all parts of the profile. Each reports what it did, and fails if that was too little.
-    Exit code 0: all hold, 1: one does not. docs/verification/tests.md says what to do then.
+    The exit code is 0 if all parts hold, else 1. docs/verification/tests.md says how to reproduce a failure.
     """
     started = time.monotonic()
     seen = Coverage() if coverage is None else Coverage.load(coverage)
@@ -101,8 +101,8 @@ def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | No
             if coverage is not None:
                 seen.save(coverage)
     if seen.possible:
-        click.echo("\n".join(["seen of the model:", *seen.report(UNPLAYABLE)]))
-    wide_console().print(table("", ("part", "what was played", "seconds", "verdict"), rows))
+        click.echo("\n".join(["model coverage:", *seen.report(UNPLAYABLE)]))
+    wide_console().print(table("", ("part", "what was run", "seconds", "verdict"), rows))
     click.echo(f"{verdicts.count(HOLDS)} of {len(rows)} parts hold, {time.monotonic() - started:.0f} s")
     return int(any(verdict != HOLDS for verdict in verdicts))
 

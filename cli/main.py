@@ -45,12 +45,12 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "review": SubCommand(".review", "Show the properties, code, tests and evidence of each requirement."),
     "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
     "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),
-    "status": SubCommand(".status.command", "Show running jobs: who is missing, and what happens next."),
+    "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next."),
     "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them."),
-    "live": SubCommand(".live", "Play random jobs with real processes and real faults."),
-    "replay": SubCommand(".replay", "Play a job of `live` again, from the schedule that a failure printed."),
+    "live": SubCommand(".live", "Run random jobs with real processes and injected faults."),
+    "replay": SubCommand(".replay", "Run a job of `live` again, from the schedule that a failure printed."),
     "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
-    "doctor": SubCommand(".doctor.command", "Look for what rallypoint needs, and say how to get what is missing."),
+    "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing."),
 }
 
 
@@ -112,7 +112,7 @@ class LazyGroup(click.Group):
     invoke_without_command=True,
     no_args_is_help=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="`rallypoint COMMAND --help` tells more. Exit codes: 0 all is well, 1 something is not, 2 unusable input.",
+    epilog="See `rallypoint COMMAND --help` for details. Exit codes: 0 success, 1 a check failed, 2 unusable input.",
 )
 @click.version_option(package_name="rallypoint", prog_name="rallypoint", message="%(prog)s %(version)s")
 @click.pass_context

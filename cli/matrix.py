@@ -132,12 +132,12 @@ class Column:
 @click.option("--place", type=NEW_FOLDER, default=Path(".matrix"), show_default=True)
 @click.option("--versions", default=" ".join(VERSIONS), show_default=True, help="Of torch_npu, and so of torch.")
 @click.option("--tests", type=FOLDER, help="For rallypoint conform.")
-@click.option("--examples", type=click.IntRange(min=5), default=5, show_default=True, help="Live jobs to draw.")
+@click.option("--examples", type=click.IntRange(min=5), default=5, show_default=True, help="Number of random jobs.")
 @file_option("--report", "report", "Write the table there, as Markdown.")
 def command(place: Path, versions: str, tests: Path | None, examples: int, report: Path | None) -> int:
     """Check several versions. What was installed stays in --place and is used again; so are the results in it.
 
-    Ends with 0 if every cell holds that could be asked.
+    The exit code is 0 if every check that could run holds.
     """
     console, chosen = wide_console(), versions.split()
     odd = [one for one in chosen if not re.fullmatch(r"[0-9]+(\.[0-9]+)+(\.post[0-9]+)?", one)]

@@ -36,12 +36,12 @@ SIZES = {
 @click.argument("file", type=FILE)
 @json_option
 def command(file: Path, json_file: Path | None) -> int:
-    """Play the schedule in FILE on a real server with real processes, and judge it.
+    """Run the schedule in FILE on a real server with real processes, and check the invariants.
 
     FILE has one line of JSON: what follows "schedule:" in the message of a failed live run, or a path that you have
     saved in `rallypoint explore --serve`.
 
-    Exit code 0: it holds, 1: it is violated, 2: FILE is not a schedule, or cannot be played here.
+    The exit code is 0 if they hold, 1 if one is violated, and 2 if FILE is not a schedule or cannot be run here.
     """
     written, schedule = read(file)
     if isinstance(schedule, Schedule):
@@ -77,7 +77,7 @@ def _job(script: Script) -> tuple[str, dict[str, Any]]:
 def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
     result = walks.replay_walk(walk) if isinstance(walk, Walk) else walks.replay_path(walk)
     if result.verdict == NOT_CHECKED:
-        raise UnusableError("cannot play the walk", str(result.failure), "`rallypoint doctor` may help")
+        raise UnusableError("cannot run the walk", str(result.failure), "`rallypoint doctor` may help")
     found = {name: getattr(result, name) for name in ("verdict", "walks", "steps", "seconds", "failure")}
     return f"{result.walks} walks, {result.steps} steps", {"schedule": asdict(walk), **found}
 
@@ -107,5 +107,5 @@ def _loads(text: str) -> Schedule | Script | Walk | ModelPath:
         if name is not None and name not in known:
             raise ValueError(f"unknown {what} {name!r}, there are {', '.join(known)}")
     if not script.kinds <= set(backends()[script.backend].kinds):
-        raise ValueError(f"PyTorch has no workers for {script.backend}")
+        raise ValueError(f"PyTorch has no handler for {script.backend}")
     return script

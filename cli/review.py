@@ -84,17 +84,15 @@ class Reviewed:
     "--tests",
     "results",
     type=FILE,
-    help="What the tests said: the file of `pytest --junitxml FILE`. Default: the last `make test CI=1`.",
+    help="The test results: the file of `pytest --junitxml FILE`. Default: the last `make test CI=1`.",
 )
 @click.option(
     "--explored",
     "searches",
     type=FILE,
-    help="What the model's searches said: the file of `rallypoint explore --json FILE`. Default: as for --tests.",
+    help="The search results: the file of `rallypoint explore --json FILE`. Default: as for --tests.",
 )
-@click.option(
-    "--fail-on-gaps", is_flag=True, help="End with 1 also if a clause has no evidence, or a test of it failed."
-)
+@click.option("--fail-on-gaps", is_flag=True, help="Also exit with 1 if a clause has no evidence or a failed test.")
 @file_option("--markdown", "markdown", "Write the matrix to this file as Markdown.")
 @json_option
 def command(
@@ -106,10 +104,10 @@ def command(
     markdown: Path | None,
     json_file: Path | None,
 ) -> int:
-    """Show each requirement: its TLA+ property, its predicate, the code that keeps it, the tests, the evidence.
+    """Show each requirement: its TLA+ property, its predicate, its code, its tests and its evidence.
 
-    A CLAUSE is an id of spec/clauses.toml, or a property such as FinalAllConfirmed; with one, all of it is shown. Every
-    name is looked up: ends with 1 if one is not found.
+    A CLAUSE is an id of spec/clauses.toml, or a property such as FinalAllConfirmed; it is shown in full. The exit
+    code is 1 if a property, function or test that a clause names does not exist.
     """
     chosen = _chosen(clauses.load_clauses(), ids, code)
     console = wide_console()
@@ -122,11 +120,11 @@ def command(
             console.print("\n".join(_lines(one)))
     else:
         console.print(table("From each requirement to the code and back", HEADERS, map(_cells, reviewed), lines=True))
-    lost = [f"{one.clause.id}: {name} leads nowhere" for one in reviewed for name, at in one.places.items() if not at]
+    lost = [f"{one.clause.id}: {name} not found" for one in reviewed for name, at in one.places.items() if not at]
     gaps = [f"{one.clause.id}: {one.evidence.gap}" for one in reviewed if one.evidence.gap]
     for line in [*lost, *gaps]:
         console.print(line, style="bold red")
-    console.print(f"{len(reviewed)} clauses, {len(lost)} names lead nowhere, {len(gaps)} gaps")
+    console.print(f"{len(reviewed)} clauses, {len(lost)} names not found, {len(gaps)} gaps")
     console.print(f"searches: {_dated(searches) or 'as the manifest expects them (--explored FILE has a run)'}")
     console.print(f"tests: {_dated(results) or 'not checked (run `make test CI=1`, or give --tests FILE)'}")
     if markdown:
@@ -256,7 +254,7 @@ def _lines(one: Reviewed) -> Iterator[str]:
     for name in clause.sources:
         yield f"  from: {clauses.source(name)}"
     for name, place in one.places.items():
-        yield f"  {name.partition('::')[2] or name}  {place or 'leads nowhere'}"
+        yield f"  {name.partition('::')[2] or name}  {place or 'not found'}"
     for name in clause.defects:
         yield f"  defect {name}  rallypoint defects {name}"
     yield f"  explored: holds in {seen.holds} spaces with {seen.states:,} states"

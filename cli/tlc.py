@@ -137,7 +137,7 @@ def command(
         )
     if distributed and (temporal := [config.name for config in chosen if config.properties]):
         where = f"temporal properties of {', '.join(temporal)}"
-        raise UnusableError("TLC's distributed server judges invariants only", where, "run them without --distributed")
+        raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
     java, jar = find_java(), find_jar()
     # Quick ones go side by side with one worker each, then the long ones one by one with all workers. Simulations all
     # go side by side: one thread gives the same behaviours for the same seed, several do not.
@@ -237,7 +237,7 @@ def _table(rows: Sequence[dict[str, object]], simulation: Simulation | None) -> 
     title, heads = "TLC", ["configuration", "states", "edges", "depth", "verdict", "as expected", "seconds"]
     if simulation:
         title += f", simulation: {simulation.behaviours:,} behaviours of up to {simulation.depth} states each"
-        title, heads = f"{title}, seed {simulation.seed}", ["configuration", "states judged", "verdict", "seconds"]
+        title, heads = f"{title}, seed {simulation.seed}", ["configuration", "states checked", "verdict", "seconds"]
     return table(title, heads, ([cells.get(head, "") for head in heads] for cells in rows))
 
 
@@ -250,7 +250,7 @@ def _cells(config: Config, outcome: Outcome | None) -> dict[str, object]:
         said = f"{config.violated(result)} violated" + ("" if result.partial else f" in {result.steps} steps")
     cells["verdict"] = Text(said, "bold red" if outcome.surprises else STYLES[outcome.verdict])
     cells["as expected"] = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
-    cells["states judged"] = result.generated
+    cells["states checked"] = result.generated
     return cells | {"states": result.states, "edges": result.edges, "depth": result.depth, "seconds": result.seconds}
 
 

@@ -30,16 +30,16 @@ RULES = ("recorded", "hardened", "upstream")
     type=click.Choice(RULES),
     default="recorded",
     show_default=True,
-    help="Judge by the rules in the files, by ours, or by those of PyTorch's own class.",
+    help="The protocol rules to validate against: those stored in the files (recorded), rallypoint's with all its "
+    "fixes (hardened), or those of PyTorch's own handler (upstream).",
 )
-@file_option("--svg", "svg_file", "Draw the first rejected run, up to the refused event, into this file.")
+@file_option("--svg", "svg_file", "Draw the first rejected run, up to the rejected event, as a sequence diagram.")
 @json_option
 def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None) -> int:
-    """Judge the runs in FILE..., files or folders that nodes with RALLYPOINT_TRACE=DIRECTORY have written.
+    """Validate the runs in FILE..., the files or folders that nodes with RALLYPOINT_TRACE=DIRECTORY have written.
 
-    Each run is replayed in the model, and TLC searches a behaviour of the specification that explains it; all runs in
-    one JVM for each protocol. Exit code 0: all hold, 1: a run is violated or could not be judged, 2: a FILE is no
-    trace.
+    Each run is replayed in the model, and TLC looks for a behaviour of the specification that explains it. The exit
+    code is 0 if all runs hold, 1 if one is violated or could not be validated, and 2 if a FILE is not a trace.
     """
     start = time.monotonic()
     judged = judge_runs([run.judged_by(rules) for run in read_runs(files)])
@@ -70,9 +70,9 @@ def _lines(judged: Judged) -> list[str]:
         if source.unanswered:
             lines.append(f"  {source.path}: {source.unanswered} requests without a reply at its end")
     if judged.verdict != HOLDS and judged.untraced:
-        lines.append(f"  workers of this run without a trace: {', '.join(judged.untraced)}")
+        lines.append(f"  nodes of this run without a trace: {', '.join(judged.untraced)}")
     if judged.verdict != HOLDS and (other := judged.run.other_etcd) is not None:
-        lines.append(f"  {other.path}: begun on another etcd, or on one that has lost its data; judge it apart")
+        lines.append(f"  {other.path}: begun on another etcd, or on one that has lost its data; validate it separately")
     for name, judge in (("model", judged.model), ("TLC", judged.tlc)):
         lines.append(f"  {name}: {judge.verdict}{f' ({judge.reason})' if judge.reason else ''}")
         if judge.rejection is not None:
@@ -101,7 +101,7 @@ def _draw(judged: Sequence[Judged], file: Path) -> None:
     source, line = _where(rejected, rejected.rejection)
     title = f"{source.path.name}, line {line}: refused by {rejected.rejection.guard}"
     run, rejection = rejected.run, rejected.rejection
-    lanes = tuple(f"worker {number}" for number in range(len(run.sources)))
+    lanes = tuple(f"node {number}" for number in range(len(run.sources)))
     told = RecordedRun("", run.rules, lanes, (*run.histories,), (), None).told(rejected.timeline)
     *before, refused = islice(told, max(0, rejection.place - DRAWN), rejection.place + 1)
     instead = f"{refused.reply} (refused by {rejection.guard}; possible: {rejection.possible or '-'})"

@@ -117,13 +117,13 @@ def closed_is_final(config: Config, state: State) -> bool:
 
 
 def only_members_decide(config: Config, state: State) -> bool:
-    """Who gives up closes nothing."""
+    """A node that times out does not close the run."""
     left, had = state.left, config.budget
     return not state.store.document.closed or (left.finishes, left.failures) != (had.finishes, had.failures)
 
 
 def failure_is_told(config: Config, state: State) -> bool:
-    """Nobody works on for a job that has failed."""
+    """No node keeps working for a job that has failed."""
     now = state.store.document
     if not now.closed or now.outcome != FAILED:
         return True
@@ -172,7 +172,7 @@ def two_worlds(config: Config, state: State) -> bool:
 
 
 def somebody_waits(config: Config, state: State) -> bool:
-    """Somebody is on its way though enough are there, and it is no spare of a full round."""
+    """Somebody is on its way though enough are there, and it is not a standby of a full round."""
     here = [worker for worker in state.workers if worker.pc in agent.HERE]
     running = sum(worker.pc != agent.EXCHANGE for worker in here)
     trying = [worker for worker in state.workers if _trying(state, worker)]

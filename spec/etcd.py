@@ -33,7 +33,7 @@ from rallypoint.spec.members import (
 
 
 def type_ok(config: Config, state: State) -> bool:
-    """The document is one that the wire format allows, and every worker is at a line of its table."""
+    """The document is one that the wire format allows, and every node is at a line of its table."""
     try:
         system.document(config.rules, state.store)
     except BrokenDocumentError:
@@ -60,7 +60,7 @@ def version_never_reused(config: Config, state: State) -> bool:
 
 
 def closed_is_final(config: Config, state: State) -> bool:
-    """Once closed, always closed: the mark may run out, but no worker replaces it or is about to delete it."""
+    """Once closed, always closed: the mark may run out, but no node replaces it or is about to delete it."""
     if state.history.closed and not _closed(config, state):
         return False
     return not any(
@@ -69,7 +69,7 @@ def closed_is_final(config: Config, state: State) -> bool:
 
 
 def count_matches_waiters(config: Config, state: State) -> bool:
-    """Each worker that has announced itself counts, and no more than wait (the dead until their lease ran out)."""
+    """Each node that has announced itself counts, and no more than wait (the dead until their lease ran out)."""
     rules = config.rules
     document = system.document(rules, state.store)
     if document is None or document.status != docs.FINAL:
@@ -82,11 +82,11 @@ def count_matches_waiters(config: Config, state: State) -> bool:
 
 
 WAITING = ("announce_read", "announce", "queue", "monitor_read", "alive", "monitor", "destroy")
-"""Where a worker stands while it waits behind a running version."""
+"""Where a node stands while it waits behind a running version."""
 
 
 def told_if_room(config: Config, state: State) -> bool:
-    """A member of ours that is told of waiting workers has room for one, or its version is over anyway."""
+    """A member of ours that is told of waiting nodes has room for one, or its version is over anyway."""
     document = system.document(config.rules, state.store)
     if document is None or document.status != docs.FINAL:
         return True
@@ -100,7 +100,7 @@ def told_if_room(config: Config, state: State) -> bool:
 
 
 def one_slot_each(config: Config, state: State) -> bool:
-    """An attempt to meet takes one slot at most: no more participants than attempts, no owner twice."""
+    """An attempt to join takes one slot at most: no more participants than attempts, no owner twice."""
     document = system.document(config.rules, state.store)
     if document is None:
         return True
@@ -120,12 +120,12 @@ def lease_kept(config: Config, state: State) -> bool:
 
 
 def no_fatal_race(config: Config, state: State) -> bool:
-    """No worker gives up for a reason that is nobody's fault."""
+    """No node fails because of a race or a lost reply."""
     return all(worker.pc != "fatal" for worker in state.workers)
 
 
 def only_members_decide(config: Config, state: State) -> bool:
-    """Who gives up closes nothing, and nobody decides about a version that others have formed without it."""
+    """A node that times out does not close the run, and neither does a member of a superseded version."""
     if state.left.closes == config.budget.closes and _closed(config, state):
         return False
     deciding = [(worker, docs.parse(seen_text(worker))) for worker in state.workers if worker.pc == "close"]
@@ -135,7 +135,7 @@ def only_members_decide(config: Config, state: State) -> bool:
 
 
 def failure_is_told(config: Config, state: State) -> bool:
-    """Nobody works on for a job that has failed."""
+    """No node keeps working for a job that has failed."""
     document = system.document(config.rules, state.store)
     if document is None or document.outcome != FAILED:
         return True
@@ -171,7 +171,7 @@ CLOSING = ("close_read", "close", "close_create")
 
 
 def trying(worker: Worker) -> bool:
-    """The worker is on its way into a version: neither member nor ended, nor about to leave or to close."""
+    """The node is on its way into a version: neither member nor ended, nor about to leave or to close."""
     return worker.pc not in (*machine.ENDED, "withdraw", *CLOSING)
 
 
@@ -180,7 +180,7 @@ def live(worker: Worker) -> bool:
 
 
 def present(config: Config, state: State, worker: Worker) -> bool:
-    """It tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long."""
+    """It tries, or is a member that is not told to rejoin: the agent of one that is may ask nothing for long."""
     return trying(worker) or (worker.pc == machine.MEMBER and not system.told(config, state, worker))
 
 
@@ -190,7 +190,7 @@ def _closed(config: Config, state: State) -> bool:
 
 
 def enough_try(config: Config, state: State) -> bool:
-    """Somebody tries to meet, and enough are present."""
+    """Somebody tries to join, and enough are present."""
     return (
         not _closed(config, state)
         and any(map(trying, state.workers))
@@ -199,7 +199,7 @@ def enough_try(config: Config, state: State) -> bool:
 
 
 def min_are_members(config: Config, state: State) -> bool:
-    """Min workers or more are members of the version that the document names."""
+    """Min nodes or more are members of the version that the document names."""
     document = system.document(config.rules, state.store)
     if document is None or document.status != docs.FINAL:
         return False
@@ -245,13 +245,13 @@ def dead_entry(config: Config, state: State) -> bool:
 
 
 EVENTUALLY_FINAL = Liveness("EventuallyFinal", enough_try, min_are_members)
-"""Min workers that keep trying become members, also while the members of another version ask nothing."""
+"""Min nodes that keep trying become members, also while the members of another version ask nothing."""
 
 EVENTUALLY_TOLD = Liveness("EventuallyTold", somebody_untold)
 """A member learns that its version is over, or has lost a member."""
 
 EVENTUALLY_FREE = Liveness("EventuallyFree", dead_entry)
-"""No dead entry stays for ever, while anybody is present."""
+"""No dead entry stays forever, while anybody is present."""
 
 CLOSED_ENDS = Liveness("ClosedEnds", _closed)
 """A closed run can be used again one day."""

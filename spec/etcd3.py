@@ -43,7 +43,7 @@ def _closed(config: Config, state: State) -> bool:
 
 
 def type_ok(config: Config, state: State) -> bool:
-    """The document is one that a leader writes, and every worker is at a line of its table."""
+    """The document is one that a leader writes, and every node is at a line of its table."""
     try:
         _document(config, state)
     except BrokenDocumentError:
@@ -68,7 +68,7 @@ def closed_is_final(config: Config, state: State) -> bool:
 
 
 def only_members_decide(config: Config, state: State) -> bool:
-    """Who gives up closes nothing, and nobody decides about a version that others have formed without it."""
+    """A node that times out does not close the run, and neither does a member of a superseded version."""
     if state.left.closes == config.budget.closes and _closed(config, state):
         return False
     deciding = [worker for worker in state.workers if worker.pc == "close" and worker.outcome]
@@ -81,7 +81,7 @@ def only_members_decide(config: Config, state: State) -> bool:
 
 
 def failure_is_told(config: Config, state: State) -> bool:
-    """Nobody works on for a job that has failed, as long as the run is closed."""
+    """No node keeps working for a job that has failed, as long as the run is closed."""
     reopened = state.left.expiries < config.budget.expiries or state.left.lost_runs < config.budget.lost_runs
     ended = [worker for worker in state.workers if worker.pc == "closed"]
     if reopened or not _closed(config, state) or all(worker.outcome != FAILED for worker in ended):
@@ -91,7 +91,7 @@ def failure_is_told(config: Config, state: State) -> bool:
 
 
 def count_matches_waiters(config: Config, state: State) -> bool:
-    """Once rank 0 has nothing more to tell, members are told of as many waiting workers as there are, if there is room
+    """Once rank 0 has nothing more to tell, members are told of as many waiting nodes as there are, if there is room
     (who is about to leave, or is dead, counts until its lease ends)."""
     found = _document(config, state)
     if found is None or found[1].status != docs.FINAL or _closed(config, state):
@@ -158,12 +158,12 @@ def _live(worker: Worker) -> bool:
 
 
 def _present(config: Config, state: State, worker: Worker) -> bool:
-    """It tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long."""
+    """It tries, or is a member that is not told to rejoin: the agent of one that is may ask nothing for long."""
     return _trying(worker) or (worker.pc == machine.MEMBER and not system.told(config, state, worker))
 
 
 def enough_try(config: Config, state: State) -> bool:
-    """Somebody tries to meet, and enough are present."""
+    """Somebody tries to join, and enough are present."""
     return (
         not _closed(config, state)
         and any(map(_trying, state.workers))
@@ -172,7 +172,7 @@ def enough_try(config: Config, state: State) -> bool:
 
 
 def min_are_members(config: Config, state: State) -> bool:
-    """Min workers or more are members of the version that is there."""
+    """Min nodes or more are members of the version that is there."""
     found = _document(config, state)
     if found is None:
         return False
@@ -208,7 +208,7 @@ LIVENESS = {
         Liveness("ClosedEnds", _closed),
     )
 }
-"""Min workers that keep trying become members; a member of a version that is over learns it; no dead entry stays for
+"""Min nodes that keep trying become members; a member of a version that is over learns it; no dead entry stays for
 ever, whether anybody is alive or not; a closed run can be used again one day."""
 
 

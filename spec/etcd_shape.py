@@ -61,7 +61,7 @@ def _of_version(rules: Rules, store: Store, document: Document) -> Iterator[str]
 def _of_ttl(rules: Rules, document: Document, *, expires: bool) -> Iterator[str]:
     full = docs.size(document) >= rules.min_workers
     if document.status in (SETUP, FROZEN) and not expires:
-        yield f"{document.status} without a TTL: it stays if its workers are lost"
+        yield f"{document.status} without a TTL: it stays if its nodes are lost"
     if document.status == FINAL and expires:
         yield "final with a TTL: it runs out under its members"
     if document.status == JOINABLE and expires != full:
@@ -71,7 +71,7 @@ def _of_ttl(rules: Rules, document: Document, *, expires: bool) -> Iterator[str]
 def _of_workers(rules: Rules, document: Document) -> Iterator[str]:
     size, confirmed = docs.size(document), document.keep_alives or ()
     if document.status in (FROZEN, FINAL) and not rules.min_workers <= size <= rules.max_workers:
-        yield f"{size} workers, and not {rules.min_workers} to {rules.max_workers} (WorldBounds)"
+        yield f"{size} nodes, and not {rules.min_workers} to {rules.max_workers} (WorldBounds)"
     if document.status == JOINABLE and size >= rules.max_workers:
         yield f"joinable although all {rules.max_workers} are in"
     if document.status == JOINABLE and document.keep_alives:
@@ -85,11 +85,11 @@ def _of_workers(rules: Rules, document: Document) -> Iterator[str]:
         yield f"a keep-alive of another version is listed: {strange[0]}"
     owners = document.owners or ()
     if len({owner for _, owner in owners}) < len(owners):
-        yield "one worker owns two slots (OneSlotEach, L-J)"
+        yield "one node owns two slots (OneSlotEach, L-J)"
     if any(rank >= size for rank, _ in owners):
         yield "a slot has an owner, and is not taken"
     if document.status not in (FINAL, CLOSED) and (document.waiters or document.num_workers_waiting):
         yield f"{document.status}, and somebody waits to be let in"
     listed, counted = len(document.waiters or ()), document.num_workers_waiting or 0
     if listed > counted:
-        yield f"{listed} waiting workers are listed, {counted} are counted"
+        yield f"{listed} waiting nodes are listed, {counted} are counted"

@@ -48,5 +48,5 @@ def never_two_versions(config: Any, state: Any) -> bool:
 
 
 def never_at(pc: str, reached: Callable[[Any, Any, Any], bool] = lambda *_: True) -> Check:
-    """No worker stands at this line, with ``reached(config, state, worker)``."""
+    """No node stands at this line, with ``reached(config, state, node)``."""
     return lambda config, state: not any(worker.pc == pc and reached(config, state, worker) for worker in state.workers)

@@ -1,5 +1,5 @@
 ---- MODULE MCCrash ----
-\* Two workers, two places, one crash anywhere. The survivor sees the keep-alive of the dead
+\* Two nodes, two places, one crash anywhere. The survivor sees the keep-alive of the dead
 \* participant run out and starts a new version; it never gets stuck in the old one.
 \* Expected: it holds.
 EXTENDS Rendezvous

@@ -1,5 +1,5 @@
 ---- MODULE MCDeadParticipant ----
-\* Two workers for three places, one crash: no dead entry stays, although nobody else comes.
+\* Two nodes for three places, one crash: no dead entry stays, although nobody else comes.
 \* Expected: it holds.
 EXTENDS Rendezvous
 

@@ -1,6 +1,6 @@
 ---- MODULE MCLostReply ----
-\* Two workers, two places, one lost reply at any write. The worker sees a refusal of its own
-\* success; it finds itself in the document by its id.
+\* Two nodes, two places, one lost reply at any write. The node sees a refusal of its own success;
+\* it finds itself in the document by its id.
 \* Expected: it holds.
 EXTENDS Rendezvous
 

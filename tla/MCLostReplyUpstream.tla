@@ -1,6 +1,6 @@
 ---- MODULE MCLostReplyUpstream ----
-\* PyTorch's rules, two workers, one lost reply: a confirmation is repeated, counts twice, and the
-\* document is final although the other worker never confirmed (L-K).
+\* PyTorch's rules, two nodes, one lost reply: a confirmation is repeated, counts twice, and the
+\* document is final although the other node never confirmed (L-K).
 \* Expected: FinalAllConfirmed is violated.
 EXTENDS RendezvousPyTorch
 

@@ -50,7 +50,7 @@ BOUNDARY = (
         "the protocols and the job, at small sizes: every reachable state and labelled edge of the model and of the "
         "TLA+ specification; and each step is a step of Meeting, in the configurations named x-meeting",
     ),
-    ("sampled", "the live runs: the jobs that were drawn, on this machine's processes and this etcd"),
+    ("sampled", "the live runs: the random jobs that were generated, on this machine's processes and this etcd"),
     (
         "assumed",
         "etcd is linearizable for the requests we send; for progress, but not for safety, a lease expires only if its "
@@ -99,7 +99,7 @@ def command(
 ) -> int:
     """Check the model, the TLA+ specification, and real jobs on a real etcd and a real TCPStore.
 
-    This searches the model, runs TLC, and compares both state graphs. It starts torchrun jobs, and plays random jobs
+    This searches the model, runs TLC, and compares both state graphs. It starts torchrun jobs, and runs random jobs
     with real processes and faults. The exit code is 0 only if every check holds. With --device npu, the workers
     also communicate by hccl: on real NPUs if there are any, else on an emulation of CANN. The report says which.
     """
@@ -216,7 +216,7 @@ def _proof_rows(name: str) -> list[Row]:
     rows = [Row("proof", what, "any number of nodes", verdict, seconds, detail, subject)]
     if name == "meeting":
         what = "Meeting without any one of its conditions breaks one, as it must"
-        with _checking(MEETING, "proof", what, "2 or 3 workers") as row:
+        with _checking(MEETING, "proof", what, "2 or 3 nodes") as row:
             row.detail = "; ".join(finding.what for finding in proof.needed() if not finding.good)
         rows.append(row)
     return rows
@@ -277,7 +277,7 @@ def _torchrun(devices: Devices, no_network: str, tell: Progressing) -> Iterator[
     seconds = TORCHRUN[devices.kind]
 
     def row(backend: str, endpoint: str) -> Row:
-        what = f"two agents meet by --rdzv-backend={backend}, all-reduce by {devices.collectives}"
+        what = f"two agents join with --rdzv-backend={backend}, all-reduce with {devices.collectives}"
         with _checking(_subject_of_backend(backend), "torchrun", what, "2 agents, 2 workers") as found:
             found.detail = run_job(
                 backend, endpoint, f"check-{backend}", timeout=seconds, device=devices.kind, environment=environment

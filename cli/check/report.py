@@ -38,10 +38,10 @@ from rallypoint.tla.tools.manifest import load_manifest
 PAGES = Path(__file__).parents[1] / "pages"
 ABOUT = {
     "proof": "z3 shows that no step of the TLA+ specification breaks these promises, however many nodes there are",
-    "model": "every state that a few workers can reach, with a fault at every moment",
+    "model": "every state that a few nodes can reach, with a fault at every moment",
     "TLC": "the same, found by another program in the TLA+ specification",
     "TLC = model": "both have found the same states and the same steps between them",
-    "torchrun": "agents as users start them meet, and their workers compute together",
+    "torchrun": "real torchrun agents form a group, and their workers run a collective",
     "live": "real processes on a real etcd, some of them killed, paused or cut off",
 }
 """What each part of a check is, for who sees the page first."""
@@ -152,7 +152,7 @@ def _chosen(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
 def _run(run: RecordedRun) -> tuple[RecordedRun, list[Event], int, str]:
     """With its events, its number of workers, and its faults in words."""
     events = run.events()
-    workers = len({event.worker for event in events if event.worker.startswith("worker")})
+    workers = len({event.worker for event in events if event.worker.startswith("node")})
     faults = Counter(event.action if not event.lost else "reply lost" for event in events if event.fault)
     told = ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items())
     return run._replace(failure=impersonal(run.failure or "")), events, workers, told

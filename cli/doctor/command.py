@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,6 +17,11 @@ from rallypoint.model.errors import UnusableError
 from rich.text import Text
 
 STYLES = {Verdict.OK: "green", Verdict.ABSENT: "dim", Verdict.NOT_CHECKED: "yellow"}
+FEATURES = {
+    "rallypoint check": ("the verification tools, which jobs do not need", "pip install '.[check]' in a clone"),
+    "NPU workers on real devices": ("Ascend NPUs", "install Ascend's driver, firmware and CANN"),
+}
+"""The name and the installation of each optional feature that has several conditions."""
 
 
 def _host_and_port(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, int] | None:
@@ -43,18 +49,19 @@ def _host_and_port(ctx: click.Context, param: click.Parameter, value: str | None
 @access_options
 @json_option
 def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | None, **access: str | None) -> int:
-    """Look for everything that rallypoint needs, and say how to get what is missing.
+    """Check the environment, and say how to get what is missing.
 
-    Without --endpoint, this looks for what a job needs, and with the extra `check` also for what `rallypoint check`
-    needs. The exit code is 0 if everything is there, and
-    1 if something is missing. It is 2 with one line on stderr if the server at --endpoint cannot be used, or if
-    --patches finds no torch_npu.
+    Without --endpoint, this checks what a job needs. If the extra `check` is installed, it also checks what
+    `rallypoint check` needs. Optional features that are not installed get one line each, and do not count as missing.
+
+    The exit code is 0 if nothing is missing, else 1. It is 2 with one line on stderr if the server at --endpoint
+    cannot be used, or if --patches finds no torch_npu.
     """
     if patches and endpoint:
-        raise UnusableError("two questions at once", "--endpoint, --patches", "ask one at a time")
+        raise UnusableError("conflicting options", "--endpoint, --patches", "give only one of them")
     if not endpoint and (given := [name for name, value in access.items() if value and name != "protocol"]):
         where = ", ".join(f"--{name.replace('_', '-')}" for name in given)
-        raise UnusableError("no etcd to get into", where, "give --endpoint, too")
+        raise UnusableError("options for etcd without an endpoint", where, "give --endpoint, too")
     if patches:
         from rallypoint.cli.doctor.patches import show
 
@@ -74,8 +81,11 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
             conditions.append(condition)
             if len(conditions) < len(probes):
                 status.update(f"looking at {probes[len(conditions)].name}")
-    shown = table("environment checks", ("condition", "verdict", "found, and what to do"), map(_cells, conditions))
-    console.print(shown)
+    absent = absent_features(conditions)
+    rows = (_cells(condition) for condition in conditions if condition.only_for not in absent)
+    console.print(table("environment checks", ("condition", "verdict", "found, and what to do"), rows))
+    for line in absent.values():
+        console.print(Text(line, "dim"), soft_wrap=True)
     unmet = [condition.name for condition in conditions if not condition.met]
     summary = f"not met: {', '.join(unmet)}" if unmet else f"everything that {user} is there"
     console.print(summary, soft_wrap=True)
@@ -86,6 +96,17 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
             host, port = endpoint
             raise UnusableError(condition.found, f"--endpoint {host}:{port}", condition.todo)
     return 1 if unmet else 0
+
+
+def absent_features(conditions: Sequence[Condition]) -> dict[str, str]:
+    """Return one line for each optional feature of which no part is installed, by the conditions' ``only_for``."""
+    lines = {}
+    for feature in dict.fromkeys(one.only_for for one in conditions if one.only_for):
+        parts = [one for one in conditions if one.only_for == feature]
+        if {one.verdict for one in parts} - {Verdict.NOT_CHECKED} == {Verdict.ABSENT}:
+            name, todo = FEATURES.get(feature, (f"{parts[0].name}, for {feature}", parts[0].todo))
+            lines[feature] = f"optional, not installed: {name} → {todo}"
+    return lines
 
 
 def _cells(condition: Condition) -> tuple[str, Text, Text]:

@@ -48,7 +48,7 @@ def runs(where: str, options: str) -> Finding:
     except UnusableError as error:
         return Finding(Verdict.NOT_CHECKED, error.what)
     ailing = [name for name, report in reports.items() if report.doubts or report.missing]
-    found = f"{len(reports)}; broken or with somebody missing: {len(ailing)}{sight.unseen}"
+    found = f"{len(reports)}; broken or with a missing node: {len(ailing)}{sight.unseen}"
     return Finding(Verdict.OK, found, f"see `rallypoint status --endpoint {where}`" if ailing else "")
 
 
@@ -77,7 +77,7 @@ def etcd(where: str, options: str) -> Finding:
     except NotConnectedError as error:
         if isinstance(error.__cause__, TimeoutError):
             todo = "see whether a firewall is on the way, or correct --endpoint"
-            return Finding(Verdict.MISSING, f"{where} cannot be reached: nobody answers at all", todo)
+            return Finding(Verdict.MISSING, f"{where} cannot be reached: there is no answer", todo)
         return Finding(
             Verdict.MISSING,
             f"{where}: {getattr(error.__cause__, 'strerror', error)}",
@@ -139,7 +139,7 @@ def etcd_api(where: str, options: str) -> Finding:
         first = refusals[refused[0]]
         return Finding(Verdict.BROKEN, f"{' and '.join(refused)}: {first.what}", first.todo)
     if len(there) == 2 and is_v2_unprotected(http, key, time.monotonic() + PATIENCE):
-        found += "; but only v3 asks for a user, and v2 lets in everybody"
+        found += "; but only v3 asks for a user, and v2 is open to all"
     elif refused:
         found += "; etcd asks for a user: --username and --password-file try one"
     return Finding(Verdict.OK, found)

@@ -113,7 +113,7 @@ def _chosen(manifest: Sequence[Config], names: Sequence[str], all_invariants: bo
         about_runs = [config for config in chosen if config.properties]
         if names and about_runs:
             where = ", ".join(config.name for config in about_runs)
-            raise UnusableError("--all-invariants judges states", f"about runs: {where}", "leave one of the two out")
+            raise UnusableError("--all-invariants checks states", f"about runs: {where}", "leave one of the two out")
         left += [config.name for config in about_runs]
         chosen = [config for config in chosen if config not in about_runs]
     return chosen, left

@@ -54,7 +54,7 @@ class Walker(Model):
         """Raises UnusableError for a configuration that has no workers."""
         super().__init__(manifest.changed(entry, changes))
         if self.protocol not in PROTOCOLS:
-            raise UnusableError(f"{entry.name} has no workers to follow", entry.module, "search it without --serve")
+            raise UnusableError(f"{entry.name} has no nodes to follow", entry.module, "search it without --serve")
         self.changes = tuple(changes)
         self.system = relation(self.space)
         self._steps: Callable[[Any], dict[str, Any]] = lru_cache(4096)(self._steps_from)
@@ -236,5 +236,5 @@ def serve(entry: manifest.Config, changes: Sequence[str]) -> int:
                 server.handle_request()
         except KeyboardInterrupt:
             return 0
-    click.echo("nobody has asked for an hour: ended")
+    click.echo("exiting after an hour without a request")
     return 0

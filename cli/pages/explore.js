@@ -39,9 +39,9 @@ function show(state) {
   $("workers").replaceChildren(...state.workers.map((worker, slot) => {
     const own = listed(slot, ["step"]), others = listed(slot, ["choice", "fault"]);
     const card = make("article", worker.member ? "card member" : "card",
-      make("h2", "", `Worker ${slot}`, make("small", "soft", `${worker.whose}, id ${worker.id}`)), make("p", "reason", worker.reason),
-      own.length ? make("ul", "steps", ...own) : make("p", "soft", "Nothing that it could do now."));
-    if (others.length) card.append(make("p", "others", "Or something happens to it:"), make("ul", "steps", ...others));
+      make("h2", "", `Node ${slot}`, make("small", "soft", `${worker.whose}, id ${worker.id}`)), make("p", "reason", worker.reason),
+      own.length ? make("ul", "steps", ...own) : make("p", "soft", "This node has no step to take."));
+    if (others.length) card.append(make("p", "others", "Faults and other events:"), make("ul", "steps", ...others));
     return card;
   }));
   $("document").textContent = state.document;
@@ -57,7 +57,7 @@ function show(state) {
   }));
   $("length").textContent = path.length === 1 ? "1 step" : `${path.length} steps`;
   $("share").textContent = state["left out"] ? `It stays in the model: ${state["left out"]}.`
-    : "Save this line as path.json; “rallypoint replay path.json” plays it with real requests on a real etcd.";
+    : "Save this line as path.json; “rallypoint replay path.json” runs it with real requests on a real etcd.";
   $("text").textContent = state.text;
   $("copy").textContent = "Copy";
   $("drawing").innerHTML = state.drawing; // our own server's SVG, whose words are escaped; scripts cannot run in it

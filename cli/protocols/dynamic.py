@@ -75,7 +75,7 @@ def document_text(document: Document) -> str:
     """The shared state in short."""
     if document == NOTHING:
         return "absent"
-    stage = "complete" if document.complete else "last call" if document.last_call else "meeting"
+    stage = "complete" if document.complete else "last call" if document.last_call else "forming"
     inside = [f"{rank}:{node}" if document.complete else node for node, rank in document.participants]
     lists = {"participants": inside, "waiting": document.waiting, "spares": document.spares}
     parts = [f"round {document.round} {stage}", *(f"{name} {_listed(nodes)}" for name, nodes in lists.items() if nodes)]

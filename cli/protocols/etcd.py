@@ -189,9 +189,9 @@ def _collected(http: EtcdHttp, read: Read, directory: str, name: str, remove: bo
         if why := future.kept_by(rules, store):
             return Found(name, KEPT, why)
     except BrokenDocumentError as error:
-        return Found(name, KEPT, f"somebody else has written there: {error}")
+        return Found(name, KEPT, f"another program has written there: {error}")
     if not remove:
-        return Found(name, CAN_GO, "nobody lives there")
+        return Found(name, CAN_GO, "no node is alive")
     return _removed(http, directory, name, rules, store.value(active(rules)))
 
 
@@ -201,14 +201,14 @@ def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str 
     guard = {"prevExist": "false"} if text is None else {"prevValue": text}
     take = {"value": mine, "ttl": str(int(rules.setup_ttl)), **guard}
     if not isinstance(http.call("PUT", active(rules), take, began + PATIENCE), Answer):
-        return Found(name, KEPT, "somebody has just come")
+        return Found(name, KEPT, "a node has just joined")
     store = leases(asking(http), directory)
     others = store is None or any(node.ttl for key, node in store.nodes if key != active(rules))
     if others or time.monotonic() > began + PATIENCE / 2:
         http.call("DELETE", active(rules), {"prevValue": mine}, time.monotonic() + PATIENCE)
-        return Found(name, KEPT, "somebody has just come" if others else "etcd answers too slowly to be sure")
+        return Found(name, KEPT, "a node has just joined" if others else "etcd answers too slowly to be sure")
     http.call("DELETE", directory, {"recursive": "true"}, began + PATIENCE)
-    return Found(name, REMOVED, "nobody lived there")
+    return Found(name, REMOVED, "no node was alive")
 
 
 # --- what is read -----------------------------------------------------------------------------------------------------

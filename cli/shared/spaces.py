@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 import click
-from rallypoint.cli.shared.steps import run_rows
+from rallypoint.cli.shared.steps import heading_of, run_rows
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.explorer import Check, Explorer
 from rallypoint.model.relation import paid
@@ -52,7 +52,7 @@ class Model:
         events, left = [], self.space.budget
         for step, row in zip(run, self.rows(run), strict=True):
             _, who, *_, after = row
-            lane = "" if step.slot is None else f"{who} {step.slot}"
+            lane = "" if step.slot is None else f"{heading_of(who)} {step.slot}"
             fault = paid(left, step.state.left) not in (None, *CHOICES)
             lost: Literal["", "reply"] = "reply" if step.action == "LoseReply" else ""
             events.append(Event(lane, step.action, row["request"], row["reply"], row[after], fault, lost))
@@ -165,7 +165,7 @@ def explore(
     """
     if walks and config.properties:
         where = f"{config.name} is about {', '.join(config.properties)}"
-        raise UnusableError("random walks judge states, not runs", where, "search it without --random")
+        raise UnusableError("random walks check states, not runs", where, "search it without --random")
     if reason := left_to_tlc(config):
         raise UnusableError(f"{config.name} is left to TLC", reason, f"run `rallypoint tlc {config.name}`")
     model = Model(config)
@@ -211,7 +211,7 @@ def dot(config: Config) -> str:
         if number == DRAWN_STATES:
             where = f"{config.name} has more than {DRAWN_STATES:,} states"
             todo = "choose a smaller configuration, or smaller numbers with --set"
-            raise UnusableError("no graph is drawn", where, todo)
+            raise UnusableError("the graph is too large", where, todo)
         words = "\n".join([protocol.shown.state_text(space.rules, state), *(f"{w.id} {w.pc}" for w in state.workers)])
         style = "" if number else ', style=bold, color="#cf222e"'
         nodes.append(f"  {number} [label={json.dumps(words, ensure_ascii=False)}{style}];")

@@ -10,9 +10,15 @@ from rallypoint.cli.shared.console import table
 from rich.table import Table
 
 
+def heading_of(key: str) -> str:
+    """Return the heading for a key of ``run_rows``. The keys are public, and call a node a worker."""
+    return "node" if key == "worker" else key
+
+
 def run_table(title: str, rows: Sequence[Mapping[str, Any]]) -> Table:
     """A run as a table."""
-    return table(title, list(rows[0]) if rows else [], (list(row.values()) for row in rows), lines=True)
+    heads = [heading_of(key) for key in rows[0]] if rows else []
+    return table(title, heads, (list(row.values()) for row in rows), lines=True)
 
 
 def run_rows(rules: Any, run: Sequence[Any], protocol: ModelText = etcd) -> list[dict[str, Any]]:

@@ -45,9 +45,12 @@ ROWS = 40  # members that are listed; --json has all
 )
 @json_option
 def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: str) -> int:
-    """Show a run: its state, who is missing since when, and what happens next.
+    """Show a run: its state, its missing nodes, and what happens next.
 
-    Without --run-id, this lists all runs. The exit code is 0, or 1 if the run's document is broken or in a state that
+    The job's round is the "round N" of the log and the workers' RALLYPOINT_ROUND. The protocol below it has its own
+    numbers and node ids.
+
+    Without --run-id, this lists all runs. The exit code is 0, or 1 if the run's document is invalid or in a state that
     the protocol cannot reach. It is 2 with one line on stderr if the server cannot be used, or has no such run. With
     --watch, it is 0 after Ctrl-C.
     """
@@ -107,7 +110,7 @@ def _show_all(reports: Mapping[str, Report], sight: RunInspector) -> None:
 def _shown(sight: RunInspector, run_id: str, report: Report) -> Group:
     parts: list[Table | Text] = [_facts(sight, run_id, report)]
     if report.members:
-        parts.append(_members(report.members))
+        parts.append(_members(report))
     if prospects := report.prospects():
         parts.append(_table("what can happen next", ("who", "what", "when"), _next(report, prospects)))
     if report.doubts:
@@ -142,17 +145,21 @@ def _facts(sight: RunInspector, run_id: str, report: Report) -> Table:
     if report.directory_left is not None:
         expires = f"all its keys expire in {report.directory_left} s (defect L-A)"
         facts.add_row("directory", f"a node of PyTorch has created it, so {expires}")
-    if report.versions is not None:
-        facts.add_row("rendezvous", f"{report.versions} so far")
     text = report.document  # of a large run the beginning
-    facts.add_row("document", printable(text if len(text) < 400 else f"{text[:400]}..."))
+    facts.add_row("protocol", printable(text if len(text) < 400 else f"{text[:400]}..."))
+    if report.record is not None:
+        facts.add_row("", Text("The protocol's numbers and ranks are internal: they differ from the job's.", "dim"))
     return facts
 
 
-def _members(members: tuple[Member, ...]) -> Table:
+def _members(report: Report) -> Table:
+    members = report.members
     first = sorted(members, key=lambda one: one.alive)[:ROWS]  # the lost ones
-    rows = ((one.who, one.role, _lease(one), "" if one.since is None else clock(one.since)) for one in first)
-    made = _table("nodes", ("node", "role", "lease", "joined at"), rows)
+    rows = (
+        (report.name_of(one.who), one.who, one.role, _lease(one), "" if one.since is None else clock(one.since))
+        for one in first
+    )
+    made = _table("nodes", ("node", "protocol id", "protocol role", "lease", "joined at"), rows)
     if len(members) > ROWS:
         made.caption = f"and {len(members) - ROWS} more (--json FILE has all)"
     return made
@@ -189,10 +196,10 @@ def _names(names: list[str]) -> str:
 def _advice(report: Report) -> str:
     if report.broken:
         return (
-            "Nodes of this run get a RendezvousStateError, and somebody else has written to "
+            "Nodes of this run get a RendezvousStateError. Another program has written to "
             f"{report.key}; once no node is left, remove that key."
         )
-    return "Somebody else has written here, keys were lost, or a defect of PyTorch's class has struck."
+    return "Another program has written here, keys were lost, or this is a defect of PyTorch's handler."
 
 
 def _described(sight: RunInspector, run_id: str, report: Report) -> dict[str, Any]:

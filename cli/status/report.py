@@ -94,6 +94,16 @@ class Report:
     def _inside(self) -> list[Member]:
         return [one for one in self.members if one.role != WAITING]
 
+    @cached_property
+    def _labels(self) -> dict[str, str]:
+        """The log's names by node id, and by process: a node that joins again has a new id."""
+        named = [one for one in self.roster.members if one.label]
+        return {key: one.label for one in named for key in (one.rendezvous_id, process_of(one.rendezvous_id))}
+
+    def name_of(self, node_id: str) -> str:
+        """Return the name that the job's log has for a node. A node outside the job's latest round has its host's."""
+        return self._labels.get(node_id) or self._labels.get(process_of(node_id)) or host_of(node_id)
+
     @property
     def since(self) -> int | None:
         """For how long the run stands as it does, in seconds since 1970 (None: not known)."""
@@ -109,9 +119,12 @@ class Report:
         if self.status == CLOSED or self.broken:
             return ()
         lost = [one for one in self.members if not one.alive]
-        missing = [f"{one.who} ({one.role}; its lease has run out, or it has left)" for one in lost]
+        names = (self._labels.get(one.who, one.who) for one in lost)
+        missing = [
+            f"{name} ({one.role}; its lease has run out, or it has left)" for name, one in zip(names, lost, strict=True)
+        ]
         if self.met is not None and self.status != FINAL:
-            missing += _describe_missing_nodes(*self.met, [one.who for one in self.members])
+            missing += _describe_missing_nodes(*self.met, [one.who for one in self.members], self.name_of)
         return (*missing, *["a former node (it has left, or was lost)"] * min(self.nameless, MOST))
 
     @property
@@ -172,7 +185,9 @@ def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -
     return Member(name, role, alive, join_time_of(name), left, None if left is None or left > ttl else ttl - left)
 
 
-def _describe_missing_nodes(version: int, met: RoundMembers, here: Sequence[str]) -> Iterator[str]:
+def _describe_missing_nodes(
+    version: int, met: RoundMembers, here: Sequence[str], name_of: Callable[[str], str] = host_of
+) -> Iterator[str]:
     """Who met in that version, and has nobody in its place among those who are here now."""
     missing, now = dict(sorted(met.members.items())), list(here)
     for part in (process_of, host_of):  # whose agent was started again has another process on the same host
@@ -181,7 +196,7 @@ def _describe_missing_nodes(version: int, met: RoundMembers, here: Sequence[str]
                 now.remove(same)
                 del missing[rank]
     for rank, name in missing.items():
-        yield f"{host_of(name)} (had rank {rank} in rendezvous {version}, at {clock(met.at)})"
+        yield f"{name_of(name)} (had rank {rank} in protocol version {version}, at {clock(met.at)})"
 
 
 def clock(seconds: int) -> str:

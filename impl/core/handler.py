@@ -164,7 +164,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     def _join(self, timeout: float | None) -> RendezvousInfo:
         started, self.has_joined = time.monotonic(), False
         with self._failures_recorded("next_rendezvous"):
-            self._record_event("next_rendezvous", f"trying to meet in run {self.run_id!r}")
+            self._record_event("next_rendezvous", f"joining run {self.run_id!r}")
             version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
             while True:
                 store = self.rendezvous.setup_kv_store(version)
@@ -179,7 +179,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
         if (trace := self.rendezvous.trace) is not None:
             trace.record_joined(version, rank, world_size, address)
-        joined = f"met as rank {rank} of {world_size} in version {version}, after {time.monotonic() - started:.2f} s"
+        joined = f"joined as rank {rank} of {world_size} in version {version} after {time.monotonic() - started:.2f} s"
         self._record_event("next_rendezvous", joined, rank=rank, master=address)
         store.should_abort = AbortCheck(self._is_round_broken if self._has_agent else self.rendezvous.should_abort_wait)
         return RendezvousInfo(store, rank, world_size, bootstrap)

@@ -268,7 +268,9 @@ class Rendezvous(ABC, Generic[W]):
             raise self._join_error(ended)
         assert ended.rank is not None
         assert ended.world is not None
-        logger.info("run %r: rank %d of %d in rendezvous %s", self._run_id, ended.rank, ended.world, ended.version)
+        logger.info(
+            "run %r: rank %d of %d in protocol version %s", self._run_id, ended.rank, ended.world, ended.version
+        )
         return str(ended.version), ended.rank, ended.world
 
     def _join_or_wait_as_standby(self) -> W:

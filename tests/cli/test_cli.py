@@ -276,7 +276,8 @@ def doctor(shell: Shell, *arguments: str, **more: str) -> tuple[int, Mapping[str
     last_line = f"not met: {', '.join(unmet)}" if unmet else f"everything that {user} is there"
     assert ran.stdout.splitlines()[-1] == last_line
     for name, condition in conditions.items():
-        assert f"│ {name} " in ran.stdout
+        summarised = condition["verdict"] in {"absent", "not checked"} and "optional, not installed" in ran.stdout
+        assert f"│ {name} " in ran.stdout or (condition["only_for"] and summarised)
         assert condition["verdict"] in {"ok", "missing", "broken", "absent", "not checked"}
         assert condition["found"]
         assert condition["todo"] or condition["verdict"] not in {"missing", "broken"}

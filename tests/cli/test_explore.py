@@ -22,7 +22,7 @@ def explore(capsys: pytest.CaptureFixture[str], *arguments: str | Path, code: in
     return captured.out if code != 2 else captured.err
 
 
-@pytest.mark.parametrize(("name", "lane"), [(FAILING, "worker 0"), (REGISTER, "client 0")])
+@pytest.mark.parametrize(("name", "lane"), [(FAILING, "node 0"), (REGISTER, "client 0")])
 def test_a_counterexample_is_drawn(name: str, lane: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report, picture = tmp_path / "report.json", tmp_path / "run.svg"
     explore(capsys, name, "--svg", picture, "--json", report)
@@ -58,9 +58,9 @@ def test_the_graph_has_every_state_and_every_edge(capsys: pytest.CaptureFixture[
     [
         ([HOLDING, "--svg", "run.svg"], f"nothing to draw ({HOLDING} has no counterexample)"),
         ([HOLDING, FAILING, "--svg", "run.svg"], "--svg and --dot draw one configuration (2 are chosen)"),
-        ([HOLDING, "--dot", "run.dot"], f"no graph is drawn ({HOLDING} has more than 50 states)"),
-        (["closed-for-long-upstream", "--random", "5"], "random walks judge states, not runs"),
-        (["dead-participant-upstream", "--all-invariants"], "--all-invariants judges states"),
+        ([HOLDING, "--dot", "run.dot"], f"the graph is too large ({HOLDING} has more than 50 states)"),
+        (["closed-for-long-upstream", "--random", "5"], "random walks check states, not runs"),
+        (["dead-participant-upstream", "--all-invariants"], "--all-invariants checks states"),
         (["other-bounds", "--set", "OtherMin=5"], "OtherMin=5, OtherMax=2 (other-bounds)"),
         (["lost-counter", "--set", f"LostReplies={'9' * 5000}"], "a whole number"),
         (["lost-counter", "--set", "N=101"], "N: 1 to 100"),

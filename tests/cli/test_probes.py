@@ -14,7 +14,8 @@ from urllib.request import urlopen
 
 import pytest
 from rallypoint.cli.doctor import probes, servers
-from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, examine, run
+from rallypoint.cli.doctor.command import absent_features
+from rallypoint.cli.doctor.conditions import Condition, Finding, Probe, Verdict, examine, run
 from rallypoint.impl.etcd_server import EtcdServer
 
 
@@ -85,11 +86,22 @@ def test_what_needs_an_unmet_condition_is_not_checked() -> None:
     assert not any(condition.met for condition in found.values())
 
 
+def test_an_optional_feature_is_one_line_only_if_no_part_of_it_is_installed() -> None:
+    def lines(*verdicts: Verdict) -> list[str]:
+        parts = [Condition("part", verdict, "", "", "NPU workers on real devices", 0) for verdict in verdicts]
+        return list(absent_features(parts).values())
+
+    [line] = lines(Verdict.ABSENT, Verdict.NOT_CHECKED, Verdict.ABSENT)
+    assert line.startswith("optional, not installed: Ascend NPUs → install ")
+    assert lines(Verdict.OK, Verdict.ABSENT) == lines(Verdict.BROKEN, Verdict.ABSENT) == []
+    assert lines(Verdict.NOT_CHECKED) == []
+
+
 def test_what_only_an_option_needs_is_absent_not_missing() -> None:
     (condition,) = examine([Probe("npu", missing, only_for="NPU workers")])
     assert condition.todo == missing().todo
     assert condition.verdict is Verdict.ABSENT
-    assert condition.found == "not there; needed only for NPU workers"
+    assert condition.found == "not there; optional, used for NPU workers"
     assert condition.met
 
 
@@ -280,6 +292,6 @@ def test_doctor_tries_a_user_on_both_apis(tmp_path: Path) -> None:
             unknown = found_on(server, username="root", password_file=str(wrong))[1]
         assert (nobody.verdict, known.verdict, unknown.verdict) == (Verdict.OK, Verdict.OK, Verdict.BROKEN)
         assert ("--username" in nobody.found) is not enable_v2
-        assert ("v2 lets in everybody" in known.found) is enable_v2
+        assert ("v2 is open to all" in known.found) is enable_v2
         assert unknown.found == "v3: etcd refused the user"
         assert "password" in unknown.todo

@@ -43,7 +43,7 @@ def run(*arguments: str) -> tuple[int, str]:
 def test_every_name_of_every_clause_leads_somewhere() -> None:
     code, shown = run("--fail-on-gaps")
     assert code == 0, shown
-    assert "0 names lead nowhere, 0 gaps" in shown
+    assert "0 names not found, 0 gaps" in shown
 
 
 def test_each_property_of_the_manifest_is_asked_for_by_a_clause() -> None:
@@ -67,7 +67,7 @@ def test_a_name_that_leads_nowhere_is_a_failure(tmp_path: Path, monkeypatch: pyt
         monkeypatch.setattr(clauses.load_clauses, "__defaults__", (broken,))
         code, shown = run()
         assert code == 1
-        assert "leads nowhere" in shown
+        assert "not found" in shown
 
 
 def test_a_clause_that_nothing_shows_is_a_gap() -> None:

@@ -114,4 +114,4 @@ def test_a_run_below_the_floor_fails(seen: int, kinds: int, words: str | None) -
     coverage = Coverage({"x": Row(10_000, seen)}, Counter(possible[:kinds]), set(possible))
     result = judged(WalksResult(coverage=coverage), PROFILES["ci"])
     assert result.verdict == (HOLDS if words is None else HARNESS_FAILED)
-    assert result.failure == (None if words is None else f"too little was played: {words}")
+    assert result.failure == (None if words is None else f"too little was run: {words}")

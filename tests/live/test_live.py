@@ -101,27 +101,25 @@ def test_the_recorded_run_is_accepted(played: RecordedRun) -> None:
 def test_a_missing_confirmation_is_rejected(played: RecordedRun) -> None:
     slot, record = _find(played, '"keep_alives": \\["')
     message = _rejected(played, _changed(played, slot, record, None))
-    assert re.match(rf"worker {slot}, record {_from(record.number)}: expected \(?confirm.* found ", message)
+    assert re.match(rf"node {slot}, record {_from(record.number)}: expected \(?confirm.* found ", message)
 
 
 def test_a_gap_in_the_numbers_is_rejected(played: RecordedRun) -> None:
     slot, record = _find(played, "joinable")
     histories = tuple([item for item in history if item is not record] for history in played.histories)
-    assert f"worker {slot}, record {record.number + 1}: expected record {record.number};" in _rejected(
-        played, histories
-    )
+    assert f"node {slot}, record {record.number + 1}: expected record {record.number};" in _rejected(played, histories)
 
 
 def test_swapped_ranks_are_rejected(played: RecordedRun) -> None:
     slot, met = next((s, i) for s, h in enumerate(played.histories) for i in h if isinstance(i, Met) and i.world > 1)
     message = _rejected(played, _changed(played, slot, met, replace(met, rank=(met.rank + 1) % met.world)))
-    assert f"worker {slot}, record {met.number}: expected member" in message
+    assert f"node {slot}, record {met.number}: expected member" in message
 
 
 def test_another_reply_is_rejected(played: RecordedRun) -> None:
     slot, record = _find(played, "joinable")
     message = _rejected(played, _changed(played, slot, record, replace(record, reply=etcd.Failed(101))))
-    assert message.startswith(f"worker {slot}, record {record.number}: expected to be at ('leave', None, None) after")
+    assert message.startswith(f"node {slot}, record {record.number}: expected to be at ('leave', None, None) after")
 
 
 def test_a_reply_that_only_etcd_knows_to_be_wrong_is_rejected(played: RecordedRun) -> None:
@@ -133,13 +131,13 @@ def test_a_reply_that_only_etcd_knows_to_be_wrong_is_rejected(played: RecordedRu
     )
     wrong = replace(record, reply=etcd.Done("somebody else"))
     message = _rejected(played, _changed(played, slot, record, wrong))
-    assert message.startswith(f"worker {slot}, record {record.number}, etcd index {record.index}: expected Done")
+    assert message.startswith(f"node {slot}, record {record.number}, etcd index {record.index}: expected Done")
 
 
 def test_writes_in_another_order_are_rejected(played: RecordedRun) -> None:
     slot, record = _find(played, "frozen")
     message = _rejected(played, _changed(played, slot, record, replace(record, index=1)))
-    assert re.match(rf"worker {slot}, record {record.number}: expected an index from", message)
+    assert re.match(rf"node {slot}, record {record.number}: expected an index from", message)
 
 
 def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
@@ -147,7 +145,7 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
     history = list(played.histories[slot])
     history.append(replace(_records(history)[-1], number=len(_records(history)), kind=MEET))
     histories = (*played.histories[:slot], history, *played.histories[slot + 1 :])
-    assert "expected no request, the worker is crashed; found" in _rejected(played, histories)
+    assert "expected no request, the node is crashed; found" in _rejected(played, histories)
 
 
 # --- the harness itself -------------------------------------------------------------------------------------------

@@ -83,9 +83,9 @@ def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -
     play(script((1, 2), f"{MEET}, lose_reply 0 1, start K, kill 0".replace("K", OURS)))
     run = session.runs[-1]
     assert scripts.loads(run.schedule).steps[-1] == scripts.Step("kill", 0)
-    told = [(event.worker, event.action) for event in run.events() if event.worker == "worker 0"]
-    assert told[:3] == [("worker 0", "Look"), ("worker 0", "Read"), ("worker 0", "Create")]
-    assert told.index(("worker 0", "returns")) < told.index(("worker 0", "kill")) == len(told) - 1
+    told = [(event.worker, event.action) for event in run.events() if event.worker == "node 0"]
+    assert told[:3] == [("node 0", "Look"), ("node 0", "Read"), ("node 0", "Create")]
+    assert told.index(("node 0", "returns")) < told.index(("node 0", "kill")) == len(told) - 1
     assert not [event for event in run.events() if socket.gethostname() + "-" in "".join(map(str, event))]
 
 

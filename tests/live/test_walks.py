@@ -78,7 +78,7 @@ def test_a_whole_space() -> None:
     assert (row.seen, row.transitions, row.unplayable, row.behind) == (123, 123, {}, 0)
     assert result.coverage.never() == []
     assert "OthersStay > mismatch" in result.coverage.kinds
-    assert not [thread for thread in threading.enumerate() if "walk worker" in thread.name]
+    assert not [thread for thread in threading.enumerate() if "walk node" in thread.name]
 
 
 def slot_left_out() -> AbstractContextManager[Any]:
@@ -108,9 +108,9 @@ def never_sees_a_change() -> AbstractContextManager[Any]:
 
 PLANTS = {
     "ranks_rotated": (lambda: faults.inject_fault("ranks_rotated"), "rendezvous_barrier"),
-    "confirm_skipped": (lambda: faults.inject_fault("confirm_skipped"), "the worker's next request"),
-    "compare_dropped": (lambda: faults.inject_fault("compare_dropped"), "the worker's next request"),
-    "slot_left_out": (slot_left_out, "the worker's next request"),
+    "confirm_skipped": (lambda: faults.inject_fault("confirm_skipped"), "the node's next request"),
+    "compare_dropped": (lambda: faults.inject_fault("compare_dropped"), "the node's next request"),
+    "slot_left_out": (slot_left_out, "the node's next request"),
     "never_sees_a_change": (never_sees_a_change, "nothing"),
 }
 
@@ -138,7 +138,7 @@ def test_a_worker_that_does_not_notice_time_is_a_difference(monkeypatch: pytest.
 def test_a_run_that_did_too_little_fails() -> None:
     result = walks.judged(walks.run_walks({"lost-reply": CONFIGS["lost-reply"]}, 0), walks.PROFILES["ci"])
     assert result.verdict == HARNESS_FAILED
-    assert result.failure == "too little was played: 0.0% of all transitions were seen, the floor is 15%"
+    assert result.failure == "too little was run: 0.0% of all transitions were seen, the floor is 15%"
 
 
 def test_without_an_etcd_nothing_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +163,7 @@ def test_a_difference_is_played_again_from_its_file(tmp_path: Path, capsys: pyte
 def test_a_walk_that_the_seed_does_not_draw(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "walk.json").write_text('{"walk": "other-minimum/100000", "seed": 1}')
     assert main(["replay", str(tmp_path / "walk.json")]) == 2
-    assert "this seed draws fewer walks" in capsys.readouterr().err
+    assert "this seed generates fewer walks" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -123,7 +123,7 @@ def test_each_step_has_a_name_of_its_own_and_says_why(server: Server) -> None:
     by_label = {step["label"]: step for step in found["steps"]}
     assert by_label["ReadCounter 0"]["then"] == "taking the next version number"
     assert (by_label["Crash 1"]["kind"], by_label["Crash 1"]["left"]) == ("fault", 1)
-    assert "only our own workers" in found["left out"]
+    assert "only our own nodes" in found["left out"]
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_the_command_serves_until_it_is_interrupted() -> None:
 def test_it_ends_when_nobody_asks(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(explore_page, "IDLE", 0.0)
     assert main(["explore", "v3-crash", "--serve"]) == 0
-    assert "nobody has asked for an hour" in capsys.readouterr().out
+    assert "after an hour without a request" in capsys.readouterr().out
 
 
 def test_a_path_is_played_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -182,7 +182,7 @@ def test_a_path_is_played_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureF
         ({"model": "crash", "set": ["N=x"], "path": []}, "a whole number"),
         ({"model": "nowhere", "set": [], "path": []}, "nowhere"),
         ({"model": "crash", "path": []}, "not a schedule"),
-        ({"model": CONFIG, "set": [], "path": ["InitCounter 0"]}, "only our own workers"),
+        ({"model": CONFIG, "set": [], "path": ["InitCounter 0"]}, "only our own nodes"),
     ],
 )
 def test_a_path_that_cannot_be_played_is_one_line(

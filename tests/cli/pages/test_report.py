@@ -47,7 +47,7 @@ def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
     [run] = read_runs([traces])
     handler._rdzv_impl.leave()
     return RecordedRun(
-        "{}", run.rules, ("worker 0",), (*run.histories,), (InjectedEvent("killed", "worker 0", (99,)),), None
+        "{}", run.rules, ("node 0",), (*run.histories,), (InjectedEvent("killed", "node 0", (99,)),), None
     )
 
 

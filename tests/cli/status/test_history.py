@@ -1,6 +1,7 @@
 """``rallypoint status`` shows the history that the log tells, so that an alert can see a shrunken job."""
 
 import json
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -23,6 +24,8 @@ def test_text_json_and_metrics_show_a_lost_node(backend, tmp_path):
     assert (told["round"], told["nodes"], told["largest_size"]) == (2, ["127.0.0.1"], 2)
     line = told["history"][-1]["text"]
     assert ("lost 127.0.0.2" in line, line in printed, line in job.log("A")) == (True, True, True)
+    assert re.search(r"^job +round 2 ", printed, re.M)
+    assert re.search(r"^│ 127\.0\.0\.1 +│ \S+ +│ member 0 ", printed, re.M), printed
     metrics = CliRunner().invoke(command, [*where[:2], "--metrics"]).output
     for sample in ('job_nodes{run_id="job"} 1', 'job_largest_nodes{run_id="job"} 2', '{round="1",run_id="job"} 2'):
         assert sample in metrics

@@ -76,7 +76,7 @@ def test_what_PyTorchs_rules_reach_after_a_lost_reply_is_doubted() -> None:
         (FINAL.replace("/v_1/b", "/v_2/b"), False, "1", "of another version"),
         (FINAL[:-1] + ',"owners":{"0":"w","1":"w"}}', False, "1", "owns two slots"),
         (FINAL[:-1] + ',"owners":{"2":"w"}}', False, "1", "a slot has an owner"),
-        (FINAL[:-1] + ',"waiters":["w"]}', False, "1", "1 waiting workers are listed, 0 are counted"),
+        (FINAL[:-1] + ',"waiters":["w"]}', False, "1", "1 waiting nodes are listed, 0 are counted"),
     ],
 )
 def test_what_the_model_cannot_reach_is_named(text: str, ttl: bool, count: str, doubt: str) -> None:

@@ -47,7 +47,7 @@ def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) ->
     code, told, printed = status()
     assert (code, told["reachable"]) == (0, True)
     assert "a newcomer │ is turned away: closed" in printed
-    assert "document closed" in printed
+    assert "protocol closed" in printed
 
 
 def test_a_run_that_waits_for_a_worker(make: Make, status: Status) -> None:
@@ -75,7 +75,7 @@ def test_who_is_missing_and_since_when(make: Make, status: Status) -> None:
         _, told, printed = status()
         [missing] = told["missing"]
         assert re.fullmatch(
-            rf"{re.escape(host_of(new_identity()))} \(had rank [01] in rendezvous \d+, at .+\)", missing
+            rf"{re.escape(host_of(new_identity()))} \(had rank [01] in protocol version \d+, at .+\)", missing
         )
         assert missing in printed
         assert told["since"] >= began
@@ -146,7 +146,7 @@ def test_the_missing_are_found_by_process_and_then_by_host() -> None:
     store = stored(text, *(f"{directory(rules, 2)}/alive_{name}" for name in now), count="2", rules=rules)
     seen = Report("", "/active_version", "(absent)", text, text, (), 0, met=(1, RoundMembers(0, old)))
     missing = [one.partition(",")[0] for one in judged(rules, store, seen).missing]
-    assert missing == ["c (had rank 2 in rendezvous 1", "d (had rank 3 in rendezvous 1"]
+    assert missing == ["c (had rank 2 in protocol version 1", "d (had rank 3 in protocol version 1"]
 
 
 def test_a_broken_document_is_explained(make: Make, status: Status, http: EtcdHttp, prefix: str) -> None:

@@ -49,7 +49,7 @@ def test_a_run_from_its_first_worker_to_its_close(make3: Make3, status: Status) 
         code, told, printed = status()
         assert code == 0
         assert "state 1 of 2 nodes joined" in printed
-        assert re.search(r"document version \d+ joinable, leader", printed)
+        assert re.search(r"protocol version \d+ joinable, leader", printed)
         assert told["awaited"] == "waiting for nodes: 1 of 2 nodes joined"
         assert told["missing"] == []
         assert told["reachable"] is None, "nobody has judged that"
@@ -81,7 +81,7 @@ def test_who_has_not_come_back(lives: bool, make3: Make3, status: Status) -> Non
         becomes(lambda: status()[1].get("status") == "joinable")
         _, told, printed = status()
         [missing] = told["missing"]
-        assert missing.startswith(f"{host_of(lost)} (had rank 1 in rendezvous ")
+        assert missing.startswith(f"{host_of(lost)} (had rank 1 in protocol version ")
         assert missing in printed
         make3().next_rendezvous()
         again.result(20)

@@ -176,7 +176,7 @@ def test_doctor_knows_a_store():
     code, told, printed = said("doctor", "127.0.0.1:12345")
     assert code == 0
     assert printed.endswith("everything that jobs on this TCPStore need is there")
-    assert told["conditions"][-1]["found"] == "1; broken or with somebody missing: 1"
+    assert told["conditions"][-1]["found"] == "1; broken or with a missing node: 1"
 
 
 def test_keys_of_an_old_job_hide_no_run_and_no_torch_hides_only_this_one(own_etcd, monkeypatch):

@@ -75,7 +75,7 @@ def escaping_run_id(stage: Stage) -> Observation:
     return Observation(not outside, f"the state is at {'/torch/other/k' if outside else 'a key of its own'}")
 
 
-@of_etcd_v2("B-H", "a state that vanished is a connection error, for ever", "a token for a vanished key gives None", 1)
+@of_etcd_v2("B-H", "a state that vanished is a connection error, forever", "a token for a vanished key gives None", 1)
 def vanished_state(stage: Stage) -> Observation:
     """The state's key is gone while a token for it is held."""
     backend = backend_of(stage)
@@ -87,7 +87,7 @@ def vanished_state(stage: Stage) -> Observation:
 
 @of_etcd_v2(
     "B-J",
-    "torchrun's timeout and unknown options are dropped without a word",
+    "torchrun's timeout and unknown options are silently ignored",
     "options take effect or are errors",
     2,
     reports=("R84",),
@@ -105,7 +105,10 @@ def options(stage: Stage) -> Observation:
 
 
 @of_etcd_v2(
-    "B-L", "how long a closed state blocks its run id cannot be said", "the life time of the state can be configured", 1
+    "B-L",
+    "how long a closed state blocks its run id cannot be configured",
+    "the life time of the state can be configured",
+    1,
 )
 def life_time(stage: Stage) -> Observation:
     """How long a closed state blocks its run id can be said."""

@@ -91,7 +91,7 @@ def restart(stage: Stage) -> Observation:
     return Observation(False, f"the old keys are still there; {after.seen if after.ok else 'no new group has formed'}")
 
 
-@of_c10d("C-C", "a spare node ends instead of stepping in", "one address per round", 8, same_as="D-A")
+@of_c10d("C-C", "a standby node ends instead of stepping in", "one address per round", 8, same_as="D-A")
 def spare(stage: Stage) -> Observation:
     """One of two members is killed while a third node waits."""
     agents = _running(_agents(stage, "2", keep_alive_interval=3, keep_alive_max_attempt=3), "AB")
@@ -200,7 +200,7 @@ def two_sizes(stage: Stage) -> Observation:
     return Observation(places == [(0, 2), (1, 2)], f"ranks and world sizes: {places}")
 
 
-@of_c10d("C-M", "beside spares, one failure restarts the workers again and again", "one round per failure", 10)
+@of_c10d("C-M", "with standbys waiting, one failure restarts the workers again and again", "one round per failure", 10)
 def rounds(stage: Stage) -> Observation:
     """A worker is killed while two spares wait, and these notice it before the other member does.
 

@@ -48,7 +48,7 @@ def lost_member(stage: Stage) -> Observation:
 
 @of_etcd_v2(
     "D-E",
-    "the state is lost: members become strangers, and nobody is told",
+    "the state is lost: the members are no longer in it, and are not told",
     "a member of an old version learns of the new one",
     3,
 )
@@ -82,7 +82,7 @@ def lost_rank_0(stage: Stage) -> Observation:
 
 @of_etcd_v2(
     "D-F",
-    "foreign text for a moment: the heartbeats end for good",
+    "a briefly invalid state stops the heartbeats permanently",
     "the heartbeats survive any error",
     7,
     reports=("R24",),
@@ -121,7 +121,9 @@ class _Marker:
         return os.mkdir, (self.path,)
 
 
-@of_etcd_v2("D-L", "who can write the state's key runs code in every agent", "nothing foreign is unpickled", 2)
+@of_etcd_v2(
+    "D-L", "anyone who can write the state's key can run code in every agent", "nothing foreign is unpickled", 2
+)
 def foreign_pickle(stage: Stage) -> Observation:
     """Somebody else writes a pickle that runs code (here: mkdir) when it is loaded."""
     with tempfile.TemporaryDirectory() as place:

@@ -15,7 +15,7 @@ from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, tried, wait_un
 from rallypoint.live.proxy import Fault
 
 
-@of_legacy("L-D", "closing a run before anybody has met fails, and is forgotten", "a run can always be closed", 2)
+@of_legacy("L-D", "closing a run before anybody has joined fails, and is forgotten", "a run can always be closed", 2)
 def close_first(stage: Stage) -> Observation:
     """The run is closed before anybody has met; then a worker comes."""
     from torch.distributed.elastic.rendezvous import RendezvousClosedError
@@ -26,7 +26,7 @@ def close_first(stage: Stage) -> Observation:
     late.ended(10)
     ok = closing.error is None and isinstance(late.error, RendezvousClosedError)
     closed = "set_closed done" if closing.error is None else f"set_closed: {type(closing.error).__name__}"
-    return Observation(ok, f"{closed}; a worker that comes later: {late.told()}")
+    return Observation(ok, f"{closed}; a node that comes later: {late.told()}")
 
 
 @of_legacy("L-F", "raw etcd errors leave the handler", "only documented exceptions are raised", 13)
@@ -58,7 +58,7 @@ def documented_prefix(stage: Stage) -> Observation:
     """``etcd_prefix="custom_prefix"``, as the documentation of create_rdzv_handler has it."""
     attempt = Attempt(stage.handler(1, 1, etcd_prefix="custom_prefix").next_rendezvous)
     met = attempt.returned(6)
-    return Observation(met, f"next_rendezvous: {'met' if met else attempt.told()}")
+    return Observation(met, f"next_rendezvous: {'joined' if met else attempt.told()}")
 
 
 @of_legacy(
@@ -86,7 +86,7 @@ def unequal_maximum(stage: Stage) -> Observation:
 @of_legacy(
     "L-R",
     "different minima on two nodes: nobody owns the last call, version after version expires",
-    "workers that keep trying meet, or get an error that says why not",
+    "nodes that keep trying form a group, or get an error that says why not",
     12,
 )
 def unequal_minimum(stage: Stage) -> Observation:
@@ -101,7 +101,7 @@ def unequal_minimum(stage: Stage) -> Observation:
     if second.ended(5) and isinstance(second.error, RendezvousStateError):
         return Observation(True, f"the second is told: {second.told()}")
     met = first.returned(6) and second.returned(1)
-    seen = f"met, {first.told()}" if met else f"not met, {first.told()}"
+    seen = f"joined, {first.told()}" if met else f"not joined, {first.told()}"
     return Observation(met and first.value[0] == version, f"the first version expires; {seen}")
 
 
@@ -123,7 +123,7 @@ def clock_step(stage: Stage) -> Observation:
     with mock.patch("time.time", side_effect=lambda: now() + 3600):
         second = stage.meeting(2, 2)
         met = first.returned(8) and second.returned(2)
-    return Observation(met, f"timeout 20 s, the clock steps: {'both met' if met else first.told()}")
+    return Observation(met, f"timeout 20 s, the clock steps: {'both joined' if met else first.told()}")
 
 
 @of_legacy(
@@ -148,7 +148,7 @@ def advertised_address(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-AB",
-    "a worker whose compare-and-swaps are refused tries for ever, whatever its timeout",
+    "a node whose compare-and-swaps are refused tries forever, whatever its timeout",
     "no call outlasts its timeout",
     5,
 )
@@ -198,8 +198,8 @@ def missing_key(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-Y",
-    "each store write of a running job makes every waiting worker read twice",
-    "a waiting worker reads only after a change",
+    "each store write of a running job makes every waiting node read twice",
+    "a waiting node reads only after a change",
     2,
 )
 def woken_by_store(stage: Stage) -> Observation:
@@ -216,7 +216,7 @@ def woken_by_store(stage: Stage) -> Observation:
         store.set("key", str(number))
         time.sleep(0.05)
     reads = sum(one.method == "GET" and "wait" not in one.form for one in stage.proxy.seen()[before:])
-    return Observation(reads <= 2, f"10 writes to the store, {reads} reads by the waiting worker")
+    return Observation(reads <= 2, f"10 writes to the store, {reads} reads by the waiting node")
 
 
 @of_legacy("L-Z", "importing the module adds a log handler and stops propagation", "modules attach no log handlers", 1)
@@ -266,4 +266,4 @@ def no_id(stage: Stage) -> Observation:
     first.shutdown()
     second = Attempt(make().next_rendezvous)
     met = second.returned(8)
-    return Observation(met, f"the first closes run {given!r}; the second: {'meets' if met else second.told()}")
+    return Observation(met, f"the first closes run {given!r}; the second: {'joins' if met else second.told()}")

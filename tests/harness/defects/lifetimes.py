@@ -32,7 +32,7 @@ def run_directory(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-A-MIXED",
-    "the same, with a directory that an upstream worker has made",
+    "the same, with a directory that an upstream node has made",
     "members are told, and the next version is numbered above the lost one",
     10,
 )
@@ -45,12 +45,12 @@ def foreign_run_directory(stage: Stage) -> Observation:
     told = member.num_nodes_waiting() > 0
     again = Attempt(member._rdzv_impl.rendezvous_barrier)
     numbered_above = again.returned(8) and int(again.value[0]) > int(first[0])
-    return Observation(told and numbered_above, f"member told: {told}; meeting again: {again.told()}")
+    return Observation(told and numbered_above, f"member told: {told}; rejoining: {again.told()}")
 
 
 @of_legacy(
     "L-B",
-    "a killed waiter counts for ever, so the members restart again and again",
+    "a killed waiter counts forever, so the members restart again and again",
     "every entry has a live owner, or expires",
     5,
 )
@@ -69,8 +69,8 @@ def dead_waiter(stage: Stage) -> Observation:
 
 @of_legacy(
     "R63",
-    "a member is called back for a worker for which there is no room",
-    "workers beyond the maximum wait, and disturb nobody",
+    "a member is called back for a node for which there is no room",
+    "nodes beyond the maximum wait, and disturb nobody",
     3,
     reports=("R63",),
 )
@@ -81,11 +81,15 @@ def spare(stage: Stage) -> Observation:
     assert wait_until(lambda: stage.document().get("num_workers_waiting") == 1, 10)
     assert not waiting.returned(0)
     count = member.num_nodes_waiting()
-    return Observation(count == 0, f"all places are taken, one worker waits: num_nodes_waiting = {count}")
+    return Observation(count == 0, f"all places are taken, one node waits: num_nodes_waiting = {count}")
 
 
 @of_legacy(
-    "L-E", "a closed run id is burnt for ever", "the closed mark has a stated life time", 2, reports=("R04", "R06")
+    "L-E",
+    "a closed run id can never be used again",
+    "the closed mark has a stated life time",
+    2,
+    reports=("R04", "R06"),
 )
 def closed_mark(stage: Stage) -> Observation:
     """How long a closed run keeps its id from being used again."""
@@ -97,7 +101,7 @@ def closed_mark(stage: Stage) -> Observation:
 
 @of_legacy(
     "R112",
-    "a worker that gives up waiting closes the run for everybody",
+    "a node that gives up waiting closes the run for all nodes",
     "only a decision about the job closes its run",
     5,
     reports=("R112",),
@@ -117,7 +121,7 @@ def given_up(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-N",
-    "a worker that died before the minimum was reached keeps its place",
+    "a node that died before the minimum was reached keeps its place",
     "every entry has a live owner, or expires",
     7,
     reports=("R69",),
@@ -135,14 +139,14 @@ def dead_participant(stage: Stage) -> Observation:
     ghost = stage.document().get("participants") == [0, 1]
     second = stage.meeting(2, 2, **ttls)
     met = first.returned(15) and second.returned(5)
-    seen = f"{'one live worker froze the version with the dead one; ' if ghost else ''}two met {second.told()}"
+    seen = f"{'one live worker froze the version with the dead one; ' if ghost else ''}two joined {second.told()}"
     return Observation(met and not ghost and second.seconds < 3, seen)
 
 
 @of_legacy(
     "L-P",
-    "workers that want to meet again must wait for a TTL",
-    "nobody waits for a TTL if no worker is lost",
+    "nodes that want to rejoin must wait for a TTL",
+    "nobody waits for a TTL if no node is lost",
     3,
     reports=("R03",),
 )
@@ -155,12 +159,12 @@ def voluntary_restart(stage: Stage) -> Observation:
         attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
         assert all(attempt.returned(20) for attempt in attempts)
         took.append(time.monotonic() - started)
-    return Observation(took[1] < 2, f"4 workers met in {took[0]:.2f} s, and again in {took[1]:.2f} s")
+    return Observation(took[1] < 2, f"4 nodes joined in {took[0]:.2f} s, and again in {took[1]:.2f} s")
 
 
 @of_legacy(
     "L-V",
-    "an outage ends the renewal of the keep-alive for good",
+    "an outage ends the renewal of the keep-alive permanently",
     "renewal survives every outage that is shorter than the TTL",
     15,
     reports=("R01", "R08"),
@@ -210,7 +214,7 @@ def superseded(stage: Stage) -> Observation:
 @of_legacy(
     "L-S",
     "rank 0 lost before it has published its address: the others wait 300 s, then die",
-    "if rank 0 is lost that early, the workers meet again",
+    "if rank 0 is lost that early, the nodes rejoin",
     6,
     reports=("R62",),
 )
@@ -226,23 +230,23 @@ def lost_before_bootstrap(stage: Stage) -> Observation:
     met = survivor.returned(8) and newcomer.returned(3)
     if met:
         info = survivor.value
-        return Observation(True, f"met again: rank {info.rank} of {info.world_size} after {survivor.seconds:.1f} s")
+        return Observation(True, f"rejoined: rank {info.rank} of {info.world_size} after {survivor.seconds:.1f} s")
     return Observation(False, f"the survivor waits for MASTER_ADDR: {survivor.told()}")
 
 
-@of_legacy("L-X", "if a watch times out in the last call, a lone worker joins twice", "a join takes effect once", 3)
+@of_legacy("L-X", "if a watch times out in the last call, a lone node joins twice", "a join takes effect once", 3)
 def last_call(stage: Stage) -> Observation:
     """A worker waits out the last call alone, on an etcd that advertises the very address it was given."""
     attempt = stage.meeting(1, 2, endpoint=stage.proxy.endpoint)
     attempt.ended(14)
     ranks = stage.document().get("participants", [])
-    seen = f"one worker, participants {ranks}: {attempt.told()}"
+    seen = f"one node, participants {ranks}: {attempt.told()}"
     return Observation(attempt.returned(0) and attempt.value[1:] == (0, 1) and ranks == [0], seen)
 
 
 @of_legacy(
     "L-I",
-    "with it, a late worker destroys a healthy version",
+    "after a node has joined twice, a late node destroys a healthy version",
     "if two versions have members, the older ones learn of it",
     6,
 )
@@ -255,13 +259,13 @@ def late_worker(stage: Stage) -> Observation:
     if late.value is not None:
         return Observation(False, f"version {first[0]} is healthy, yet version {late.value[0]} formed beside it")
     count = member.num_nodes_waiting()
-    return Observation(count == 1, f"the late worker waits, num_nodes_waiting = {count}")
+    return Observation(count == 1, f"the late node waits, num_nodes_waiting = {count}")
 
 
 @of_legacy(
     "R03",
-    "a member that meets again is counted as one more waiting worker",
-    "only workers that are not members count as waiting",
+    "a member that rejoins is counted as one more waiting node",
+    "only nodes that are not members count as waiting",
     3,
     reports=("R03",),
 )
@@ -275,7 +279,7 @@ def returning_member(stage: Stage) -> Observation:
     Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)
     more = wait_until(lambda: bool(handlers[1].num_nodes_waiting() > 1), 1.5)
     count = handlers[1].num_nodes_waiting()
-    return Observation(not more, f"one worker waits, one member meets again: num_nodes_waiting = {count}")
+    return Observation(not more, f"one node waits, one member rejoins: num_nodes_waiting = {count}")
 
 
 @of_legacy(

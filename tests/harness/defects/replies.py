@@ -17,7 +17,7 @@ def _dropped(stage: Stage) -> bool:
     return any(one.fault is not None and one.status is not None for one in stage.proxy.seen())
 
 
-@of_legacy("L-J", "after a lost reply, one worker joins twice", "a join takes effect once", 4)
+@of_legacy("L-J", "after a lost reply, one node joins twice", "a join takes effect once", 4)
 def lost_join(stage: Stage) -> Observation:
     """The only worker of a run for two joins, and does not get the reply."""
     handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint, timeout=5)
@@ -27,7 +27,7 @@ def lost_join(stage: Stage) -> Observation:
     wait_until(lambda: len(stage.document().get("participants", ())) > 1, SETTLING)
     document = stage.document()
     ranks = document.get("participants", [])
-    return Observation(ranks == [0], f"one worker, {document.get('status')}, participants {ranks}")
+    return Observation(ranks == [0], f"one node, {document.get('status')}, participants {ranks}")
 
 
 def _is_ready(exchange: Exchange) -> bool:
@@ -63,8 +63,8 @@ def lost_confirmation(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-L",
-    "a lost reply to the version counter kills the worker",
-    "no worker fails because of a race or a lost reply",
+    "a lost reply to the version counter makes the node fail",
+    "no node fails because of a race or a lost reply",
     2,
 )
 def lost_counter(stage: Stage) -> Observation:
@@ -102,8 +102,8 @@ def cut_waiter(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-O",
-    "a creator that is slow for longer than 5 s is killed",
-    "no worker fails because of a race or a lost reply",
+    "a node that takes longer than 5 s to open a version fails",
+    "no node fails because of a race or a lost reply",
     6,
 )
 def late_counter(stage: Stage) -> Observation:

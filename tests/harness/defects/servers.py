@@ -143,7 +143,7 @@ def no_v2(stage: Stage) -> Observation:
     return _starts(_server(stage, binary=without_v2(mkdtemp())))
 
 
-@of_server("E-J", "stop() waits for ever for an etcd that hangs", "stop() is bounded", 7)
+@of_server("E-J", "stop() waits forever for an etcd that hangs", "stop() is bounded", 7)
 def unbounded_stop(stage: Stage) -> Observation:
     """stop() of an etcd that does not react (SIGSTOP)."""
     server = _server(stage)
@@ -208,7 +208,10 @@ def socket_error(stage: Stage) -> Observation:
 
 
 @of_server(
-    "R76", "no etcd anywhere: three starts, and no word of where it was looked for", "one error names the places", 1
+    "R76",
+    "no etcd anywhere: three starts, and the error does not say where it was looked for",
+    "one error names the places",
+    1,
 )
 def nowhere(stage: Stage) -> Observation:
     """There is no etcd: none is named, none is installed with Python, none is on the PATH."""

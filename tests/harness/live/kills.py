@@ -85,7 +85,7 @@ def table(title: str, kills: Sequence[MutantResult]) -> Table:
         drawn.add_column(name, overflow="fold")
     for kill in kills:
         seen = "-" if kill.seen is None else kill.seen or "holds"
-        word = "not judged" if kill.unjudged else "yes" if kill.killed else "no"
+        word = "not checked" if kill.unjudged else "yes" if kill.killed else "no"
         drawn.add_row(kill.name, seen, kill.model or "holds", kill.tlc or "holds", word)
     return drawn
 

@@ -55,7 +55,7 @@ class ForkServer:
                 start_new_session=True,
             )
         try:
-            self.threads = self._answer(READY, "the workers' process did not start")
+            self.threads = self._answer(READY, "the nodes' process did not start")
         except BaseException:
             self._process.kill()  # it has no workers yet
             self.close()
@@ -67,12 +67,12 @@ class ForkServer:
         with theirs:
             self._control.send((main, job))
             send_handle(self._control, theirs.fileno(), self._process.pid)
-            return self._answer(PROMPT, "a worker was not started"), ours
+            return self._answer(PROMPT, "a node was not started"), ours
 
     def end(self, pid: int) -> int:
         """SIGKILL, if it still lives; its exit code (-9: killed)."""
         self._control.send(pid)
-        return self._answer(PROMPT, "a worker did not end")
+        return self._answer(PROMPT, "a node did not end")
 
     def _answer(self, seconds: float, what: str) -> int:
         if not self._control.poll(seconds):
@@ -80,7 +80,7 @@ class ForkServer:
         try:
             return int(self._control.recv())
         except (EOFError, ConnectionError):
-            raise UnusableError("the workers' process has ended", self.tail(), "see its output") from None
+            raise UnusableError("the nodes' process has ended", self.tail(), "see its output") from None
 
     def tail(self) -> str:
         """The end of what all workers have printed."""

@@ -22,7 +22,7 @@ MOST = 500  # steps
 
 UNPLAYABLE = {
     "WakeEarly": "our client answers a wake without cause itself: it looks again and waits on",
-    "Outage": "an outage changes nothing for our workers: there is no such step under the hardened rules",
+    "Outage": "an outage changes nothing for our nodes: there is no such step under the hardened rules",
 }
 """Actions that no live system of ours takes, and why."""
 
@@ -68,12 +68,12 @@ def configuration(chosen: ModelPath) -> Config:
 
 
 def why_unplayable(config: object, path: Sequence[str]) -> str:
-    """Return why this path cannot be played live, or "" if it can."""
+    """Return why this path cannot run live, or "" if it can."""
     if not isinstance(config, Config):
-        return "paths are played over etcd's v2 API only"
+        return "paths run over etcd's v2 API only"
     rules = config.rules
     if rules.reread or config.theirs or not all(getattr(rules, name) for name in HARDENING):
-        return "only our own workers under all their rules are played live; “rallypoint defects” shows PyTorch's"
+        return "only our own nodes under all their rules can run live; “rallypoint defects” shows PyTorch's"
     if rules.bootstrap:
         return "the model's one key for an address stands for two of torch's own"
     actions = (name.partition(" ")[0] for name in path)

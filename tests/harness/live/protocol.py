@@ -32,7 +32,7 @@ class RejectedError(Exception):
         self.guard = guard
         self.line = line
         self.possible = possible
-        super().__init__(f"worker {self.slot}, record {self.number}{found}")
+        super().__init__(f"node {self.slot}, record {self.number}{found}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from rallypoint.live.timeline import Timeline, timeline
 from rallypoint.spec.protocols import Protocol
 from rallypoint.spec.sequence import Event
 
-WORDS = {"met": "returns", "attempt": "meets again", "close": "closes the run", "time": "time passes", "told": "asks"}
+WORDS = {"met": "returns", "attempt": "rejoins", "close": "closes the run", "time": "time passes", "told": "asks"}
 QUIET = {"key": "Lease", "extend": "Renew", "look": "Look"}
 """By the kind of an item that is no action of a machine. The quiet ones are drawn only if they show something new."""
 

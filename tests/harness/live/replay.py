@@ -165,7 +165,7 @@ def _asked(rules: Any, where: Where, worker: Any, request: Any, cut: bool) -> An
     """The worker that wants this request."""
     machine = of(rules).machine
     if worker.pc in machine.ENDED:
-        text = f": expected no request, the worker is {worker.pc}; found {request}"
+        text = f": expected no request, the node is {worker.pc}; found {request}"
         raise RejectedError(where, text, "request", "nothing: the attempt has ended")
     found = asking(rules, worker, request, cut=cut)
     if found is None:

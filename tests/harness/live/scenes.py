@@ -69,7 +69,7 @@ class Scene:
         first, second = self._worker(), self._worker()
         self._meet(first, second)
         if wait_until(lambda: first.num_nodes_waiting() + second.num_nodes_waiting() > 0, STILL):
-            raise ScenarioError("a member was told to meet again, and nothing had happened")
+            raise ScenarioError("a member was told to rejoin, and nothing had happened")
         if first.is_closed():
             raise ScenarioError("ClosedIsFinal: an open run is seen closed")
         third = self._worker()
@@ -87,7 +87,7 @@ class Scene:
         alone = self._worker("alone", timeout=1)
         with contextlib.suppress(RendezvousTimeoutError):
             self._do("next_rendezvous with a timeout of 1 s", alone.next_rendezvous)
-            raise ScenarioError("a worker met alone where two are needed")
+            raise ScenarioError("a node formed a group alone where two are needed")
 
     def _close_at_once(self, member: EtcdRendezvousHandler) -> None:
         """Somebody else reads the run open, and the member closes it before the other's write: that is refused."""

@@ -55,7 +55,7 @@ def run_in_processes(
             ended = wait(list(running), max(0.0, until[oldest] - time.monotonic()))
             if not ended:
                 where = f"share {shares[oldest]!r:.60}: no result after {seconds:g} s"
-                raise UnusableError("a share of the run stands still", where, "see its output, and play again")
+                raise UnusableError("a share of the run stands still", where, "see its output, and run it again")
             for output in ended:
                 number, process = running[output]
                 results[number] = _result(process)
@@ -96,7 +96,7 @@ def _result(process: subprocess.Popen[bytes]) -> Any:
     if process.returncode:
         code = process.returncode
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        raise UnusableError("a process that played a share of the run has died", how, "see its output, and play again")
+        raise UnusableError("a process that ran a share of the run has died", how, "see its output, and run it again")
     return pickle.loads(data)
 
 

@@ -101,7 +101,9 @@ def read_runs(paths: Iterable[Path]) -> list[Run]:
         run = runs.setdefault(source.root, Run(source.rules, []))
         if type(run.rules) is not type(source.rules) or (run.rules != source.rules and not of(run.rules).others):
             where = f"{path} and {run.sources[0].path}: {source.root}"
-            raise UnusableError("one run with two sets of rules", where, "judge workers with other rules by themselves")
+            raise UnusableError(
+                "one run with two sets of rules", where, "validate the traces of nodes with other rules separately"
+            )
         run.sources.append(source)
     return list(runs.values())
 
@@ -212,11 +214,11 @@ class _Reading:
         try:
             worker = built(self._protocol.worker, data, LATER)
         except ValueError as error:
-            raise ValueError(f"not a worker, {error}") from error
+            raise ValueError(f"not the state of a node, {error}") from error
         if worker.pc not in (*self._protocol.table, *self._protocol.machine.ENDED):
-            raise ValueError(f"not a worker: {str(data)[:80]}")
+            raise ValueError(f"not the state of a node: {str(data)[:80]}")
         if not worker.id or "/" in worker.id:
-            raise ValueError(f"not the id of a worker: {worker.id!r:.60}")
+            raise ValueError(f"not the id of a node: {worker.id!r:.60}")
         return worker
 
     def record(self, line: int, asked: dict[str, Any], reply: Any, index: int) -> None:

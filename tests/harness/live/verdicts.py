@@ -18,7 +18,7 @@ def find_rank_violations(
 
     ``sizes``: min and max workers.
     """
-    what = f"worker {number} met in version {one.version} as rank {one.rank} of {one.world}"
+    what = f"node {number} joined version {one.version} as rank {one.rank} of {one.world}"
     if not sizes[0] <= one.world <= sizes[1]:
         yield "WorldBounds", f"{what}, not of {sizes[0]} to {sizes[1]}"
     if not 0 <= one.rank < one.world:
@@ -27,8 +27,8 @@ def find_rank_violations(
         if theirs.version != one.version:
             continue
         if theirs.rank == one.rank:
-            yield "RankUnique", f"{what}, and so did worker {other}"
+            yield "RankUnique", f"{what}, and so did node {other}"
         if theirs.world != one.world:
-            yield "WorldAgree", f"{what}, worker {other} as one of {theirs.world}"
+            yield "WorldAgree", f"{what}, node {other} as one of {theirs.world}"
         if theirs.address != one.address:
-            yield "OneAddress", f"{what} at {one.address}, worker {other} at {theirs.address}"
+            yield "OneAddress", f"{what} at {one.address}, node {other} at {theirs.address}"

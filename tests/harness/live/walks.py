@@ -200,7 +200,7 @@ def judged(result: WalksResult, profile: Profile) -> WalksResult:
     """The result, with the verdict "harness failed" if it did too little to say that it holds."""
     missing = result.coverage.shortfall(profile.transitions, profile.kinds)
     if result.verdict == HOLDS and missing is not None:
-        result.verdict, result.failure = HARNESS_FAILED, f"too little was played: {missing}"
+        result.verdict, result.failure = HARNESS_FAILED, f"too little was run: {missing}"
     return result
 
 
@@ -268,7 +268,7 @@ def replay_walk(walk: Walk) -> WalksResult:
     while tour.walk and tour.number < int(number):
         tour.advance()
     if not tour.walk:
-        return WalksResult(NOT_CHECKED, failure="this seed draws fewer walks")
+        return WalksResult(NOT_CHECKED, failure="this seed generates fewer walks")
     return _with_player(WORKERS, tour.play)
 
 
@@ -277,7 +277,7 @@ def replay_path(chosen: ModelPath) -> WalksResult:
     config = _timed(paths.configuration(chosen))
     reason = paths.why_unplayable(config, chosen.path)
     if reason:
-        raise UnusableError("this path cannot be played live", reason, "look at it in `rallypoint explore --serve`")
+        raise UnusableError("this path cannot run live", reason, "look at it in `rallypoint explore --serve`")
 
     def play(player: Player, result: WalksResult) -> None:
         steps, result.schedule = follow(config, chosen.path), paths.dumps(chosen)

@@ -65,7 +65,7 @@ class Player:
                 self._start(seat, "Restart", worker, worker)
             self._compare(state, None)
             for step in steps:
-                who = "etcd" if step.slot is None else f"worker {step.slot}"
+                who = "etcd" if step.slot is None else f"node {step.slot}"
                 where = f"step {taken + 1} of {len(steps)}, {step.action} of {step.key or who}"
                 if parked:
                     self._park(state)
@@ -177,7 +177,7 @@ class Player:
             if slot in (seat.slot, None):
                 self._compare_worker(seat, worker)
             elif not seat.parked and not seat.arrivals.empty():
-                expect(f"worker {seat.slot}", "no step", repr(seat.arrivals.get()))
+                expect(f"node {seat.slot}", "no step", repr(seat.arrivals.get()))
 
     def _compare_worker(self, seat: SteppedNode, worker: Worker) -> None:
         seat.base = (seat.base or self._reader.index) if worker.pc == "recount" else 0
@@ -206,4 +206,4 @@ class Player:
 
     def _expect(self, seat: SteppedNode, wire: str, numbers: Numbers | None = None) -> None:
         seen = (numbers or self._numbers).seen(seat.at.exchange) if isinstance(seat.at, HeldRequest) else repr(seat.at)
-        expect("the worker's next request", wire, seen)
+        expect("the node's next request", wire, seen)

@@ -104,7 +104,7 @@ class SteppedNode:
     @property
     def held(self) -> HeldRequest:
         if not isinstance(self.at, HeldRequest):
-            raise DifferenceError(f"the worker: expected a request, seen {self.at!r}")
+            raise DifferenceError(f"the node: expected a request, seen {self.at!r}")
         return self.at
 
     def sit_down(self, rules: Rules, run_id: str) -> None:
@@ -125,7 +125,7 @@ class SteppedNode:
                 self.arrivals.put(error)
 
         self.gate.hand_to(self.arrivals.put if held else HeldRequest.release)
-        self._call = _Call(target=work, name=f"walk worker {self.slot}", daemon=True)
+        self._call = _Call(target=work, name=f"walk node {self.slot}", daemon=True)
         self._call.identity = identity
         self._call.start()
         self.arrive()
@@ -135,7 +135,7 @@ class SteppedNode:
         try:
             self.at, self.parked = self.arrivals.get(timeout=BOUND), False
         except queue.Empty:
-            expect(f"worker {self.slot}", "a request or the end of its call", f"nothing within {BOUND:g} s")
+            expect(f"node {self.slot}", "a request or the end of its call", f"nothing within {BOUND:g} s")
 
     def go_on(self, *, drop_reply: bool = False) -> None:
         """By one request."""
@@ -158,7 +158,7 @@ class SteppedNode:
             if not isinstance(self.at, HeldRequest) or self.at.exchange.method != "GET":
                 self._call.now = START
                 return
-        expect("the worker", f"to notice that time has passed ({action})", self.at)
+        expect("the node", f"to notice that time has passed ({action})", self.at)
 
     def abandon(self) -> None:
         """The process is gone: nothing of it reaches etcd any more. Raises RuntimeError if its call does not end."""

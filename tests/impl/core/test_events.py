@@ -65,8 +65,8 @@ def test_a_run_from_start_to_close_is_recorded(make: Make, listener: Listener) -
     [start, met, closed] = listener.heard
     assert [one["node_state"] for one in listener.heard] == ["RUNNING", "RUNNING", "SUCCEEDED"]
     assert start["name"] == "handler.py:EtcdRendezvousHandler.next_rendezvous"
-    assert start["message"] == "trying to meet in run 'job'"
-    assert re.match(r"met as rank 0 of 1 in version \d+, after \d+\.\d\d s", met["message"])
+    assert start["message"] == "joining run 'job'"
+    assert re.match(r"joined as rank 0 of 1 in version \d+ after \d+\.\d\d s", met["message"])
     assert (met["rank"], met["hostname"], met["run_id"]) == (0, "127.0.0.1", "job")
     assert met["master_endpoint"] == f"127.0.0.1:{bootstrap.master_port}"
     assert closed["message"] == "closed run 'job'"
@@ -140,7 +140,7 @@ def test_each_not_yet_is_said_once_per_change(make: Make, caplog: pytest.LogCapt
         list(pool.map(lambda handler: handler.next_rendezvous(), (first, second)))
     assert len(lines(caplog, "waiting for nodes: 1 of at least 2")) <= 2, "the second one waits to be let in"
     assert len(lines(caplog, "waiting for nodes: 2 of up to 3")) == 2, "one line per node"
-    assert len(lines(caplog, "in rendezvous")) == 2
+    assert len(lines(caplog, "in protocol version")) == 2
     said = [(record.threadName, record.getMessage()) for record in caplog.records]
     for name in {name for name, _ in said}:
         own = [text for thread, text in said if thread == name]

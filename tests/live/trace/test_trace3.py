@@ -32,7 +32,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 pytestmark = pytest.mark.v3
 
 TTL = 2
-LANES = ("worker 0", "worker 1", "worker 2")
+LANES = ("node 0", "node 1", "node 2")
 
 
 @pytest.fixture(scope="session")
@@ -104,7 +104,7 @@ def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
     """Each version in its time, what was done by itself told, nobody's host named."""
     run = run_of(recorded)
     events = RecordedRun(
-        "{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "worker 2", (0, 0, 999)),), None
+        "{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "node 2", (0, 0, 999)),), None
     ).events()
     versions = [int(found[1]) for event in events if (found := re.match(r"version (\d+)", event.document))]
     assert versions == sorted(versions)

@@ -163,7 +163,7 @@ BAD: dict[str, tuple[Callable[[list[str]], Any], str]] = {
     "kind": (_edited(lambda e: e.update(kind="party"), 1), "line 2: kind is 'party'"),
     "request": (_edited(lambda e: e["request"].update(key=7), 1), "line 2: not a request or reply, key is 7"),
     "reply": (_edited(lambda e: e.update(to=99), 2), "line 3: a reply to request 99"),
-    "worker": (_edited(lambda e: e["worker"].update(pc="lunch"), 3), "line 4: not a worker"),
+    "worker": (_edited(lambda e: e["worker"].update(pc="lunch"), 3), "line 4: not the state of a node"),
 }
 
 

@@ -103,20 +103,20 @@ class EtcdJudge(Judge):
         self._is_published = True
         if version in self._published:
             self._spoil(seat, version)
-            self.find("VersionNeverReused", f"worker {seat.number} published version {version} again", seat)
+            self.find("VersionNeverReused", f"node {seat.number} published version {version} again", seat)
         self._published.add(version)
 
     def _join(self, seat: NodeController, version: int, owners: list[str]) -> None:
         """Ours writes down whose each slot is, and the leader lets others in; PyTorch's takes one slot, for itself."""
         if seat.kind == OURS:
             if len(set(owners)) < len(owners):
-                self.find("JoinOnce", f"worker {seat.number} gave a worker of version {version} two slots", seat)
+                self.find("JoinOnce", f"node {seat.number} gave a node of version {version} two slots", seat)
             return
         key = (version, seat.number, seat.calls)
         self._joins[key] = self._joins.get(key, 0) + 1
         if self._joins[key] > 1:
             self._spoil(seat, version)
-            self.find("JoinOnce", f"worker {seat.number} joined version {version} {self._joins[key]} times", seat)
+            self.find("JoinOnce", f"node {seat.number} joined version {version} {self._joins[key]} times", seat)
 
     def _spoil(self, seat: NodeController, version: int) -> None:
         if seat.kind == UPSTREAM:
@@ -133,11 +133,11 @@ class EtcdJudge(Judge):
         if len(confirmed) != len(members):
             self._spoil(seat, version)
             text = f"version {version} is final, {len(confirmed)} of {len(members)} participants have confirmed"
-            self.find("FinalAllConfirmed", f"{text}; worker {seat.number} made it so", seat)
+            self.find("FinalAllConfirmed", f"{text}; node {seat.number} made it so", seat)
         waiters = self._announcers.get(version, [])
         if int(found.get("num_workers_waiting", 0)) > len({one.number for one in waiters}) and seat.kind == UPSTREAM:
             count = found["num_workers_waiting"]
-            text = f"version {version} counts {count} waiters, of which worker {seat.number} is more than one"
+            text = f"version {version} counts {count} waiters, of which node {seat.number} is more than one"
             self.find("CountMatchesWaiters", text, seat)
 
     def waited(self, seats: list[NodeController], keeps: Callable[[str], bool]) -> None:
@@ -146,11 +146,11 @@ class EtcdJudge(Judge):
         waiters = self._announcers.get(now.version or 0, []) if now.status == FINAL else []
         gone = [seat for seat in waiters if not seat.alive]
         if gone and now.waiting > len({*waiters} - {*gone}) and not any(one.kind == OURS for one in waiters):
-            text = f"worker {gone[0].number}, which is dead, is still counted as waiting: {now.text}"
+            text = f"node {gone[0].number}, which is dead, is still counted as waiting: {now.text}"
             self.find("CountMatchesWaiters", text, gone[0], dead=True)
         for seat in self.of(now.version):
             if seat.kind == UPSTREAM and seat.member and seat.reachable and not keeps(seat.lease):
-                self.find("LeaseKept", f"worker {seat.number} lives and gets to etcd, and {seat.lease} is gone", seat)
+                self.find("LeaseKept", f"node {seat.number} lives and gets to etcd, and {seat.lease} is gone", seat)
         super().waited(seats, keeps)
 
 

@@ -132,7 +132,7 @@ class Judge:
         """A keep-alive's TTL has passed. ``keeps``: the server has this lease."""
         for seat in seats:
             if seat.kind == OURS and seat.left and keeps(seat.left):
-                self.find("LeavingLeaves", f"worker {seat.number} has left, and keeps {seat.left} alive", seat)
+                self.find("LeavingLeaves", f"node {seat.number} has left, and keeps {seat.left} alive", seat)
 
     # --- what calls brought -------------------------------------------------------------------------------------------
 
@@ -152,7 +152,7 @@ class Judge:
 
     def raised(self, seat: NodeController, error: dict[str, Any], sight: RunSnapshot) -> None:
         """A call ended with an error."""
-        what = f"worker {seat.number}: {seat.call} raised {error['kind']}: {error['text']}"
+        what = f"node {seat.number}: {seat.call} raised {error['kind']}: {error['text']}"
         kind = error["kind"]
         if seat.call in ("close", "shutdown"):
             self.find("ClosingCloses", what, seat, absent=sight.status == ABSENT)
@@ -174,7 +174,7 @@ class Judge:
         for seat in members:
             if seat.value != expected:
                 ours = next((one for one in members if one.kind == OURS), seat)
-                self.find("Group", f"worker {seat.number} of version {number}: {seat.value}, not {expected}", ours)
+                self.find("Group", f"node {seat.number} of version {number}: {seat.value}, not {expected}", ours)
                 return False
         return True
 
@@ -184,11 +184,11 @@ class Judge:
         A member is told to meet again when it must, and only then; one that does not get to the server goes on.
         """
         if call == "is_closed":
-            text = f"worker {seat.number} answers {seat.value} to is_closed, and the run is {sight.status}"
+            text = f"node {seat.number} answers {seat.value} to is_closed, and the run is {sight.status}"
             return None if seat.value == (sight.status == CLOSED) else ("ClosedIsTold", text)
         met = seat.member
         assert met is not None
-        what = f"worker {seat.number} is rank {met.rank} of version {met.version} and reads {seat.value} waiting"
+        what = f"node {seat.number} is rank {met.rank} of version {met.version} and reads {seat.value} waiting"
         if seat.isolated:
             return ("ToldForNothing", f"{what} without its server") if seat.value else None
         if sight.status == CLOSED or met.version in self.over:

@@ -53,12 +53,12 @@ class Player(RunUnderTest):
                     place = bisect_right(source.lines, end)
                     history.insert(place, Killed(sum(isinstance(item, Record) for item in history[:place])))
                     source.lines.insert(place, end)
-                lanes.append(f"worker {seat.number}")
+                lanes.append(f"node {seat.number}")
                 histories.append(history)
         deeds = tuple(
             InjectedEvent(
                 f"{step.do} {step.word}".strip(),
-                "" if step.worker is None else f"worker {step.worker}",
+                "" if step.worker is None else f"node {step.worker}",
                 tuple(bisect_right(numbers, lengths.get(path, 0)) for path, numbers in lines.items()),
             )
             for step, lengths in self._deeds
@@ -251,7 +251,7 @@ class Player(RunUnderTest):
     def _shutdown(self, seat: NodeController) -> None:
         if self._closes(seat, "shutdown") and seat.value is False:
             absent = self._see().status == ABSENT
-            self.judge.find("ClosingCloses", f"worker {seat.number}: shutdown returned False", seat, absent=absent)
+            self.judge.find("ClosingCloses", f"node {seat.number}: shutdown returned False", seat, absent=absent)
 
     def _closes(self, seat: NodeController, call: str) -> bool:
         if seat.call or not seat.reachable:
@@ -318,7 +318,7 @@ class Player(RunUnderTest):
                     broken[seat] = seat.member.version, time.monotonic()
                 elif asked - since > self.backend.ttl + TOLD:
                     text = f"not told within {self.backend.ttl + TOLD} s that version {version} has lost a member"
-                    self.judge.find("EventuallyTold", f"worker {seat.number} was {text}", seat)
+                    self.judge.find("EventuallyTold", f"node {seat.number} was {text}", seat)
 
     def _rest(self) -> None:
         """All come to stand still: what others have seen of a request is to be in its own worker's trace, too."""
@@ -357,5 +357,5 @@ class Player(RunUnderTest):
             return f"{len(members)} members live, {sight.kept} have their leases"
         # Without a last call, min workers at a time go ahead and turn the others away, again and again.
         if self.script.last_call and len(members) < min(len(seats), self.script.max_workers):
-            return f"only {len(members)} of {len(seats)} workers are members"
+            return f"only {len(members)} of {len(seats)} nodes are members"
         return "" if all(seat.renewed or seat.kind == UPSTREAM for seat in members) else UNRENEWED

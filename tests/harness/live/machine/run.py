@@ -166,7 +166,7 @@ def _result(work: Callable[[Session], object], session: Session) -> MachineResul
     try:
         work(session)
         if unjudged := session.validate():
-            result.verdict, result.failure = unjudged.verdict, f"TLC has judged no run: {unjudged.reason}"
+            result.verdict, result.failure = unjudged.verdict, f"TLC has validated no run: {unjudged.reason}"
     except Exception as error:
         result.verdict, result.failure = HARNESS_FAILED, f"{type(error).__name__}: {error}\n{session.nursery.tail()}"
     if session.failures:

@@ -78,7 +78,7 @@ class Step:
         if words is None or self.word not in (words or ("",)):
             raise ValueError(f"not a step: {self}")
         if self.worker is not None and (type(self.worker) is not int or self.worker < 0):
-            raise ValueError(f"not a step, a worker is a whole number from 0 on: {self}")
+            raise ValueError(f"not a step, a node is a whole number from 0 on: {self}")
 
     def __str__(self) -> str:
         return " ".join(str(part) for part in (self.do, self.worker, self.word) if part not in (None, ""))
@@ -102,7 +102,7 @@ class Script:
     def __post_init__(self) -> None:
         _whole(self.min_workers, self.max_workers, self.members, self.last_call)
         if not 1 <= self.min_workers <= min(self.max_workers, MOST) or self.members not in (1, 3):
-            raise ValueError(f"not a schedule, it is for 1 to {MOST} workers and 1 or 3 members: {self}")
+            raise ValueError(f"not a schedule, it is for 1 to {MOST} nodes and 1 or 3 members: {self}")
         if not isinstance(self.fault, str | None) or not isinstance(self.backend, str):
             raise ValueError("not a schedule: its backend is a name, and its fault a name or null")
 
@@ -172,4 +172,4 @@ def _steps(texts: Iterable[Any]) -> Iterable[Step]:
         elif rest and rest[0].isdecimal():
             yield Step(do, int(rest[0]), " ".join(rest[1:]))
         else:
-            raise ValueError(f"not a step, it names no worker: {text!r}")
+            raise ValueError(f"not a step, it names no node: {text!r}")

@@ -149,4 +149,4 @@ class NodeController:
             at = self.request or self.held or (self.parked and f"a watch of {self.parked.key}")
             where = f"in {self.call}, at {at or 'nothing'!s:.60}" if self.call else "idle"
         marks = [word for word in ("stopped", "isolated") if getattr(self, word)]
-        return " ".join([f"worker {self.number} ({self.kind}) {where}", *marks])
+        return " ".join([f"node {self.number} ({self.kind}) {where}", *marks])

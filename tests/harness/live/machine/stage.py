@@ -230,7 +230,7 @@ class RunUnderTest:
         seat.alive, seat.call, seat.member = False, "", None
         seat.ends.append(seat.lines())
         if not seat.killed:
-            self.judge.find("OnlyDocumented", f"worker {seat.number} ended with exit code {code}", seat)
+            self.judge.find("OnlyDocumented", f"node {seat.number} ended with exit code {code}", seat)
 
     def _reported(self, seat: NodeController, event: str, about: Any) -> None:
         match event:
