@@ -37,11 +37,11 @@ ABORT_CHECK_INTERVAL_S = 1.0  # seconds between two questions whether a wait is 
 MIN_REQUEST_TIMEOUT_S = 0.5  # seconds that a request may take even if the store's timeout is shorter
 INT64 = 1 << 63
 
-# torch's PrefixStore keeps the C++ half of a store, but not the Python half that does the work: without this list, the
+# torch's PrefixStore keeps the C++ half of a store, but not the Python half that does the work: without this, the
 # expression PrefixStore("p", EtcdStore(...)) is a store whose every call fails an internal assertion (defect S-J).
 # Nobody can tell when the C++ half is given up, so a store stays until its process ends: 1 kB, and its connections
-# unless it was made of an EtcdHttp or by clone(). torchrun's agents make one for each run or version.
-_kept_for_torch: list[EtcdStore] = []
+# unless it was made of an EtcdHttp or by clone(). Its owner can end that with ``unpin``.
+_kept_for_torch: dict[int, EtcdStore] = {}
 
 _QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistStoreError)
 
@@ -97,7 +97,11 @@ class EtcdStore(Store):
         self.prefix = self._kv.root + "/"
         if timeout is not None:
             self.set_timeout(timeout)
-        _kept_for_torch.append(self)
+        _kept_for_torch[id(self)] = self
+
+    def unpin(self) -> None:
+        """Let this store be freed with its last reference in Python. A PrefixStore around it is no such reference."""
+        _kept_for_torch.pop(id(self), None)
 
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""

@@ -225,7 +225,10 @@ class EtcdRendezvous(Rendezvous[Worker]):
         return request.key if isinstance(request, requests.Put) and worker.id in request.key else None
 
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
-        return EtcdStore(self._http, f"{machine.directory(self.rules, int(rdzv_version))}/kv")
+        store = EtcdStore(self._http, f"{machine.directory(self.rules, int(rdzv_version))}/kv")
+        if self.policy is not None:  # Our agent holds the store for as long as its round lasts.
+            store.unpin()
+        return store
 
     def store_extra_data(self, rdzv_version: str | int, key: str, value: str) -> None:
         """Publish ``value`` under ``key`` in a version, by compare-and-swap on one shared JSON object.

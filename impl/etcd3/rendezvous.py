@@ -174,7 +174,10 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         self._release_store_lease()
         self._store_lease = StoreLease(self._side_driver.client, name)
         self._release_store_lease = weakref.finalize(self, self._store_lease.release)  # A forgotten run is left, too.
-        return EtcdStore(KeyValue3(self._http, name, self._store_lease), name)
+        store = EtcdStore(KeyValue3(self._http, name, self._store_lease), name)
+        if self.policy is not None:  # Our agent holds the store for as long as its round lasts.
+            store.unpin()
+        return store
 
     def bootstrap(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
         if rank == 0:
