@@ -6,15 +6,17 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+IDLE_S = 10  # This is the longest period of an idle node's regular requests.
 
-def idle_traffic(nodes: int, seconds: float) -> float:
+
+def idle_traffic(nodes: int) -> float:
     """Wait, and return the kB/s per node on loopback, with TCP/IP headers. A run has a loopback of its own."""
 
     def count_bytes() -> int:
         return int(Path("/proc/net/dev").read_text().partition("lo:")[2].split()[0])
 
     before, started = count_bytes(), time.monotonic()
-    time.sleep(seconds)
+    time.sleep(IDLE_S)
     return (count_bytes() - before) / 1000 / (time.monotonic() - started) / nodes
 
 

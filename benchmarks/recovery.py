@@ -28,7 +28,6 @@ START_TIMEOUT_S = 90
 RECOVERY_TIMEOUT_S = 60
 STABLE_S = 0.5  # A round that ends sooner does not count as a recovery.
 POLL_INTERVAL_S = 0.1
-IDLE_S = 30
 FAILURE_PERIOD_S = 30
 FAILURES = 3
 ROUNDS = 1000
@@ -124,7 +123,7 @@ def grow(launcher: Launcher, size: int) -> Values:
 def idle_agents(launcher: Launcher, size: int) -> Values:
     """Nothing happens. The workers talk over Unix sockets, so all traffic on loopback is the agents'."""
     _job = _running_job(launcher, str(size), string.ascii_uppercase[:size])
-    return {"idle_kb_s": idle_traffic(size, IDLE_S)}
+    return {"idle_kb_s": idle_traffic(size)}
 
 
 def train(launcher: Launcher, size: int) -> Values:

@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+import machine
 import recovery
-import scale
 import simulation
 from launchers import C10D, C10D_TUNED, C10D_UNSHARED, FT, OUR_C10D, OUR_ETCD3, OURS, STATIC, Launcher
-from results import RESULTS, RUNS, SIDE_BY_SIDE, Record, Results
+from results import ALONE, RESULTS, RUNS, SIDE_BY_SIDE, Record, Results
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/reference/benchmarks.md"
@@ -33,14 +33,14 @@ EVENTS = {
 ENGLISH = {
     "head": "Seconds until the workers of a job on 3 nodes communicate again (median of {runs} runs, {cores} cores, "
     "`make figures`). `c10d` of torch {torch} and ft_launcher {ft} are tuned, and rallypoint has its defaults.",
-    "link": "The runs of `c10d`, and all those of the last two rows, ran side by side, which can add a second. "
-    "[Settings, ranges, and up to 1,024 nodes](docs/reference/benchmarks.md).",
+    "caveat": "Some of these runs ran side by side, which can add a second. ",
+    "link": "[Settings, ranges, and up to 1,024 nodes](docs/reference/benchmarks.md).",
 }
 CHINESE = {
     "head": "3 个节点的作业，从事件发生到 worker 恢复通信所需的秒数（{runs} 次运行的中位数，{cores} 核，"
     "`make figures`）。torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优，rallypoint 使用默认设置。",
-    "link": "`c10d` 一列和最后两行是并行测量的，可能因此多出约一秒。"
-    "[设置、波动范围，以及多达 1,024 个节点的结果](docs/reference/benchmarks.md)。",
+    "caveat": "其中一些运行是并行测量的，可能因此多出约一秒。",
+    "link": "[设置、波动范围，以及多达 1,024 个节点的结果](docs/reference/benchmarks.md)。",
     "a worker fails": "一个 worker 失败",
     "a standby replaces a killed node": "备用节点接替被终止的节点",
     "the job shrinks after a kill": "节点被终止后作业缩容",
@@ -93,8 +93,10 @@ def event_cell(results: Results, event: str, launcher: Launcher, *, brief: bool 
 
 def handler_runs(results: Results, launcher: Launcher, size: int, name: str) -> list[Record]:
     """Where idle runs have the machine to themselves, they time the rendezvous, too."""
-    timed = results.runs("rendezvous", launcher.name, size) if name == "rendezvous_s" else []
-    return timed or results.runs("idle-handlers", launcher.name, size)
+    idle = results.runs("idle-handlers", launcher.name, size)
+    if name != "rendezvous_s":
+        return idle
+    return [*results.runs("rendezvous", launcher.name, size), *(run for run in idle if run.mode == ALONE)]
 
 
 def _size_table(results: Results, unit: str, launchers: Sequence[Launcher], name: str) -> str:
@@ -161,7 +163,7 @@ def page(results: Results) -> str:
         versions=", ".join(f"{name} {version}" for name, version in results.versions.items()),
         runs=RUNS,
         shared_load=statistics.median(shares or [0]),
-        idle_s=scale.IDLE_S,
+        idle_s=machine.IDLE_S,
         recovery=recovery,
         cluster=simulation.CLUSTER,
         latency_ms=simulation.CLUSTER.latency * 1000,
@@ -202,7 +204,9 @@ def summary(results: Results, words: dict[str, str]) -> str:
     torch = str(versions.get("torch")).partition("+")[0]
     head = words["head"].format(runs=RUNS, cores=results.machine["cores"], torch=torch, ft=versions.get(FT.name, ""))
     figures = table(["", *(f"`{one.name.partition(',')[0]}`" for one in launchers)], rows)
-    return f"{head}\n\n{figures}\n\n{words['link']}\n"
+    runs = [run for event in EVENTS for one in launchers for run in results.runs(event, one.name, 3)]
+    caveat = words["caveat"] * any(run.mode == SIDE_BY_SIDE and "seconds" in run.values for run in runs)
+    return f"{head}\n\n{figures}\n\n{caveat}{words['link']}\n"
 
 
 def draw(results: Results) -> None:

@@ -14,7 +14,7 @@ from rallypoint.impl.etcd_server import find_etcd
 
 RESULTS = Path(__file__).parent / "results" / "rendezvous.json"
 RUNS = 5
-ALONE, OWN_CORE, SIDE_BY_SIDE = "alone", "on a core of its own", "side by side"
+ALONE, OWN_CORE, STAGGERED, SIDE_BY_SIDE = "alone", "on a core of its own", "staggered", "side by side"
 Values = dict[str, float]
 
 

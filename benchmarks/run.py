@@ -28,7 +28,19 @@ import simulation
 from launchers import C10D, C10D_TUNED, C10D_UNSHARED, FT, OUR_C10D, OUR_ETCD3, OURS, STATIC, Launcher
 from machine import CpuLoad
 from rallypoint.live.network import isolated, why_unavailable
-from results import ALONE, OWN_CORE, RESULTS, RUNS, SIDE_BY_SIDE, NotReachedError, Record, Results, Values, surroundings
+from results import (
+    ALONE,
+    OWN_CORE,
+    RESULTS,
+    RUNS,
+    SIDE_BY_SIDE,
+    STAGGERED,
+    NotReachedError,
+    Record,
+    Results,
+    Values,
+    surroundings,
+)
 
 PARTS: dict[str, Callable[[Launcher, int], Values]] = {
     "failure": recovery.fail_worker,
@@ -46,8 +58,10 @@ PARTS: dict[str, Callable[[Launcher, int], Values]] = {
     "simulated-cluster": simulation.simulate_cluster,
 }
 RUN_TIMEOUT_S = 600
-START_INTERVAL_S = 0.5
-MAX_CPU_SHARE = 0.6  # Side by side, the next run starts only while the machine is less busy than this.
+POLL_INTERVAL_S = 0.5
+# Staggered runs sit out their first last call together. All have started before the first event, and no events overlap.
+START_INTERVALS_S = {SIDE_BY_SIDE: 0.5, STAGGERED: 4.0}
+MAX_CPU_SHARE = 0.7  # Beside others, the next run starts only while the machine is less busy than this.
 
 
 class Run(NamedTuple):
@@ -62,44 +76,55 @@ class Run(NamedTuple):
         return self.part, self.launcher.name, self.size, self.repetition
 
 
-def _runs(mode: str, *rows: tuple[str, Sequence[Launcher], Sequence[int]], count: int = RUNS) -> Iterator[Run]:
+def _runs(
+    mode: str, *rows: tuple[str, Sequence[Launcher], Sequence[int]], repetitions: range = range(RUNS)
+) -> Iterator[Run]:
     """The launchers take turns. Side by side the rows keep their order, so that the longest waits can start first."""
     runs = [
         Run(part, launcher, size, repetition, mode)
         for part, launchers, sizes in rows
-        for repetition, size, launcher in itertools.product(range(count), sizes, launchers)
+        for repetition, size, launcher in itertools.product(repetitions, sizes, launchers)
     ]
     yield from runs if mode == SIDE_BY_SIDE else sorted(runs, key=lambda run: run.repetition)
 
 
+ONCE = range(1)
 PLAN = (
-    *_runs(ALONE, ("standby", (*OURS, FT), [3]), ("shrink", OURS, [3]), ("failure", (*OURS, FT), [3])),
-    *_runs(ALONE, ("idle-handlers", (*OURS, FT), [256]), ("rendezvous", [STATIC], [256])),
-    *_runs(ALONE, ("large", OURS, [1024]), count=1),
-    *_runs(SIDE_BY_SIDE, ("memory", [OUR_C10D], [2]), count=1),
     *_runs(
-        SIDE_BY_SIDE,
-        ("grow", (C10D, C10D_UNSHARED), [3]),
-        ("shrink", (C10D, C10D_UNSHARED), [3]),
-        ("silent", (FT, C10D, C10D_UNSHARED), [3]),
-        ("standby", (C10D, C10D_UNSHARED), [3]),
-        ("failure", (C10D, C10D_UNSHARED, C10D_TUNED), [3]),
-        ("grow", (*OURS, C10D_TUNED), [3]),
-        ("silent", (*OURS, C10D_TUNED), [3]),
-        ("standby", [C10D_TUNED], [3]),
-        ("shrink", [C10D_TUNED], [3]),
-        ("idle-handlers", (*OURS, FT), (16, 64)),
+        ALONE,
+        ("failure", (*OURS, FT, C10D_TUNED, C10D, C10D_UNSHARED), [3]),
+        ("standby", (*OURS, FT, C10D_TUNED), [3]),
+        ("shrink", (*OURS, C10D_TUNED), [3]),
+        ("grow", [C10D_TUNED], [3]),
+        ("silent", (OUR_C10D, C10D_TUNED), [3]),
     ),
-    *_runs(ALONE, ("rendezvous", (*OURS, FT, C10D, STATIC), (16, 64))),
+    *_runs(STAGGERED, ("grow", [OUR_C10D], [3])),
+    *_runs(ALONE, ("rendezvous", (*OURS, FT, C10D, STATIC), (16, 64)), ("rendezvous", [STATIC], [256])),
+    # An idle run that is alone times its rendezvous, too.
+    *_runs(ALONE, ("idle-handlers", OURS, [256]), repetitions=range(2)),
+    *_runs(ALONE, ("rendezvous", OURS, [256]), repetitions=range(2, RUNS)),
+    *_runs(ALONE, ("idle-handlers", (FT, C10D), [256]), repetitions=ONCE),
+    *_runs(ALONE, ("rendezvous", [FT], [256]), repetitions=range(1, RUNS)),
+    *_runs(ALONE, ("large", OURS, [1024]), repetitions=ONCE),
     *_runs(
         OWN_CORE,
+        ("memory", [OUR_C10D], [2]),
         ("training", (OUR_C10D, FT, C10D_TUNED), [2]),
         ("simulated-cluster", [OUR_ETCD3], (10_000, 1024)),
         ("simulated-here", [OUR_ETCD3], [1024]),
-        count=1,
+        repetitions=ONCE,
     ),
-    *_runs(SIDE_BY_SIDE, ("idle-agents", (*OURS, FT, C10D), [16]), ("idle-handlers", [C10D], (16, 64)), count=1),
-    *_runs(ALONE, ("idle-handlers", [C10D], [256]), count=1),
+    *_runs(
+        SIDE_BY_SIDE,
+        ("grow", (C10D, C10D_UNSHARED, OUR_ETCD3), [3]),
+        ("shrink", (C10D, C10D_UNSHARED), [3]),
+        ("silent", (FT, C10D, C10D_UNSHARED, OUR_ETCD3), [3]),
+        ("standby", (C10D, C10D_UNSHARED), [3]),
+        ("idle-handlers", (*OURS, FT), (16, 64)),
+        ("idle-handlers", [C10D], [16]),
+        ("idle-agents", (*OURS, FT, C10D), [16]),
+    ),
+    *_runs(SIDE_BY_SIDE, ("idle-handlers", [C10D], [64]), repetitions=ONCE),
 )
 
 
@@ -135,7 +160,7 @@ def execute(runs: Sequence[Run]) -> Iterator[tuple[Run, Record | str]]:
         active: dict[Any, tuple[Run, set[int], Any]] = {}
         while waiting or active:
             free = all_cores.difference(*(cores for _, cores, _ in active.values()))
-            if waiting and (free or (mode == SIDE_BY_SIDE and is_quiet)):
+            if waiting and (free or (mode in START_INTERVALS_S and is_quiet)):
                 run, cores = waiting.pop(0), {min(free)} if mode == OWN_CORE else all_cores
                 ours, theirs = fork.Pipe(duplex=False)
                 process = fork.Process(target=_measure_in_fork, args=(run, cores, theirs))
@@ -143,9 +168,8 @@ def execute(runs: Sequence[Run]) -> Iterator[tuple[Run, Record | str]]:
                 theirs.close()
                 active[ours] = run, cores, process
             load = CpuLoad()
-            if mode == SIDE_BY_SIDE:
-                time.sleep(START_INTERVAL_S)
-            for pipe in wait(active, 0 if mode == SIDE_BY_SIDE else START_INTERVAL_S):
+            time.sleep(START_INTERVALS_S.get(mode, 0))
+            for pipe in wait(active, 0 if mode in START_INTERVALS_S else POLL_INTERVAL_S):
                 run, _, process = active.pop(pipe)
                 with pipe:
                     yield run, pipe.recv()

@@ -24,7 +24,6 @@ from rallypoint.live.torchrun_agents import ENDPOINT
 from results import NotReachedError, Values
 
 POLL_INTERVAL_S = 1.0
-IDLE_S = 6
 START_TIMEOUT_S = 90
 TIMEOUT_S = 30
 CLIENT_NICENESS = 5  # On a cluster, the store does not queue for a core behind its clients.
@@ -62,7 +61,7 @@ class Nodes:
 
     def stay_idle(self) -> None:
         time.sleep(POLL_INTERVAL_S + random.random())
-        traffic = idle_traffic(self._size, IDLE_S)
+        traffic = idle_traffic(self._size)
         self._check_nobody_is_called_back()
         self.values["idle_kb_s"] = traffic
 

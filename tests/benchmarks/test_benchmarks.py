@@ -22,7 +22,7 @@ import recovery  # noqa: E402
 import report  # noqa: E402
 import scale  # noqa: E402
 import simulation  # noqa: E402
-from launchers import OUR_C10D, OUR_ETCD3, STATIC, Launcher  # noqa: E402
+from launchers import FT, OUR_C10D, OUR_ETCD3, STATIC, Launcher  # noqa: E402
 from results import RESULTS, SIDE_BY_SIDE, NotReachedError, Record, Results, surroundings  # noqa: E402
 
 COSTS = simulation.Costs(first=0.0, request=0.001, request_byte=0.0, read=0.0001, write=0.0002, byte=0.0)
@@ -127,6 +127,21 @@ def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
     assert report.cell([stalled] * 5, "seconds") == "not in 60 s"
     assert report.cell([dataclasses.replace(runs[0], mode=SIDE_BY_SIDE)], "seconds") == "1.0; 1 run †"
     assert report.cell([], "seconds") == "not measured"
+
+
+def test_the_plan_times_the_figures_of_the_readme_without_load(run: ModuleType) -> None:
+    """ft_launcher never replaces a silent node, so that run has no time."""
+    records = [
+        Record(*one.key, 1.0, {} if one.key[:2] == ("silent", FT.name) else {"seconds": 1}, problem="no", mode=one.mode)
+        for one in run.PLAN
+    ]
+    results = Results({"cores": 2}, {}, records=records)
+    for size in report.SIZES:
+        assert [len(report.handler_runs(results, one, size, "rendezvous_s")) for one in (FT, OUR_C10D)] == [5, 5]
+    summary = report.summary(results, report.ENGLISH)
+    assert [text for text in ("side by side", "not measured", "; ") if text in summary] == []
+    results.records = [dataclasses.replace(one, mode=SIDE_BY_SIDE) for one in records]
+    assert "side by side" in report.summary(results, report.ENGLISH)
 
 
 def test_only_the_chosen_runs_are_measured_anew(run: ModuleType, tmp_path: Path) -> None:
