@@ -49,10 +49,12 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     verdicts = [one.verdict for one in judged]
     events = sum(len(one.timeline.trace.items) for one in judged)
     counts = ", ".join(f"{verdicts.count(word)} {word}" for word in dict.fromkeys(verdicts))
-    click.echo(f"{len(verdicts)} runs, {events} events: {counts}; {time.monotonic() - start:.1f} s")
+    version = max((one.tlc.version for one in judged), default="")
+    tool = f"; TLC {version}" if version else ""
+    click.echo(f"{len(verdicts)} runs, {events} events: {counts}; {time.monotonic() - start:.1f} s{tool}")
     if svg_file is not None:
         _draw(judged, svg_file)
-    write_json(json_file, {"runs": [_record(one) for one in judged]})
+    write_json(json_file, {"runs": [_record(one) for one in judged], "tools": {"TLC": version}})
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 

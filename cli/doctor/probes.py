@@ -146,9 +146,17 @@ def java() -> Finding:
 
 
 def jar() -> Finding:
-    from rallypoint.tla.tools.toolchain import find_jar
+    from rallypoint.tla.tools.tlc import ask_version
+    from rallypoint.tla.tools.toolchain import Jar, find_jar, find_java
 
-    return _located(find_jar, "TLA2TOOLS_JAR", lambda it: f"sha256 {it.sha256} verified, by {it.rule}: {it.path}")
+    def describe(it: Jar) -> str:
+        try:
+            version = ask_version(find_java(), it)
+        except UnusableError:  # The probe "java" reports it.
+            version = ""
+        return f"TLC {version or 'of unknown version'}, sha256 {it.sha256} verified, by {it.rule}: {it.path}"
+
+    return _located(find_jar, "TLA2TOOLS_JAR", describe)
 
 
 def torch() -> Finding:

@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from rallypoint.cli.doctor import probes
 from rallypoint.cli.shared import spaces
 from rallypoint.tla.tools.graph import Graph, compare, read_dot
 from rallypoint.tla.tools.manifest import load_manifest
@@ -70,6 +71,12 @@ def test_what_it_generates_beside_the_module_is_removed(tmp_path, monkeypatch):
     run(Job(folder, "Picks", ""))
     assert not Path((tmp_path / "made").read_text().strip()).parent.exists()
     assert [file.name for file in folder.iterdir()] == ["Picks.tla"]
+
+
+def test_doctor_names_the_version_if_there_is_a_java_to_ask(tmp_path, monkeypatch):
+    assert re.match(r"TLC \d+\.\d+", probes.jar().found)
+    monkeypatch.setenv("JAVA", str(tmp_path / "none"))
+    assert probes.jar().found.startswith("TLC of unknown version, sha256 ")
 
 
 def test_liveness_is_checked_with_one_worker():

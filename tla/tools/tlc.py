@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import selectors
 import shutil
 import signal
@@ -71,6 +72,17 @@ class Job:
 
 OnProgress: TypeAlias = Callable[[int, Progress], None]
 """Called with the index of the job and what it reported."""
+
+
+def ask_version(java: Java, jar: Jar) -> str:
+    """Return the version that TLC prints when it is started without a module, or "" if it prints none."""
+    command = [str(java.path), *_SMALL, *_NO_FILES, "-cp", str(jar.path), "tlc2.TLC"]
+    try:
+        answer = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=15, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    found = re.search(r"TLC2 Version (.*\S)", answer.stdout.decode("utf-8", "replace"))
+    return found[1] if found else ""
 
 
 def run(job: Job, on_progress: OnProgress | None = None) -> TlcResult:

@@ -92,6 +92,8 @@ class Validated:
     states: int
     seconds: float
     failure: str = ""
+    version: str = ""
+    """The version of TLC, as it has printed it."""
 
 
 def validate(
@@ -102,18 +104,18 @@ def validate(
         return Validated((), 0, 0.0, "no trace to validate")
     result = _run(specification, traces, False, workers, timeout_s)
     if result.verdict != "holds":
-        return Validated((), result.states, result.seconds, result.reason or f"TLC: {result.verdict}")
+        return Validated((), result.states, result.seconds, result.reason or f"TLC: {result.verdict}", result.version)
     accepted = {int(line.removeprefix("accepted ")) - 1 for line in result.printed if line.startswith("accepted ")}
     left = [number for number in range(len(traces)) if number not in accepted]
     if not left:
-        return Validated((None,) * len(traces), result.states, result.seconds)
+        return Validated((None,) * len(traces), result.states, result.seconds, version=result.version)
     second = _run(specification, [traces[number] for number in left], True, 1, timeout_s)
     states, seconds = result.states + second.states, result.seconds + second.seconds
     if second.verdict != "holds":
-        return Validated((), states, seconds, second.reason or f"TLC: {second.verdict}")
+        return Validated((), states, seconds, second.reason or f"TLC: {second.verdict}", result.version)
     said: list[Any] = [parse(line.removeprefix("wrong ")) for line in second.printed if line.startswith("wrong ")]
     reasons = {number: _refusal([it[1:] for it in said if it[0] == at]) for at, number in enumerate(left, 1)}
-    return Validated(tuple(reasons.get(number) for number in range(len(traces))), states, seconds)
+    return Validated(tuple(map(reasons.get, range(len(traces)))), states, seconds, version=result.version)
 
 
 def _refusal(said: Sequence[tuple[int, str, Iterable[str]]]) -> Refusal:

@@ -7,7 +7,7 @@ paper (``cli/trace.py``).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from rallypoint.live.protocols import PROTOCOLS, of
 from rallypoint.live.record import Attempt, Met, Moved
@@ -59,11 +59,12 @@ def _code(timeline: Timeline, line: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """One judge on one run. ``reason``: why it has none of the first two verdicts."""
+    """One judge on one run. ``reason``: why it has none of the first two verdicts. ``version``: of TLC."""
 
     verdict: str
     rejection: Rejection | None = None
     reason: str = ""
+    version: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +146,8 @@ def _validated(specification: Specification, timelines: Sequence[Timeline]) -> l
     except UnusableError as error:
         return [Judgement(NOT_CHECKED, reason=str(error))] * len(timelines)
     if validated.failure:
-        return [Judgement(HARNESS_FAILED, reason=validated.failure)] * len(timelines)
-    return list(map(_judgement, timelines, validated.refusals))
+        return [Judgement(HARNESS_FAILED, reason=validated.failure, version=validated.version)] * len(timelines)
+    return [replace(one, version=validated.version) for one in map(_judgement, timelines, validated.refusals)]
 
 
 def _judgement(line: Timeline, refusal: Refusal | None) -> Judgement:

@@ -52,9 +52,13 @@ def test_traces_of_the_first_release_open_whole() -> None:
 
 
 @pytest.mark.ci
-def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["trace", str(STORED)]) == 0
-    assert "2 runs, 111 events: 2 holds" in capsys.readouterr().out
+def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    assert main(["trace", str(STORED), "--json", str(tmp_path / "report.json")]) == 0
+    last = capsys.readouterr().out.splitlines()[-1]
+    version = json.loads((tmp_path / "report.json").read_text())["tools"]["TLC"]
+    assert last.startswith("2 runs, 111 events: 2 holds")
+    assert last.endswith(f"; TLC {version}")
+    assert version[:1].isdigit()
 
 
 def test_off_there_is_nothing_on_the_way_of_a_request(
