@@ -13,6 +13,7 @@ RESULTS := $(VENV)/tests.xml
 WHOLE := $(if $(ARGS),,$(CI)$(SLOW))
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
+ARCHIVE := $(VENV)/archive-ready
 # Written last, so a set-up that was cut short is never taken for a finished one.
 READY := $(VENV)/ready
 # What a set-up depends on; it holds the folder's name because a moved .venv still points to the old place.
@@ -38,11 +39,11 @@ help:
 	@echo 'make setup   only the set-up that the others do when it is due'
 	@echo 'make clean   remove everything that the others made'
 
-check: setup
+check: setup $(ARCHIVE)
 	@$(BIN)/rallypoint check $(ARGS)
 
-test: setup $(NPU)
-	@$(BIN)/python -m pytest -n 6 --dist loadfile $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
+test: setup $(NPU) $(ARCHIVE)
+	@$(BIN)/python -m pytest -n 6 --dist loadfile --no-loadscope-reorder $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
 	@$(if $(WHOLE),$(BIN)/rallypoint explore --json $(EXPLORED) >$(VENV)/explored.txt || { tail -n 3 $(VENV)/explored.txt; exit 1; }; \
 	    $(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
 	    status=$$?; grep -v '[│┃━─]' $(VENV)/review.txt; exit $$status)
@@ -51,6 +52,10 @@ test: setup $(NPU)
 $(NPU): | setup
 	@$(PIP) -q --no-deps --target $(VENV)/npu torch-npu PyYAML >>$(LOG) 2>&1 && touch $(NPU) || \
 	    echo 'not checked: NPU workers (no torch-npu for this platform: see $(LOG))'
+
+# It shortens each start of TLC. Everything works without it.
+$(ARCHIVE): | setup
+	@$(BIN)/python -m rallypoint.tla.tools.archive >>$(LOG) 2>&1; touch $(ARCHIVE)
 
 lint: setup
 	$(BIN)/python -m ruff check .

@@ -151,6 +151,7 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
 # --- the harness itself -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_the_nursery_has_one_thread_and_leaves_no_process() -> None:
     job = {"kind": OURS, "fault": None, "environment": {}}  # it waits for its first order
     with closing(ForkServer()) as nursery:

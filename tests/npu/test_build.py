@@ -40,6 +40,7 @@ def test_without_a_compiler_one_line_says_so(cache: Path, monkeypatch: pytest.Mo
     assert list(cache.rglob("*.so")) == []
 
 
+@pytest.mark.ci
 def test_a_text_that_does_not_compile_is_shown(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "FLAGS", [*build.FLAGS, "-no-such-flag"])
     with pytest.raises(UnusableError, match="does not compile"):

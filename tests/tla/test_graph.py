@@ -61,10 +61,12 @@ def test_one_edge_per_instance_of_an_action(dumped: Callable[[str], Graph]) -> N
     assert edges[state(2, 1), "Idle", state(2, 1)] == 2
 
 
+@pytest.mark.ci
 def test_liveness_adds_no_edges(dumped: Callable[[str], Graph]) -> None:
     assert dumped("PROPERTY ReachesMax") == twin()
 
 
+@pytest.mark.ci
 def test_a_constraint_leaves_out_states_and_edges(dumped: Callable[[str], Graph]) -> None:
     def small(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
         return (move for move in moves(count, by) if move[1][0] < 2)

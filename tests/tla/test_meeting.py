@@ -80,6 +80,7 @@ def same(ours: Any, theirs: Any, workers: dict[str, Formula]) -> Formula:
     return ours == theirs
 
 
+@pytest.mark.ci
 def test_z3_and_TLC_see_the_same_steps(graph: Graph) -> None:
     """From each state of the small space, action by action; and not if z3 reads a line less."""
     module = proof.meeting(few=2)
@@ -115,6 +116,7 @@ def test_z3_and_TLC_see_the_same_steps(graph: Graph) -> None:
 REFINED = ("lost-reply-meeting", "v3-lost-reply-meeting")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", REFINED)
 def test_what_is_remembered_changes_nothing(name: str) -> None:
     """The protocol has the same steps without the variables that the mapping adds."""

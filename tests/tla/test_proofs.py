@@ -183,6 +183,7 @@ def run_prove(folder: Path, *arguments: str) -> tuple[int, dict]:
     return code, json.loads((folder / "proof.json").read_text())["proofs"][0]
 
 
+@pytest.mark.ci
 def test_the_command_prints_the_action_the_conjunct_and_a_counterexample(tmp_path: Path, capsys) -> None:
     folder = edited(tmp_path, "Meeting", "rank |-> k - 1", "rank |-> k")
     code, found = run_prove(tmp_path, "meeting", "--spec-dir", str(folder))

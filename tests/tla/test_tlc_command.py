@@ -114,6 +114,7 @@ def test_a_simulation_says_what_it_sampled(manifest: Path, capsys: pytest.Captur
     assert holds["generated"] > 20
 
 
+@pytest.mark.ci
 def test_a_simulation_that_breaks_what_should_hold_is_a_surprise(
     manifest: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

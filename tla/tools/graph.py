@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
+from rallypoint.model.explorer import collector_off
 from rallypoint.tla.tools.values import State, UnreadableError, changes, in_order, parse_state, show
 
 Edge: TypeAlias = tuple[State, str, State]
@@ -66,6 +67,7 @@ _ATTRIBUTE = re.compile(rf"(\w+) ?= ?(?:{_QUOTED}|([\w.]+))")
 _FRAME = re.compile(r"(strict )?digraph \w+ \{|(node|edge|graph) \[.*|\w+ ?=.*|subgraph .*|\{rank = same; .*\}|\}|$")
 
 
+@collector_off()
 def read_dot(path: Path) -> Graph:
     """The graph that TLC dumped. Unknown attributes are ignored.
 
@@ -109,6 +111,7 @@ def _state(label: str) -> State:
 # ------------------------------------------------------------------------------------------------------- comparison
 
 
+@collector_off()
 def compare(tlc: Graph, model: Graph) -> str:
     """How the graphs differ in states, initial states, or edges with their numbers; "" if they do not.
 

@@ -24,7 +24,7 @@ from typing import TypeAlias
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.graph import Graph, read_dot
 from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, with_transitions
-from rallypoint.tla.tools.toolchain import Jar, Java, find_jar, find_java
+from rallypoint.tla.tools.toolchain import Jar, Java, class_archive, find_jar, find_java
 from rallypoint.tla.tools.values import UnreadableError
 
 _FINGERPRINT_POLYNOMIAL = "7"  # fixed, so that two runs give the same node ids and the same order
@@ -189,6 +189,8 @@ class _Run:
         """A JVM. ``temporary``: where its files go, below our place."""
         (self._place / temporary).mkdir()
         settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, *_SPEAK_ENGLISH]
+        if (archive := class_archive(self._java, self._jar)).is_file():
+            settings += [f"-XX:SharedArchiveFile={archive}", "-Xlog:disable"]  # Java warns of one that does not fit.
         places = [f"-Djava.io.tmpdir={self._place / temporary}", "-cp", str(self._jar.path)]
         return subprocess.Popen(
             [*_dies_with_us(), str(self._java.path), *settings, *places, *arguments],

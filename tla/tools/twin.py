@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, fields
+from functools import lru_cache
 from typing import Any
 
-from rallypoint.model.explorer import Explorer
+from rallypoint.model.explorer import Explorer, collector_off
 from rallypoint.model.relation import fair_steps
 from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.values import State, Value, canonical, function
@@ -40,7 +41,12 @@ def worker(it: Any, **own: object) -> Value:
 def variables(state: Any, record: Callable[[Any], Value], **own: Value) -> State:
     """The same for a state, in which each worker is its ``record``."""
     workers = function(dict(enumerate(map(record, state.workers))))
-    return State({"w": workers, "left": canonical(asdict(state.left)), "hist": canonical(asdict(state.history)), **own})
+    return State({"w": workers, "left": _record_of(state.left), "hist": _record_of(state.history), **own})
+
+
+@lru_cache(maxsize=1 << 12)
+def _record_of(it: Any) -> Value:
+    return canonical(asdict(it))
 
 
 def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[str, int]]]]:
@@ -60,6 +66,7 @@ def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[
         yield state, [(action, numbers[target]) for action, target in steps]
 
 
+@collector_off()
 def model_graph(config: Any, tla_state: Callable[[Any, Any], State], specification: str = "Spec") -> Graph:
     """The labelled state graph of the model, to be compared with TLC's dump of the ``specification`` of that name."""
     found = [(tla_state(config, state), steps) for state, steps in numbered(config, specification)]

@@ -76,6 +76,9 @@ State: TypeAlias = Fn
 """A state of a specification: variable name -> value."""
 
 
+_ATOMS = (str, int, ModelValue)
+
+
 def function(items: Mapping[Any, Value]) -> Value:
     """The canonical value of a function given by its pairs: a tuple where the domain is ``1..n``, else ``Fn``."""
     if all(type(key) is int and 1 <= key <= len(items) for key in items):
@@ -89,14 +92,19 @@ def canonical(value: object) -> Value:
     ``dict`` (any mapping) is a function or record, ``list`` and ``tuple`` a sequence, ``set`` and ``frozenset`` a set.
     Raises TypeError for a value that TLA+ has no word for (``None``, ``float``, an object).
     """
-    if isinstance(value, (bool, int, str, ModelValue)):
+    if isinstance(value, _ATOMS):
         return value
     if isinstance(value, (list, tuple)):
-        return tuple(canonical(item) for item in value)
+        return tuple(map(canonical, value))
     if isinstance(value, (set, frozenset)):
-        return frozenset(canonical(item) for item in value)
-    if isinstance(value, Mapping):
-        return function({canonical(key): canonical(item) for key, item in value.items()})
+        return frozenset(map(canonical, value))
+    if isinstance(value, (dict, Mapping)):  # Most items are atoms, and this loop is what a graph of the model costs.
+        return function(
+            {
+                key if isinstance(key, _ATOMS) else canonical(key): it if isinstance(it, _ATOMS) else canonical(it)
+                for key, it in value.items()
+            }
+        )
     raise TypeError(f"no TLA+ value stands for {value!r}")
 
 

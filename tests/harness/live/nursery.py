@@ -19,6 +19,7 @@ from multiprocessing.connection import Connection, Pipe
 from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any
 
+from rallypoint.live.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 
 READY = 120.0  # seconds for importing torch
@@ -115,9 +116,10 @@ def _child(control: Connection, main: Callable[[Any, Connection], None], job: An
 
 def serve(control: Connection, device: str) -> None:
     """Fork and reap until the creator closes its end; then kill and reap what is left."""
-    import rallypoint.impl.dynamic_rendezvous
-    import rallypoint.live.machine.worker  # noqa: F401  (with torch, once for all)
-    from rallypoint.npu.worker import prepare
+    with lasting_objects():
+        import rallypoint.impl.dynamic_rendezvous
+        import rallypoint.live.machine.worker  # noqa: F401  (with torch, once for all)
+        from rallypoint.npu.worker import prepare
 
     prepare(device)
     children: dict[int | None, Any] = {}

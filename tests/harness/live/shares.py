@@ -16,10 +16,11 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from multiprocessing.connection import wait
 from typing import Any, TypeVar
 
+from rallypoint.live.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 
 Share = TypeVar("Share")
@@ -38,15 +39,27 @@ def run_in_processes(
 
     Raises UnusableError if the process of a share ends without a result, or has none after so many ``seconds``.
     """
+    results: dict[int, Result] = {}
+    following = 0
+    with contextlib.closing(run_as_completed(play, shares, seconds, AT_ONCE)) as completed:
+        for number, result in completed:
+            results[number] = result
+            while following in results:
+                yield results.pop(following)
+                following += 1
+
+
+def run_as_completed(
+    play: Callable[[Share], Result], shares: Iterable[Share], seconds: float, at_once: int
+) -> Generator[tuple[int, Result], None, None]:
+    """As ``run_in_processes``, but yield each result with the index of its share as soon as it is there."""
     shares = list(shares)
     left = deque(enumerate(shares))
     until: dict[int, float] = {}  # by number
     running: dict[Any, tuple[int, subprocess.Popen[bytes]]] = {}  # by their output
-    results: dict[int, Result] = {}
-    following = 0
     try:
         while left or running:
-            while left and len(running) < AT_ONCE:
+            while left and len(running) < at_once:
                 number, share = left.popleft()
                 process = _begin(play, share)
                 running[process.stdout] = number, process
@@ -58,11 +71,9 @@ def run_in_processes(
                 raise UnusableError("a share of the run stands still", where, "see its output, and run it again")
             for output in ended:
                 number, process = running[output]
-                results[number] = _result(process)
+                result = _result(process)
                 del running[output]
-            while following in results:
-                yield results.pop(following)
-                following += 1
+                yield number, result
     finally:
         for _, process in running.values():
             process.stdin.close()  # type: ignore[union-attr]
@@ -118,7 +129,8 @@ def _main() -> None:
     threading.Thread(target=_follow_the_reader, args=[playing], daemon=True).start()
     with os.fdopen(os.dup(sys.stdout.fileno()), "wb") as results:
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what is printed is no result
-        play, share = pickle.loads(base64.b64decode(order))  # imports what is played: that takes seconds
+        with lasting_objects():
+            play, share = pickle.loads(base64.b64decode(order))  # imports what is played: that takes seconds
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
         with contextlib.suppress(KeyboardInterrupt):
             playing.set()
