@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Callable
 from copy import copy
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rallypoint.impl.transport.etcd_http import Access
     from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+Progressing = Callable[[str], None]
 
 # What PyTorch's dynamic handler reads, and what its backends read.
 HANDLER_OPTIONS = frozenset(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +20,9 @@ from pygments.formatters import HtmlFormatter
 from pygments.lexers import PythonLexer
 from rallypoint.cli.check import sources
 from rallypoint.cli.check.mutants import matrix
+from rallypoint.cli.check.rows import Row, Seen
 from rallypoint.cli.review import Reviewed, Space, review
 from rallypoint.cli.shared.facts import facts, impersonal
-from rallypoint.cli.shared.spaces import Found
 from rallypoint.live.recorded import RecordedRun
 from rallypoint.model.dynamic import worker as dynamic_worker
 from rallypoint.model.etcd import system
@@ -47,29 +47,6 @@ ABOUT = {
 """What each part of a check is, for who sees the page first."""
 DRAWN_RUNS = 60  # live runs in one page: hypothesis plays many more when it makes a failing one smaller
 MEASURED = ROOT / "docs/reference/benchmarks.md"  # in a checkout
-
-
-@dataclass
-class Row:
-    """One claim of a check. ``detail``: why a verdict is not "holds"."""
-
-    part: str
-    what: str
-    size: str
-    verdict: str
-    seconds: float = 0.0
-    detail: str = ""
-    subject: str = ""
-
-
-@dataclass
-class Seen:
-    """What a check leaves for its page. ``spaces``: what the model's searches found; ``runs``: of the live jobs;
-    ``kinds``: how often each kind of step was seen live."""
-
-    spaces: list[Found] = field(default_factory=list)
-    runs: list[RecordedRun] = field(default_factory=list)
-    kinds: Counter[str] = field(default_factory=Counter)
 
 
 def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str, str], seen: Seen) -> str:

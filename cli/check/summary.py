@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rallypoint.cli.check.report import Row
+from rallypoint.cli.check.rows import Row
 from rallypoint.cli.shared.console import coloured, table
 from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import MODELLED

@@ -1,18 +1,18 @@
 """The column "proved" of ``rallypoint check``."""
 
+import subprocess
+import sys
+
 import pytest
-from rallypoint.cli.check import command
-from rallypoint.cli.check.summary import MEETING
+from rallypoint.cli.check import formal
 
 pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
 from rallypoint.tla.tools import proof
 
 
-@pytest.mark.ci
-def test_a_proof_runs_in_a_process_of_its_own(monkeypatch):
-    monkeypatch.setattr(proof, "PROOFS", {"meeting": "Meeting"})
-    rows = list(command._proofs(lambda text: None))
-    assert [(row.part, row.subject, row.verdict) for row in rows] == [("proof", MEETING, "holds")] * 2
+def test_the_process_of_a_proof_does_not_import_torch():
+    code = "import sys, rallypoint.cli.check.formal, rallypoint.tla.tools.proof; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], timeout=100, check=False).returncode == 0
 
 
 @pytest.mark.parametrize("verdict", ["violated", "not checked"])
@@ -21,7 +21,7 @@ def test_one_obligation_without_a_proof_decides_the_row(monkeypatch, verdict):
     monkeypatch.setattr(proof, "load", lambda name: None)
     monkeypatch.setattr(proof, "promises", lambda module: ["RankUnique"])
     monkeypatch.setattr(proof, "prove", lambda module: obligations)
-    [row] = command._proof_rows("etcd3")
+    [row] = formal.check_proof("etcd3").rows
     assert (row.subject, row.verdict) == ("etcd v3", verdict)
     assert "Wait" in row.detail
     assert "`rallypoint prove etcd3`" in row.detail

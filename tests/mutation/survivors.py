@@ -7,6 +7,7 @@ _NO_REPETITION = "A node of ours finds itself listed and does not write again: n
 
 REASONS: dict[str, str] = {
     "etcd.document._version constant 1": _QUOTE,
+    "etcd.worker._wrong_bounds constant 2": "It stands in for missing bounds, and a foreign document always has them.",
     "ConfirmedBy: repetitions count": _NO_REPETITION,
     "Announced: not once": _NO_REPETITION,
     "etcd3.document.parse constant 2": _QUOTE,

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 import pytest
+from rallypoint.cli.check.formal import check_tla
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import without
 from rallypoint.model.etcd.system import Config as ModelConfig
 from rallypoint.tla.tools import twin_etcd as twin
 from rallypoint.tla.tools import twin_etcd3
 from rallypoint.tla.tools.graph import Graph, compare
-from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.manifest import Config, load_manifest, select
 from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import run_all, state_graph, state_graphs
 from rallypoint.tla.tools.twin import model_graph
@@ -77,6 +79,22 @@ def test_a_planted_difference_is_found(
     wrong = ModelConfig(without(right.rules, *planted.values()), right.workers, right.budget)
     difference = compare(sampled[name][1], model_graph(wrong, twin.tla_state, specification))
     assert "Path to the last common state" in difference
+
+
+BEYOND_CHECK = """
+    closed-expires mixed-lost-run mixed-lost-run-counted-on closing-meeting upstream-meeting lost-join-upstream
+    given-up-upstream outage-upstream lost-lease-upstream lost-run-upstream closing-upstream alone-upstream
+    address-upstream
+"""
+"""Configurations for which ``rallypoint check`` has no time to run TLC, and which CI checks in the same way."""
+
+
+@pytest.mark.ci
+def test_what_check_has_no_time_for() -> None:
+    names = BEYOND_CHECK.split()
+    rows = check_tla(select(load_manifest(), names)).rows
+    assert [row for row in rows if row.verdict != "holds"] == []
+    assert Counter(row.part for row in rows) == {"TLC": len(names), "TLC = model": 2}
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import socket
 import sys
 from collections.abc import Callable
 from datetime import datetime, timezone
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,8 @@ from browsing import FAINT, Browser
 from rallypoint.cli.check import command as check
 from rallypoint.cli.check import mutants
 from rallypoint.cli.check.command import BOUNDARY
-from rallypoint.cli.check.report import Row, Seen, page, plots
+from rallypoint.cli.check.report import page, plots
+from rallypoint.cli.check.rows import Checked, Row, Seen
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.core.trace import TRACE_VARIABLE
@@ -202,12 +204,31 @@ def test_the_plots_of_a_page_are_in_it(tmp_path: Path) -> None:
     assert list(plots(tmp_path / "none.md")) == []
 
 
+def leave_out_long_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the proofs run in processes of their own, as ever. The other parts come back without rows."""
+    run = check.run_as_completed
+
+    def run_proofs(play, parts, *limits):
+        return run(play, [it if it.func is check.check_proof else partial(Checked, []) for it in parts], *limits)
+
+    monkeypatch.setattr(check, "run_as_completed", run_proofs)
+
+
+@pytest.mark.ci
+def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+    run, part = check.run_as_completed, partial(select, [], ["none"])
+    monkeypatch.setattr(check, "load_manifest", tuple)
+    monkeypatch.setattr(check, "run_as_completed", lambda play, _, *limits: run(play, [part], *limits))
+    assert main(["check"]) == 2
+    [line] = capfd.readouterr().err.splitlines()
+    assert "no configuration 'none'" in line
+
+
 @pytest.mark.ci
 def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command itself, with little to check: the parts that take minutes are left out."""
     monkeypatch.setattr(check, "load_manifest", lambda: select(load_manifest(), NAMES))
-    for part in ("_tla", "_torchrun", "_live", "_whole_jobs"):
-        monkeypatch.setattr(check, part, lambda *_: iter(()))
+    leave_out_long_parts(monkeypatch)
     monkeypatch.setattr("rallypoint.tla.tools.proof.PROOFS", {"meeting": "Meeting"})
     assert main(["check", "--html", str(tmp_path / "report.html")]) == 0
     text = (tmp_path / "report.html").read_text(encoding="utf-8")

@@ -19,13 +19,15 @@ def run_job(
     device: str = "cpu",
     environment: Mapping[str, str] = os.environ,
     worker: Sequence[str] = WORKER,
+    forked: bool = False,
 ) -> str:
     """Two agents with one worker each meet, for ``timeout`` s at most; what is wrong with that, "" if nothing is.
 
-    ``device``: "cpu" (gloo) or "npu" (hccl). An agent that overstays has exit code -1.
+    ``device``: "cpu" (gloo) or "npu" (hccl). An agent that overstays has exit code -1. ``forked`` agents are forks
+    of this process and need not import torch; they have its environment, and their workers use the CPU.
     """
-    environment, options = {**environment, DEVICE: device}, (f"--rdzv-id={run_id}",)
-    job = Agents(backend, "2", options=options, endpoint=endpoint, environment=environment, worker=worker)
+    variables, options = None if forked else {**environment, DEVICE: device}, (f"--rdzv-id={run_id}",)
+    job = Agents(backend, "2", options=options, gloo=True, endpoint=endpoint, environment=variables, worker=worker)
     with closing(job):
         for node in "AB":
             job.start(node)
