@@ -47,9 +47,9 @@ class Batcher:
                 mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
                 if self._store.append_and_count(names, f"{mark}{worker.id}\n", count) == 1:
                     self._collect(worker, count, deadline)
-                    listed = _lines(self._store.read_and_delete(names, count))
-                    self._write(worker, stage, listed, deadline)
-                    self._strike_off(names, listed)
+                    listed = self._store.read_and_delete(names, count)
+                    if self._write(worker, stage, listed.decode(errors="replace").split("\n"), deadline):
+                        self._clear_list(names, listed)
                     return
                 patience = batch.window(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
                 worker = self._wait_for_writer(worker, stage, min(deadline, time.monotonic() + patience))
@@ -73,20 +73,25 @@ class Batcher:
         (text,) = self._store.read_many([key])
         return int(text) if text is not None and text.isdigit() else 0
 
-    def _write(self, worker: Worker, stage: str, listed: list[str], deadline: float) -> None:
+    def _write(self, worker: Worker, stage: str, listed: list[str], deadline: float) -> bool:
+        """Return whether the list is done with. It is not if another writer has served this node, but not all."""
         marked = (line.removeprefix(NEWCOMER) for line in listed if line.startswith(NEWCOMER))
         newcomers = {worker.id, *filter(is_follower_name, marked)}
         view: object = self._client.current_view()
-        while isinstance(view, View) and self._is_pending(worker := machine.step(self._rules, worker, view), stage):
-            if self._client.has_legacy_nodes:
-                return
-            after = batch.batched(self._rules, view.document, batch.company(view.document, newcomers, listed))
-            view = self._client.perform(Swap(view.document, after), deadline)
+        while isinstance(view, View) and not self._client.has_legacy_nodes:
+            now, worker = view.document, machine.step(self._rules, worker, view)
+            if worker.seen is None or batch.stage(self._rules, worker) != stage:
+                break
+            after = batch.batched(self._rules, now, batch.company(now, newcomers, listed))
+            if not batch.may_batch(worker):
+                return after == now
+            view = self._client.perform(Swap(now, after), deadline)
+        return True
 
-    def _strike_off(self, names: str, listed: list[str]) -> None:
-        """Remove these lines from the list, and keep those that have come since."""
-        if later := set(_lines(self._store.read_and_delete(names, names))).difference(listed):
-            self._store.append(names, "".join(f"{line}\n" for line in later))
+    def _clear_list(self, names: str, listed: bytes) -> None:
+        """If more names have come since, their writer clears the list."""
+        if not self._store.compare_set(names, listed, b"") and (later := self._store.read_and_delete(names, names)):
+            self._store.append(names, later)
 
     def _wait_for_writer(self, worker: Worker, stage: str, deadline: float) -> Worker:
         while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), deadline)):
@@ -94,7 +99,3 @@ class Batcher:
         if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
             worker = machine.step(self._rules, worker, self._client.current_view())
         return worker
-
-
-def _lines(text: bytes) -> list[str]:
-    return text.decode(errors="replace").split("\n")[:-1]

@@ -156,7 +156,7 @@ def test_the_nodes_that_take_over_from_a_slow_writer_write_its_whole_batch_at_on
     def first_one_is_slow(batcher, *rest):
         if not next(writers):
             assert wait_until(lambda: batcher._client.read_view().document.participants, LONG)
-        write(batcher, *rest)
+        return write(batcher, *rest)
 
     with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
         nodes = [run.make(nodes=(size, size), **STEADY) for _ in range(size)]
