@@ -28,8 +28,10 @@ vars == <<store, w, left, hist>>
 
 Slots == 0 .. (N - 1)
 Nobody == -1
-WorkerCount(i) == 1 + (i % 2)
-Role(i) == IF i < 2 THEN "trainer" ELSE "server"
+WorkerCounts == [i \in Int |-> 1 + (i % 2)]    \* TLC checks these counts and roles.  JobProof holds for any.
+Roles == [i \in Int |-> IF i < 2 THEN "trainer" ELSE "server"]
+WorkerCount(i) == WorkerCounts[i]
+Role(i) == Roles[i]
 Alive == {"idle", "joining", "member"}
 Active == {"running", "finishing", "suspected", "regrouping"}
 Ended == {"succeeded", "failed"}
@@ -39,7 +41,7 @@ RankIn(s, i) == (CHOOSE k \in DOMAIN s : s[k] = i) - 1
 Names(offers) == {o.node : o \in offers}
 Below(i, S) == Cardinality({j \in S : j < i})
 CountWorkers(S) == Cardinality(UNION {{i} \X (1 .. WorkerCount(i)) : i \in S})
-SortedBy(S, key) == [k \in 1 .. Cardinality(S) |-> CHOOSE i \in S : Below(key[i], {key[j] : j \in S}) = k - 1]
+NthSlot(n, S) == Cardinality({v \in Slots : Below(v + 1, S) <= n})    \* the slot in S that has n others below it
 
 NoRecord == [round |-> 0, phase |-> "not started", restarts |-> 0, cause |-> "", suspect |-> Nobody, streak |-> 0,
              replace_suspect |-> FALSE, missing |-> {}, expected |-> 0, full |-> FALSE, admitted |-> {}]
@@ -76,20 +78,19 @@ Suspected(r, i) == [r EXCEPT !.phase = "suspected", !.suspect = i, !.streak = IF
 
 Survivors(offers) == {o \in offers : o.round > 0 /\ o.round = Record.round}
 
-\* A node of the last round keeps its place.  The others fill the vacant places, and then the gaps are closed.
+\* The place of each node.  A node of the last round keeps its place, and the others fill the vacant ones.
 OrderNodes(offers) ==
     LET kept == Survivors(offers)
         vacant == Slots \ {o.last_rank : o \in kept}
-        place == [i \in Names(offers) |->
-                     IF i \in Names(kept) THEN (CHOOSE o \in kept : o.node = i).last_rank
-                     ELSE CHOOSE v \in vacant : Below(v, vacant) = Below(i, Names(offers \ kept))]
-    IN  SortedBy(Names(offers), place)
+    IN  [i \in Names(offers) |-> IF i \in Names(kept) THEN (CHOOSE o \in kept : o.node = i).last_rank
+                                 ELSE NthSlot(Below(i, Names(offers \ kept)), vacant)]
 
-AssignRanks(ordered, i) ==
-    LET before == {ordered[k] : k \in 1 .. RankIn(ordered, i)}
-        alike == {j \in Elements(ordered) : Role(j) = Role(i)}
-    IN  [group_rank |-> RankIn(ordered, i), group_world_size |-> Len(ordered),
-         first_rank |-> CountWorkers(before), world_size |-> CountWorkers(Elements(ordered)),
+\* rank[j] is the group rank of node j.
+AssignRanks(rank, i) ==
+    LET before == {j \in DOMAIN rank : rank[j] < rank[i]}
+        alike == {j \in DOMAIN rank : Role(j) = Role(i)}
+    IN  [group_rank |-> rank[i], group_world_size |-> Cardinality(DOMAIN rank),
+         first_rank |-> CountWorkers(before), world_size |-> CountWorkers(DOMAIN rank),
          first_role_rank |-> CountWorkers(before \cap alike), role_world_size |-> CountWorkers(alike)]
 
 IsWorkerFailure(call) == call.missing \cup call.withdrawn \cup call.silent = {}
@@ -114,8 +115,17 @@ StoreHostLeaves(r) == IF r.phase \in Ended THEN r ELSE [r EXCEPT !.phase = "fail
 
 Foreign(offers) == {o.node : o \in {p \in offers : p.round = 0 /\ RunsOtherCommand(p.node)}}
 
-PlanRound(offers) ==
-    LET r == Record
+\* The nodes of a new round, in the order of their places and without gaps.
+Places == OrderNodes(store.group)
+GroupRanks ==
+    LET place == Places
+        Precedes(j, i) == place[j] < place[i] \/ (place[j] = place[i] /\ j < i)
+    IN  [i \in DOMAIN place |-> Cardinality({j \in DOMAIN place : Precedes(j, i)})]
+NewMembers == [k \in 1 .. Cardinality(DOMAIN GroupRanks) |-> CHOOSE i \in DOMAIN GroupRanks : GroupRanks[i] = k - 1]
+
+PlanRound ==
+    LET offers == store.group
+        r == Record
         call == RollCall
         Planned(action, record, ordered) == [action |-> action, record |-> record, ordered |-> ordered]
         allBack == /\ \A o \in offers : o.workers_running /\ o.round = r.round
@@ -129,7 +139,10 @@ PlanRound(offers) ==
         ELSE IF attended \/ \E o \in offers : o.workers_running THEN Planned("retry", r, <<>>)
         ELSE IF Foreign(offers) # {} THEN Planned("refuse", r, <<>>)
         ELSE Planned("start", [NoRecord EXCEPT !.round = r.round + 1, !.phase = "running", !.restarts = r.restarts,
-                                               !.suspect = r.suspect, !.streak = r.streak], OrderNodes(offers))
+                                               !.suspect = r.suspect, !.streak = r.streak], NewMembers)
+
+PlannedOrder == LET ordered == PlanRound.ordered IN [i \in Elements(ordered) |-> RankIn(ordered, i)]
+PlannedRanks == LET rank == PlannedOrder IN [i \in DOMAIN rank |-> AssignRanks(rank, i)]
 
 -----------------------------------------------------------------------------
 (* What a member decides.  `late` says that its grace period, or its wait at the exit barrier, is over. *)
@@ -288,12 +301,12 @@ AbandonPlan ==
 Plan ==
     /\ store.group # {}
     /\ UNCHANGED w
-    /\ LET plan == PlanRound(store.group)
+    /\ LET plan == PlanRound
            Assignment(i) ==
                IF plan.action = "refuse" /\ i \notin Foreign(store.group) THEN [NoAssignment EXCEPT !.action = "retry"]
                ELSE IF Len(plan.ordered) = 0 THEN [NoAssignment EXCEPT !.action = plan.action]
                ELSE [action |-> plan.action, round |-> plan.record.round, restarts |-> plan.record.restarts,
-                     master |-> plan.ordered[1], ranks |-> AssignRanks(plan.ordered, i)]
+                     master |-> plan.ordered[1], ranks |-> PlannedRanks[i]]
            told == Names(store.group) \ store.withdrawn
            s == [store EXCEPT !.record = plan.record, !.group = {}, !.withdrawn = {},
                               !.mail = [i \in Slots |-> IF i \in told THEN Assignment(i) ELSE store.mail[i]]]

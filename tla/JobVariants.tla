@@ -9,14 +9,14 @@ Always(x) == TRUE
 Never(x) == FALSE
 NoReplacement(streak, call) == FALSE
 AsItIs(r) == r
-OrderByName(offers) == SortedBy(Names(offers), [i \in Slots |-> i])
+OrderByName(offers) == [i \in Names(offers) |-> i]
 ReserveNothing(r, call) == [r EXCEPT !.expected = call.available]
 AnyoneIsGone(call) == call.available < Len(store.members)
 AnyoneHasFinished(call) == call.finished # {}
 
-AssumeEqualNodes(ordered, i) ==
-    LET first == RankIn(ordered, i) * WorkerCount(i)
-        world == Len(ordered) * WorkerCount(i)
-    IN  [group_rank |-> RankIn(ordered, i), group_world_size |-> Len(ordered),
+AssumeEqualNodes(rank, i) ==
+    LET first == rank[i] * WorkerCount(i)
+        world == Cardinality(DOMAIN rank) * WorkerCount(i)
+    IN  [group_rank |-> rank[i], group_world_size |-> Cardinality(DOMAIN rank),
          first_rank |-> first, world_size |-> world, first_role_rank |-> first, role_world_size |-> world]
 =============================================================================

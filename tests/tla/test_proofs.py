@@ -46,7 +46,10 @@ def test_the_proof_holds(name: str) -> None:
     obligations = list(proof.prove(load(name)))
     assert [one.summary for one in obligations if one.verdict != HOLDS] == []
     assert len(obligations) > 100
-    assert {"RankUnique", "RanksDense", "WorldAgree", "WorldBounds"} <= set(proof.promises(load(name)))
+    promised = {"RankUnique", "RanksDense", "WorldAgree", "WorldBounds"}
+    if name == "job":
+        promised = {"WorkerRanksUnique", "WorkerRanksDense", "RoundAgrees"}
+    assert promised <= set(proof.promises(load(name)))
 
 
 # --- mutants ----------------------------------------------------------------------------------------------------------
@@ -77,6 +80,20 @@ MUTANTS = {
     "dynamic joins a broken round": ("dynamic", "THEN Count(d) = d.size", "THEN TRUE", "Wait", "TakenDense"),
     "dynamic completes too few": (
         "dynamic", "Count(x.seen.document) >= MinOf(x.id)", "TRUE", "LastCallOver", "CompletesEnough"),
+    "job reuses a round": ("job", "!.round = r.round + 1", "!.round = r.round", PROMISES, "PlanCountsRounds"),
+    "job has ties in group ranks": ("job", " \\/ (place[j] = place[i] /\\ j < i)", "", PROMISES, "FollowPlaces"),
+    "job counts a node's own workers": ("job", "rank[j] < rank[i]", "rank[j] <= rank[i]", PROMISES, "PlannedFit"),
+    "job assumes equal nodes": (
+        "job", "first_rank |-> CountWorkers(before),", "first_rank |-> rank[i] * WorkerCount(i),",
+        PROMISES, "PlannedUnique"),
+    "job assumes equal nodes in the world size": (
+        "job", "|-> CountWorkers(DOMAIN rank)", "|-> Cardinality(DOMAIN rank) * WorkerCount(i)",
+        PROMISES, "PlannedAgree"),
+    "job counts the other roles": ("job", "before \\cap alike", "before \\ alike", PROMISES, "PlannedUniqueInRole"),
+    "job gives each node its own address": ("job", "master |-> plan.ordered[1]", "master |-> i", "Plan", "HeldAgree"),
+    "job starts workers when it should resume": (
+        "job", 'store.mail[i].action = "start" /\\ Free', 'store.mail[i].action = "resume" /\\ Free',
+        "StartWorkers", "HeldUnique"),
 }  # fmt: skip
 
 
@@ -85,10 +102,19 @@ MUTANTS = {
 def test_a_mutant_is_not_proved_and_has_a_counterexample(tmp_path: Path, what: str) -> None:
     name, old, new, action, conjunct = MUTANTS[what]
     module = proof.load(name, edited(tmp_path, proof.PROOFS[name], old, new))
-    assert not all(case.proves(conjunct, ATTEMPTS[:1]) for case in cases(module, Walk(only=action)))
+    about_it = (case for case in cases(module, Walk(only=action)) if conjunct in case.goals)
+    assert not all(case.proves(conjunct, ATTEMPTS[:1]) for case in about_it)
     example = examples.find_counterexample(module, action, conjunct)
     assert example is not None
-    assert re.search(r"before the step:\n.*  N = [23]\n.*the step changes:\n  \w", example.text, re.S)
+    step = r"before the step:\n.*  N = [23]\n.*the step changes:\n  \w"
+    assert re.search(r"in the state:\n  N = [23]\n.*  Group = \{" if action == PROMISES else step, example.text, re.S)
+
+
+@pytest.mark.ci
+def test_the_lemmas_of_the_job_have_no_counterexample(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A small instance in which the plan is undefined would refute every mutant, and the specification too."""
+    monkeypatch.setattr(examples, "SIZES", (2,))
+    assert examples.find_counterexample(load("job"), PROMISES) is None
 
 
 # --- witnesses --------------------------------------------------------------------------------------------------------
@@ -141,7 +167,8 @@ def steps_of_tlc(folder: Path, name: str, constants: dict, variables: list[str],
         shutil.copy(path, folder)
     (folder / "Walks.tla").write_text("\n".join(lines))
     given = " ".join(f"{one} = {values.show(value)}" for one, value in constants.items())
-    (folder / "Walks.cfg").write_text(f"INIT Init NEXT Walk INVARIANT Invariant Proved CONSTANT {given}")
+    lemmas = "StateLemmas" if load(name).defines("StateLemmas") else ""
+    (folder / "Walks.cfg").write_text(f"INIT Init NEXT Walk INVARIANT Invariant Proved {lemmas} CONSTANT {given}")
     java = [find_java().path, "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", find_jar().path, "tlc2.TLC"]
     options = ["-deadlock", "-workers", "1", "-seed", "1", "-depth", "50", "-simulate", "num=200", "Walks"]
     said = subprocess.run(
@@ -153,16 +180,16 @@ def steps_of_tlc(folder: Path, name: str, constants: dict, variables: list[str],
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["etcd", "etcd3", "dynamic"])
+@pytest.mark.parametrize("name", ["etcd", "etcd3", "dynamic", "job"])
 def test_the_hypotheses_admit_the_steps_of_TLC(tmp_path: Path, name: str) -> None:
     """With the states of a real step, all that the proof for any size assumes about its action is not refuted."""
     steps = [case for case in cases(load(name), Walk()) if case.action not in (INIT, PROMISES)]
     variables = [one for one in steps[0].states[0].values if one.islower()]
-    sizes = {"N": 3, "Min": 2, "Max": 2, "OtherMax": 2, "Bootstrap": True}
+    sizes = {"N": 3, "Min": 2, "Max": 2, "OtherMax": 2, "Bootstrap": True, "Rounds": 3}
     sizes |= {"Others": frozenset({2}), "Host": frozenset({0}), "Theirs": frozenset()}
     constants = {one: sizes.get(one, 1) for one in steps[0].states[0].values if one not in variables}
     taken = steps_of_tlc(tmp_path, name, constants, variables, {case.action for case in steps})
-    assert len(taken) >= 20
+    assert len(taken) >= (14 if name == "job" else 20)
 
     def admits(case, before, after) -> bool:
         real = zip(case.states, ({**constants, **before}, after), strict=True)
@@ -172,7 +199,7 @@ def test_the_hypotheses_admit_the_steps_of_TLC(tmp_path: Path, name: str) -> Non
 
     refuted = [one for one in taken if not any(admits(case, *taken[one]) for case in steps if case.action == one)]
     assert refuted == []
-    assert not any(admits(case, *taken["Crash"]) for case in steps if case.action == "Restart")
+    assert not any(admits(case, *taken["Crash"]) for case in steps if case.action in ("Restart", "Join"))
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
@@ -205,7 +232,7 @@ def test_running_out_of_resources_is_not_checked(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("rank |-> k - 1", "rank |-> k * 1", "does not support * (Meeting.tla, line"),
+        ("rank |-> k - 1", "rank |-> k \\div 1", "does not support \\div (Meeting.tla, line"),
         ("rank |-> k - 1", "rank |-> nothing", "SANY rejects MeetingProof.tla"),
         ("TRUE /\\ UNCHANGED <<version, held, last>>", "TRUE", "Close and the types disagree about held"),
     ],

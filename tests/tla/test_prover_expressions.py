@@ -44,6 +44,8 @@ VARIABLES = {
 # $kind is an operand. In %kind, the variable ? is bound to a number. TLC can evaluate each of them in each state.
 GRAMMAR = {
     "int": [
+        "$int * $int", "Cardinality($set \\X $set)",
+        "LET Sum?(A?) == Cardinality(UNION {{?} \\X (1 .. %int) : ? \\in A?}) IN Sum?($set) - Sum?($set)",
         "$int + $int", "$int - $int", "-$int", "$int % 2", "Cardinality($set)", "Cardinality($pairs)", "Len($seq)",
         "$record.a", "$function[$int % 3]", "Head($seq \\o <<$int>>)", "$pair[2]", "LET ? == $int IN %int",
         "CASE $bool -> $int [] $bool -> $int [] OTHER -> $int", "CHOOSE ? \\in $set \\cup {2} : ? = 2 \\/ %bool",
@@ -56,6 +58,7 @@ GRAMMAR = {
         "$set \\subseteq $set", "\\A ? \\in $set : %bool", "\\E ? \\in $set : %bool", "$int \\in Nat",
         "$set \\in SUBSET $set", "$seq \\in Seq($set)", "$function \\in [0 .. 2 -> $set]", "$int # $int",
         "$record \\in [a : $set, s : SUBSET $set]", "\\E ? \\in SUBSET $set : Cardinality(?) = $int",
+        "IsNumbering($function)", "IsNumbering([? \\in S |-> %int])",
         *(f"${kind} = ${kind}" for kind in ("int", "text", "set", "pairs", "seq", "record", "function", "optional")),
     ],
     "text": [],
@@ -210,6 +213,22 @@ def test_the_translation_admits_what_TLC_evaluates(tmp_path: Path, count: int, n
         assert proved > count * 2 // 3
 
 
+LAWS = [
+    "LET Sum(A) == Cardinality(UNION {{x} \\X (1 .. x) : x \\in A}) IN <<Sum(S), Sum(T)>>",
+    "LET Size(A) == Cardinality(UNION {x .. x + 1 : x \\in A}) IN <<Size(S), Size(T)>>",
+    "{<<y, Cardinality(UNION {{x} \\X S : x \\in {z \\in T : z < y}})>> : y \\in T}",
+    "<<IsNumbering([x \\in S |-> x - 1]), IsNumbering([x \\in T |-> x % 2]), Cardinality(S \\X T)>>",
+]
+
+
+@pytest.mark.ci
+def test_the_laws_of_sums_and_numberings_admit_what_TLC_evaluates(tmp_path: Path) -> None:
+    """Generated sets are seldom subsets of each other, and only then do these laws say something."""
+    pairs = [("{}", "{2}"), ("{1}", "{1, 2}"), ("{1, 2}", "{1, 2}"), ("{1, 3}", "{0, 1, 2, 3}"), ("{2, 3}", "{1, 3}")]
+    drawn = [(text, {"S": one, "T": other}) for text in LAWS for one, other in pairs]
+    assert compare(translated(tmp_path, drawn), len(drawn), None)[0] == []
+
+
 def test_a_wrong_translation_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = [("Cardinality(S \\cup T)", {"S": "{1}", "T": "{2}"}), ("Len(q)", {"q": "<<1>>"})]
     module = translated(tmp_path, drawn)
@@ -218,6 +237,7 @@ def test_a_wrong_translation_is_noticed(tmp_path: Path, monkeypatch: pytest.Monk
     assert compare(module, 2, None)[0] == ["TRUE /\\ S = {1} /\\ T = {2} => Cardinality(S \\cup T) = (2)"]
 
 
+SUM = "LET Sum(A) == Cardinality(UNION {{x} \\X (1 .. 2) : x \\in A}) IN "
 # Each is false in some state, or rests on a value that TLA+ leaves undefined.
 FALSE_CLAIMS = [
     "FALSE",
@@ -237,6 +257,21 @@ FALSE_CLAIMS = [
     "Cardinality({x % 2 : x \\in S}) = Cardinality(S)",
     "Cardinality({n, m}) = 2",
     "LET Size(A) == Cardinality(UNION {{x} : x \\in A}) IN n \\notin S => Size(S) + 2 <= Size(S \\cup {n})",
+    f"{SUM}S \\subseteq T /\\ n \\in T => Sum(S) + 2 <= Sum(T)",
+    f"{SUM}S \\subseteq T /\\ n \\notin S => Sum(S) + 2 <= Sum(T)",
+    f"{SUM}n \\in T \\ S => Sum(S) + 2 <= Sum(T)",
+    f"{SUM}S \\subseteq T /\\ n \\in T \\ S => Sum(S) + 3 <= Sum(T)",
+    f"{SUM}\\A x, y \\in T : Sum({{z \\in T : z < x}}) <= Sum({{z \\in T : z < y}})",
+    "LET Size(A) == Cardinality(UNION {x .. x + m : x \\in A}) IN n \\notin S => Size(S) + m <= Size(S \\cup {n})",
+    "Cardinality(S \\X T) = Cardinality(S)",
+    "Cardinality(S \\X Nat) >= 0",
+    "n * m >= n",
+    "u * 0 = 0",
+    "IsNumbering([x \\in S |-> 0])",
+    "IsNumbering([x \\in S |-> Cardinality({z \\in S : z <= x})])",
+    "IsNumbering(f) => f[0] = 0",
+    "IsNumbering(f) => \\E x \\in 0 .. 2 : f[x] = 3",
+    "\\A x, y \\in S : IsNumbering(<<x>>) = IsNumbering(<<y>>)",
     "Cardinality(UNION {Nat : x \\in S}) >= 0",
     "Cardinality({x \\in S : x > 0}) < Cardinality(S)",
     "IF n \\in T THEN Cardinality({x \\in {n} \\cup S : x \\in T}) > 0 ELSE n \\notin S",
@@ -270,15 +305,20 @@ TRUE_CLAIMS = [
     "LET rank == [k \\in S |-> Cardinality({z \\in S : z < k})] IN \\A x, y \\in S : x < y => rank[x] < rank[y]",
     "\\A k \\in DOMAIN q : Append(q, n)[k] = q[k]",
     "o # <<>> => o[1] \\in Int",
+    f"{SUM}S \\subseteq T /\\ n \\in T \\ S => Sum(S) + 2 <= Sum(T)",
+    "Cardinality({n} \\X S) = Cardinality(S)",
+    "IsNumbering(q) /\\ Len(q) > 5 => \\E k \\in DOMAIN q : q[k] = 5",
 ]
 UNSUPPORTED = {
-    "2 * n = 4": "\\*",
+    "n \\div 2 = 4": "div",
+    "IsNumbering([k \\in Nat |-> k])": "infinitely many keys",
+    "IsNumbering(u)": "infinitely many keys",
     "n % m = 0": "divisor",
     "\\E x : x = n": "without a set",
     "\\E <<x, y>> \\in P : x = y": "tuple of bound variables",
     "{x + y : x \\in S, y \\in T} = {}": "several bound variables",
     "\\E g \\in [S -> T] : TRUE": "set of records or functions",
-    "Sum(n) = 0": "recursive definition Sum",
+    "Total(n) = 0": "recursive definition Total",
     "Twice(Id, n) = n": "operator",
     "(1 :> 2) = f": ":>",
     "IsFiniteSet(S)": "IsFiniteSet",
@@ -289,7 +329,7 @@ UNSUPPORTED = {
 @pytest.fixture(scope="module")
 def claims(tmp_path_factory: pytest.TempPathFactory):
     texts = [*FALSE_CLAIMS, *TRUE_CLAIMS, *UNSUPPORTED]
-    lines = [*declarations(), "RECURSIVE Sum(_)", "Sum(k) == IF k = 0 THEN 0 ELSE k + Sum(k - 1)"]
+    lines = [*declarations(), "RECURSIVE Total(_)", "Total(k) == IF k = 0 THEN 0 ELSE k + Total(k - 1)"]
     lines += ["Id(k) == k", "Twice(F(_), k) == F(F(k))", *(f"Claim{k} == {text}" for k, text in enumerate(texts))]
     module = Module(write_module(tmp_path_factory.mktemp("claims"), "Claims", lines))
     return lambda text: symbolic_state(module, None).holds(module.definition(f"Claim{texts.index(text)}").body)

@@ -20,9 +20,9 @@ from rallypoint.tla.tools.prover.examples import find_counterexample
 from rallypoint.tla.tools.prover.obligations import ATTEMPTS, INIT, PROMISES, cases
 from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module
 
-PROOFS = {"meeting": "Meeting", "etcd": "Rendezvous", "etcd3": "Rendezvous3", "dynamic": "Dynamic"}
+PROOFS = {"meeting": "Meeting", "etcd": "Rendezvous", "etcd3": "Rendezvous3", "dynamic": "Dynamic", "job": "Job"}
 """The module that each proof is about."""
-QUICK_ATTEMPTS = 2
+QUICK_ATTEMPTS = 3
 """After so many attempts at a proof, a counterexample is searched for before z3 gets more resources."""
 
 

@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from rallypoint.tla.tools.prover.actions import Walk
+from rallypoint.tla.tools.prover.expressions import State
 from rallypoint.tla.tools.prover.obligations import Case, cases
 from rallypoint.tla.tools.prover.operators import MAX_LISTED_INTERVAL, apply, contains
 from rallypoint.tla.tools.prover.solver import Attempt, ask
 from rallypoint.tla.tools.prover.syntax import Expression, Module
-from rallypoint.tla.tools.prover.terms import Known, Sort, Term, literal
+from rallypoint.tla.tools.prover.terms import FALSE, Known, Sort, Term, literal
 from rallypoint.tla.tools.prover.values import Cases, Function, Set, Value
 
 SIZES = (2, 3)
@@ -37,7 +38,7 @@ def find_counterexample(
     """Search for a step of the action that breaks this conjunct, or any conjunct."""
     for size in SIZES:
         for case in cases(module, Walk(size, action, omitted)):
-            for name in [conjunct] if conjunct else case.goals:
+            for name in (one for one in case.goals if conjunct in (None, one)):
                 if not case.is_trivial(name) and (text := describe(case, case.refutation(name))):
                     return Counterexample(name, text)
     return None
@@ -47,21 +48,22 @@ def describe(case: Case, formulas: Sequence[Term]) -> str | None:
     """Return the states of a solution of the formulas: the first one in full, and then what the step changes."""
     wanted: dict[Term, None] = {}
     for state in case.states:
-        for name, value in state.values.items():
-            list(_lines(name, value, wanted.setdefault))
+        _state_lines(state, wanted.setdefault)
     answer = ask(formulas, ATTEMPTS, [term for term in wanted if term.sort is not Sort.ANY and not term.height])
     if not answer.satisfiable:
         return None
-    first, *after = (
-        dict(line for name, value in state.values.items() for line in _lines(name, value, answer.values.get))
-        for state in case.states
-    )
+    first, *after = (_state_lines(state, answer.values.get) for state in case.states)
     lines = ["before the step:" if after else "in the state:"]
     lines += [f"  {path} = {text}" for path, text in first.items() if text != UNTYPED]
     for second in after:
         changed = [f"  {path} = {text}" for path, text in second.items() if first.get(path) != text and text != UNTYPED]
         lines += ["the step changes:", *changed]
     return "\n".join(lines)
+
+
+def _state_lines(state: State, read: _Reader) -> dict[str, str]:
+    values = {**state.values, **{definition.name: value for definition, value in state.hidden.items()}}
+    return dict(line for name, value in values.items() for line in _lines(name, value, read))
 
 
 def _lines(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]:
@@ -99,7 +101,9 @@ def _show(value: Value, read: _Reader) -> str:
 
 
 def _items(function: Function, read: _Reader) -> list[tuple[str, str]]:
-    keys: list[Value] = [literal(k) for k in range(MAX_LISTED_INTERVAL)]
+    keys: list[Value] = [
+        literal(k) for k in range(max(SIZES) if function.domain.finite is FALSE else MAX_LISTED_INTERVAL)
+    ]
     if function.domain.is_listed:
         keys = [piece.element for piece in function.domain.pieces]
     items = {}

@@ -29,6 +29,7 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
     "+": partial(on_numbers, terms.plus),
     "-": partial(on_numbers, terms.minus),
     "-.": partial(on_numbers, terms.minus, ZERO),
+    "*": partial(on_numbers, terms.times),
     "%": partial(on_numbers, _remainder),
     "<": partial(on_numbers, terms.less),
     "\\leq": partial(on_numbers, terms.at_most),
@@ -41,7 +42,6 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
     "\\union": sets.union,
     "\\intersect": lambda a, b: sets.filtered(a, lambda it, _: contains(b, it)),
     "\\": lambda a, b: sets.filtered(a, lambda it, _: negate(contains(b, it))),
-    "UNION": sets.union_of_all,
     "$SetEnumerate": sets.listed,
     "$CartesianProd": sets.cartesian_product,
     "Cardinality": sets.cardinality,
@@ -53,6 +53,7 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
     "Append": lambda items, item: functions.concatenate(items, (item,)),
     "\\o": functions.concatenate,
     "SubSeq": functions.subsequence,
+    "IsNumbering": functions.is_numbering,
     "Any": partial(spaces.whole_sort, Sort.ANY),
     "Int": partial(spaces.whole_sort, Sort.INT),
     "STRING": partial(spaces.whole_sort, Sort.TEXT),
@@ -69,13 +70,18 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
 class State:
     """The values of the constants and variables, and of the definitions that were evaluated in this state.
 
-    ``limit`` is the size of a small instance, as for ``Space.pick``.
+    ``limit`` is the size of a small instance, as for ``Space.pick``. ``hidden`` has the values that stand for
+    definitions whose bodies are not to be read.
     """
 
     module: Module
     values: Mapping[str, Value]
     limit: int | None = None
+    hidden: Mapping[Definition, Value] = field(default_factory=dict)
     evaluated: dict[Definition, Value] = field(default_factory=dict)
+
+    def hiding(self, definition: Definition, value: Value) -> State:
+        return State(self.module, self.values, self.limit, {**self.hidden, definition: value})
 
 
 @dataclass(eq=False)
@@ -158,6 +164,8 @@ class Scope:
             [definition] = expression.definitions
             if not self.state.module.is_global(definition):
                 return self._local(definition.key)
+            if definition in self.state.hidden:
+                return self.state.hidden[definition]
             if not expression.is_primed:
                 if definition not in self.state.evaluated:
                     self.state.evaluated[definition] = Scope(self.state).evaluate(definition.body)
@@ -196,6 +204,8 @@ class Scope:
             if operands[0].kind is not Kind.DECLARED or operands[0].name not in self.primed:
                 raise UnsupportedError("a prime, except on a variable that the action has assigned")
             return self.primed[operands[0].name]
+        if name == "UNION":
+            return sets.union_of_all(self.evaluate(operands[0]), expression)
         if name == "SelectSeq":
             [test] = operands[1].definitions
             passes = partial(self._holds_for, test.parameters[0], test.body)

@@ -10,6 +10,7 @@ from rallypoint.tla.tools.prover.operators import (
     as_set,
     by_cases,
     contains,
+    each,
     either,
     entries,
     equal,
@@ -17,11 +18,13 @@ from rallypoint.tla.tools.prover.operators import (
     on_numbers,
     places,
     size,
+    some,
     value_at,
 )
 from rallypoint.tla.tools.prover.sets import compare_with_others, filtered, image, listed
 from rallypoint.tla.tools.prover.terms import (
     ONE,
+    TRUE,
     ZERO,
     Known,
     Sort,
@@ -38,7 +41,7 @@ from rallypoint.tla.tools.prover.terms import (
     state_fact,
     variable,
 )
-from rallypoint.tla.tools.prover.values import Function, Set, Value, shape, undefined, unknown
+from rallypoint.tla.tools.prover.values import Function, Set, UnsupportedError, Value, shape, undefined, unknown
 
 
 def function(keys: Value, body: Callable[[Value, Term], Value]) -> Value:
@@ -56,6 +59,30 @@ def domain(value: Value) -> Value:
         if isinstance(plain, tuple | dict):
             return listed(*(literal(key) for key, _ in entries(plain)))
         return plain.domain if isinstance(plain, Function) else undefined(plain)
+
+    return by_cases(of, value)
+
+
+def is_numbering(value: Value) -> Value:
+    """``IsNumbering`` of ProofTypes. By the pigeonhole principle, a numbering leaves out no number."""
+
+    def of(plain: Value) -> Value:
+        keys = as_set(domain(plain))
+        if keys.finite is not TRUE:
+            raise UnsupportedError("IsNumbering of a function that may have infinitely many keys")
+        numbers = interval(ZERO, minus(size(keys), ONE))
+
+        def at(key: Value, guard: Term) -> Value:
+            return apply(plain, key, Known().assuming(guard))
+
+        def is_unique(key: Value, guard: Term) -> Term:
+            return each(keys, lambda other, own: implies(equal(at(key, guard), at(other, own)), equal(key, other)))
+
+        meaning = each(keys, lambda key, guard: all_of([contains(numbers, at(key, guard)), is_unique(key, guard)]))
+        uses_all = each(numbers, lambda number, _: some(keys, lambda key, guard: equal(at(key, guard), number)))
+        name = unknown(Sort.BOOL, plain)
+        state_fact(name, lambda: all_of([same(name, meaning), implies(name, uses_all)]))
+        return name
 
     return by_cases(of, value)
 

@@ -7,18 +7,23 @@ A proof module extends a specification with ``Init`` and ``Next``, and defines:
 * ``Proved``: a conjunction of the promises. One of the form ``[][A]_v`` is proved of every step.
 * ``ReliesOn``, if z3 needs the help: a record of sets. The proof that a step keeps one of these conjuncts uses only the
   types, the conjunct itself, and the conjuncts in its set. A primed one stands for an earlier conjunct after the step.
+* ``ConstantLemmas`` and ``StateLemmas``, if definitions are to be hidden: conjunctions of lemmas. A lemma is
+  ``D \\in S`` for a definition D without parameters, or a conjunction of definitions that begins with such a type. It
+  is proved from ``Given``, or from the invariant. From then on, D is any value that satisfies the lemma. A state lemma
+  hides D only in the state before a step. In ``ReliesOn``, an earlier conjunct of the same lemma is primed.
 * ``Small(n)``: values for the constants that make an instance of size n, in which counterexamples are searched.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.prover.actions import Walk
 from rallypoint.tla.tools.prover.expressions import Scope, State
+from rallypoint.tla.tools.prover.operators import equal
 from rallypoint.tla.tools.prover.solver import Attempt, ask
 from rallypoint.tla.tools.prover.spaces import pick
 from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module, unsupported
@@ -29,6 +34,7 @@ INIT, PROMISES = "Init", "Proved"
 ATTEMPTS = (
     Attempt(10**6, {"case_split": 3, "mbqi": False}),
     Attempt(10**6, {"case_split": 1, "mbqi": False}),
+    Attempt(10**6, {"case_split": 3}),
     *(Attempt(millions * 10**6, {"case_split": order}) for millions in (4, 16) for order in (3, 1)),
 )
 """z3's luck varies with its seed and options, so several short attempts prove more than one long one."""
@@ -36,7 +42,7 @@ ATTEMPTS = (
 
 @dataclass(frozen=True)
 class Case:
-    """``Init``, one way through an action, or the step from the invariant to the promises.
+    """``Init``, one way through an action, or the step from the invariant to a lemma or to the promises.
 
     Each goal must follow from what is ``given``, the invariant ``before`` the step, and the goals before it.
     ``states`` has the state before the step, if there is one, and the state that the goals are about.
@@ -73,7 +79,10 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
         constants = _declare(small.body, Scope(constants).bind(small.parameters[0], literal(walk.limit)), walk.limit)
     given = module.definition("Given").body
     constants = _declare(given, Scope(constants), walk.limit)
-    assumed = (Scope(constants).holds(given),)
+    assumed: tuple[Term, ...] = (Scope(constants).holds(given),)
+    relies_on = _reliances(module)
+    constants, of_constants = yield from _lemmas("ConstantLemmas", Case(PROMISES, assumed, {}, {}, (constants,)), walk)
+    assumed += tuple(of_constants.values())
     invariant, promises = _parts(module, "Invariant"), _parts(module, PROMISES)
     of_steps = {name: action for name, part in promises.items() if (action := _always_action(part))}
 
@@ -82,10 +91,11 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
         first = _declare(init, Scope(constants), walk.limit)
         yield Case(INIT, (*assumed, Scope(first).holds(init)), {}, _claims(invariant, Scope(first)), (first,))
     before = _declare(next(iter(invariant.values())), Scope(constants), walk.limit)
-    lemmas, relies_on = _claims(invariant, Scope(before)), _reliances(module)
+    start = Case(PROMISES, assumed, _claims(invariant, Scope(before)), {}, (before,), relies_on)
+    before, lemmas = yield from _lemmas("StateLemmas", start, walk)
     if walk.only in (None, PROMISES):
         of_states = {name: part for name, part in promises.items() if name not in of_steps}
-        yield Case(PROMISES, assumed, lemmas, _claims(of_states, Scope(before)), (before,))
+        yield Case(PROMISES, assumed, lemmas, _claims(of_states, Scope(before)), (before,), relies_on)
     variables = before.values.keys() - constants.values.keys()
     for step in walk.steps(module.definition("Next").body, before):
         if step.primed.keys() != variables:
@@ -95,9 +105,29 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
                 str(module.path),
                 "assign each variable, and give each a type",
             )
-        after = State(module, {**constants.values, **step.primed}, walk.limit)
+        after = State(module, {**constants.values, **step.primed}, walk.limit, constants.hidden)
         goals = _claims(invariant, Scope(after)) | _claims(of_steps, Scope(before, step.primed))
         yield Case(step.action, assumed + step.guards, lemmas, goals, (before, after), relies_on)
+
+
+def _lemmas(name: str, start: Case, walk: Walk) -> Generator[Case, None, tuple[State, Mapping[str, Term]]]:
+    """Yield the proof of each lemma. Return the state with their definitions hidden, and what holds there."""
+    [state], known = start.states, start.before
+    for lemma, body in _parts(state.module, name).items() if state.module.defines(name) else ():
+        parts = _parts(state.module, lemma) if body.is_a("\\land") else {lemma: body}
+        typing = next(iter(parts.values()))
+        if not typing.is_a("\\in") or typing.operands[0].kind is not Kind.CALL or typing.operands[0].operands:
+            raise unsupported("a lemma that does not begin with the type of a definition", typing.place)
+        [definition] = typing.operands[0].definitions
+        value, of = map(Scope(state).evaluate, typing.operands)
+        opened = state.hiding(definition, value)
+        if walk.only in (None, PROMISES):
+            yield replace(start, before=known, goals=_claims(parts, Scope(opened)), states=(opened,))
+        state = state.hiding(definition, _pick(of, walk.limit, typing))
+        known = {**known, **_claims(parts, Scope(state))}
+        if walk.limit:  # A counterexample is to show the value that the specification computes.
+            known[definition.name] = equal(state.hidden[definition], value)
+    return state, known
 
 
 def _parts(module: Module, name: str) -> dict[str, Expression]:
@@ -136,9 +166,13 @@ def _declare(conjunction: Expression, scope: Scope, limit: int | None) -> State:
             name, of = part.operands[0].name, part.operands[1]
             if name not in state.values:
                 value: Value = Scope(state, names=scope.names).evaluate(of)
-                try:
-                    value = value if part.name == "=" else pick(value, limit=limit)
-                except UnsupportedError as error:
-                    raise unsupported(str(error), part.place) from None
-                state = State(state.module, {**state.values, name: value}, limit)
+                value = value if part.name == "=" else _pick(value, limit, part)
+                state = State(state.module, {**state.values, name: value}, limit, state.hidden)
     return state
+
+
+def _pick(of: Value, limit: int | None, typing: Expression) -> Value:
+    try:
+        return pick(of, limit=limit)
+    except UnsupportedError as error:
+        raise unsupported(str(error), typing.place) from None

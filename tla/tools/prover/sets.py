@@ -6,12 +6,17 @@ The size of a listed set is computed. That of any other finite set is a new symb
 * A union has at most as many elements as its parts together, and an image at most as many as its source.
 * A subset has at most as many elements as the whole, and a proper subset has fewer. This is stated for a filtered set
   and its source, for one filter with different parameters, and for the places that two uses of one SelectSeq keep.
+* A product has as many elements as the sizes of its factors, multiplied.
+* If one result of a UNION is a subset of another, it has at most as many elements. If it also has none from some part
+  of the other, it is smaller by at least the size of that part.
+
+One more law is in ``functions.is_numbering``: n different numbers from 0 to n - 1 are all of them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import cache, partial
+from functools import cache, partial, reduce
 from itertools import product
 
 from rallypoint.tla.tools.prover.operators import (
@@ -46,6 +51,7 @@ from rallypoint.tla.tools.prover.terms import (
     same,
     state_fact,
     substitution,
+    times,
     variable,
 )
 from rallypoint.tla.tools.prover.values import Piece, Set, Value, free_variables, map_terms, shape, undefined, unknown
@@ -83,8 +89,8 @@ def union(one: Value, other: Value) -> Set:
     return counted(a.pieces + b.pieces, all_of([a.finite, b.finite]), lambda n: at_most(n, plus(size(a), size(b))))
 
 
-def union_of_all(sets: Value) -> Set:
-    """``UNION sets``."""
+def union_of_all(sets: Value, family: object) -> Set:
+    """``UNION sets``. Its size is related to those of the other unions in its family."""
     outer, pieces = as_set(sets), []
     finite = [outer.finite]
     for piece in open_pieces(outer):
@@ -92,7 +98,27 @@ def union_of_all(sets: Value) -> Set:
         finite.append(TRUE if inner.finite is TRUE else FALSE)
         for part in open_pieces(inner):
             pieces.append(Piece(piece.variables + part.variables, all_of([piece.guard, part.guard]), part.element))
-    return counted(pieces, all_of(finite))
+    whole = counted(pieces, all_of(finite))
+    if whole.count:
+        symbol = whole.count.data
+        symbol.family, symbol.subject, symbol.relate = family, (whole, outer), partial(_compare_unions, whole)
+    return whole
+
+
+def _compare_unions(one: Set, other: tuple[Set, Set]) -> Term:
+    whole, parts = _with_new_parameters(other)
+
+    def fits_beside(part: Value, _: Term) -> Term:
+        is_apart = each(part, lambda it, _: negate(contains(one, it)))
+        return implies(is_apart, at_most(plus(size(one), size(as_set(part))), size(whole)))
+
+    smaller = all_of([at_most(size(one), size(whole)), each(parts, fits_beside)])
+    return always(implies(all_of([one.finite, whole.finite, is_subset(one, whole)]), smaller))
+
+
+def _with_new_parameters(sets: tuple[Set, ...]) -> tuple[Set, ...]:
+    variables = in_order(free_variables(tuple((one, one.finite, size(one)) for one in sets)))
+    return map_terms(substitution(variables, [variable(old.sort) for old in variables]), sets)
 
 
 def cartesian_product(*factors: Value) -> Set:
@@ -105,7 +131,7 @@ def cartesian_product(*factors: Value) -> Set:
         )
         for row in product(*map(open_pieces, sets))
     )
-    return counted(pieces, all_of(one.finite for one in sets))
+    return counted(pieces, all_of(one.finite for one in sets), lambda n: same(n, reduce(times, map(size, sets))))
 
 
 def image(source: Value, body: Callable[[Value, Term], Value]) -> Set:
@@ -138,8 +164,7 @@ def compare_with_others(of: Set, family: object) -> Set:
 
 
 def _compare_sizes(one: Set, other: Set) -> Term:
-    variables = in_order(free_variables((other, other.finite, size(other))))
-    other = map_terms(substitution(variables, [variable(old.sort) for old in variables]), other)
+    [other] = _with_new_parameters((other,))
     smaller = all_of([at_most(size(one), size(other)), any_of([less(size(one), size(other)), is_subset(other, one)])])
     return always(implies(all_of([one.finite, other.finite, _surely_subset(one, other)]), smaller))
 

@@ -179,6 +179,12 @@ def minus(one: Term, other: Term) -> Term:
     return one if other is ZERO else _make("-", Sort.INT, (one, other))
 
 
+def times(one: Term, other: Term) -> Term:
+    if one.op == other.op == "literal":
+        return literal(one.data * other.data)
+    return one if other is ONE else other if one is ONE else _make("*", Sort.INT, (one, other))
+
+
 def remainder(one: Term, divisor: Term) -> Term:
     """The divisor must be a positive literal."""
     return literal(one.data % divisor.data) if one.op == "literal" else _make("mod", Sort.INT, (one, divisor))
@@ -215,6 +221,7 @@ _CONSTRUCTORS: Mapping[str, Callable[..., Term]] = {
     "<=": at_most,
     "+": plus,
     "-": minus,
+    "*": times,
     "mod": remainder,
 }
 
