@@ -35,7 +35,7 @@ Batch(i) ==
     /\ Reaches(i) /\ w[i].seen = View(store.document, {}) /\ Pay("lost_replies")
     /\ \E slots \in SUBSET {j \in Slots \ (Theirs \cup {i}) : (j \in Others) = (i \in Others)} \ {{}} :
           \E d \in {Batched(w[i], store.document, {w[i].id} \cup {<<j, 0>> : j \in slots})} :
-              Move(i, Apply(store, Swap(store.document, d)), w[i])
+              store' = Apply(store, Swap(store.document, d)) /\ UNCHANGED w /\ hist' = Remember(store')
 
 BatchNext ==
     \/ Next

@@ -2,9 +2,10 @@
 (***************************************************************************)
 (* An inductive invariant of Dynamic, for any number of our nodes and of   *)
 (* faults.  `rallypoint prove dynamic` checks it.  Each conjunct of        *)
-(* Invariant may rely on those before it.                                  *)
+(* Invariant may rely on those before it.  The proof includes the batches  *)
+(* of DynamicBatch, in the runs in which the store is never lost.          *)
 (***************************************************************************)
-EXTENDS Dynamic, ProofTypes
+EXTENDS DynamicBatch, ProofTypes
 
 Given ==
     /\ N \in Nat /\ Min \in Nat /\ Max \in Nat /\ Others \in SUBSET Nat /\ OtherMin \in Nat /\ OtherMax \in Nat
@@ -14,6 +15,10 @@ Given ==
     /\ Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax
 
 Small(n) == N = n
+
+StoreStays == LostRuns = 0 /\ Host = {}
+Batches == StoreStays /\ \E i \in Slots : Batch(i)
+OtherActions == Batches
 
 Ids == Int \X Int
 Docs == [round : Int, complete : BOOLEAN, participants : FiniteSubsets(Ids \X Int), size : Int, last_call : BOOLEAN,
@@ -33,7 +38,7 @@ Doc == store.document
 Ranked == {i \in Slots : w[i].pc \in {"confirm", "gather", "publish", "find"} \cup Returned}
 
 Orderly ==
-    /\ left.lost_runs <= LostRuns
+    /\ left.lost_runs \in 0 .. LostRuns
     /\ \A i \in Slots :
           /\ w[i].id[1] = i /\ w[i].id[2] >= 0
           /\ w[i].pc \in Lines \cup Returned \cup Ended
@@ -46,9 +51,10 @@ WrittenUnique == Doc.complete => \A p, q \in Doc.participants : p[2] = q[2] <=> 
 TakenDense == \A i \in Ranked : w[i].rank \in 0 .. (w[i].world - 1)
 InOwnRoster == \A i \in Ranked : w[i].id \in Elements(w[i].roster)
 
-\* Only a node itself writes its name into the document.  So this holds even after the store has lost everything.
+\* Without batches, only a node itself writes its name.  So this holds even after the store has lost everything.
 WhileInside ==
-    \A i \in Ranked, p \in Doc.participants : p[1] = w[i].id => Doc.complete /\ Doc.size = w[i].world /\ p[2] = w[i].rank
+    ~StoreStays => \A i \in Ranked, p \in Doc.participants :
+        p[1] = w[i].id => Doc.complete /\ Doc.size = w[i].world /\ p[2] = w[i].rank
 
 \* Until the store is lost, rounds only go up, and a complete round gives no rank a second time.
 WhileCurrent ==
@@ -62,12 +68,14 @@ TakenAgree ==
 
 \* A node writes itself into a document only if all who stay in it have its bounds.
 BoundsOf(id) == <<MinOf(id), MaxOf(id)>>
-OneKind(d) == Inside(d) \cup d.waiting \subseteq d.beating /\ \A id \in d.beating : d.bounds = BoundsOf(id)
-SeenOneKind == \A i \in Slots : OneKind(w[i].seen.document)
+AllBeat(d) == Inside(d) \cup d.waiting \subseteq d.beating
+SameBounds(d) == \A id \in d.beating : d.bounds = BoundsOf(id)
+SeenOneKind == \A i \in Slots : AllBeat(w[i].seen.document) /\ SameBounds(w[i].seen.document)
 EntersItsKind ==
     \A i \in Slots : w[i].pc \in {"enter", "leave"} =>
         \A id \in w[i].seen.document.beating \ w[i].seen.lost : BoundsOf(id) = BoundsOf(w[i].id)
-WrittenOneKind == OneKind(Doc)
+WrittenAllBeat == AllBeat(Doc)
+WrittenOneKind == SameBounds(Doc)
 
 \* A node completes a round only if it takes part, and has seen enough participants and none of them lost.
 NobodyLost(x) == \A id \in Inside(x.seen.document) : id \in x.seen.lost => id = x.id
@@ -85,7 +93,8 @@ TakenSuits == \A i \in Ranked : w[i].world \in MinOf(w[i].id) .. MaxOf(w[i].id)
 Invariant ==
     /\ Types /\ Orderly /\ WrittenDense /\ WrittenUnique /\ TakenDense /\ InOwnRoster
     /\ WhileInside /\ WhileCurrent /\ TakenAgree
-    /\ WrittenOneKind /\ SeenOneKind /\ EntersItsKind /\ CompletesEnough /\ WrittenSuits /\ SeenSuits /\ TakenSuits
+    /\ WrittenAllBeat /\ WrittenOneKind /\ SeenOneKind /\ EntersItsKind /\ CompletesEnough
+    /\ WrittenSuits /\ SeenSuits /\ TakenSuits
 
 ReliesOn ==
     [Types |-> {Orderly}, Orderly |-> {},
@@ -95,11 +104,13 @@ ReliesOn ==
      WhileInside |-> {Orderly, WrittenDense', WrittenUnique'},
      WhileCurrent |-> {Orderly, WrittenDense', WrittenUnique'},
      TakenAgree |-> {Orderly, WhileCurrent, WrittenDense'},
-     WrittenOneKind |-> {Orderly, EntersItsKind},
-     SeenOneKind |-> {Orderly, WrittenOneKind'},
-     EntersItsKind |-> {Orderly, WrittenOneKind'},
-     CompletesEnough |-> {Orderly, WrittenOneKind'},
-     WrittenSuits |-> {Orderly, WrittenOneKind, WrittenOneKind', CompletesEnough, SeenSuits},
+     WrittenAllBeat |-> {Orderly},
+     WrittenOneKind |-> {Orderly, WrittenAllBeat, EntersItsKind},
+     SeenOneKind |-> {Orderly, WrittenAllBeat', WrittenOneKind'},
+     EntersItsKind |-> {Orderly, WrittenAllBeat', WrittenOneKind'},
+     CompletesEnough |-> {Orderly, WrittenAllBeat', WrittenOneKind'},
+     WrittenSuits |-> {Orderly, WrittenAllBeat, WrittenAllBeat', WrittenOneKind, WrittenOneKind',
+                       CompletesEnough, SeenSuits},
      SeenSuits |-> {Orderly, WrittenSuits'},
      TakenSuits |-> {Orderly, WrittenSuits'}]
 

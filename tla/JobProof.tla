@@ -118,7 +118,8 @@ AboutPlannedRanks ==
     PlannedType /\ PlannedUnique /\ PlannedUniqueInRole /\ PlannedFit /\ PlannedAgree /\ PlannedCountAll
 
 StateLemmas ==
-    AboutGroup /\ PlacesType /\ AboutGroupRanks /\ AboutNewMembers /\ AboutPlan /\ AboutNodes /\ AboutOrder /\ AboutPlannedRanks
+    /\ AboutGroup /\ PlacesType /\ AboutGroupRanks /\ AboutNewMembers
+    /\ AboutPlan /\ AboutNodes /\ AboutOrder /\ AboutPlannedRanks
 
 -----------------------------------------------------------------------------
 

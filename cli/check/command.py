@@ -43,7 +43,8 @@ BOUNDARY = (
     (
         "proved",
         "for any number of our nodes and of faults, the TLA+ specification of each protocol gives unique and dense "
-        "ranks and one world size within the bounds; so does tla/Meeting.tla. This trusts SANY, z3 and our translator",
+        "ranks and one world size within the bounds; so do tla/Meeting.tla and, while the store is not lost, the "
+        "batches; tla/Job.tla gives the workers such ranks. This trusts SANY, z3 and our translator",
     ),
     (
         "exhaustive",

@@ -80,6 +80,11 @@ MUTANTS = {
     "dynamic joins a broken round": ("dynamic", "THEN Count(d) = d.size", "THEN TRUE", "Wait", "TakenDense"),
     "dynamic completes too few": (
         "dynamic", "Count(x.seen.document) >= MinOf(x.id)", "TRUE", "LastCallOver", "CompletesEnough"),
+    "a batch overfills a round": (
+        "dynamic", "Ahead(a, id)}) < BatchRoom", "Ahead(a, id)}) <= BatchRoom", "Batches", "WrittenSuits"),
+    "a batch mixes bounds": ("dynamic", "(j \\in Others) = (i \\in Others)", "TRUE", "Batches", "WrittenOneKind"),
+    "a batch forgets the document": (
+        "dynamic", "Batched(w[i], store.document,", "Batched(w[i], Nothing,", "Batches", "WhileCurrent"),
     "job reuses a round": ("job", "!.round = r.round + 1", "!.round = r.round", PROMISES, "PlanCountsRounds"),
     "job has ties in group ranks": ("job", " \\/ (place[j] = place[i] /\\ j < i)", "", PROMISES, "FollowPlaces"),
     "job counts a node's own workers": ("job", "rank[j] < rank[i]", "rank[j] <= rank[i]", PROMISES, "PlannedFit"),
@@ -101,7 +106,7 @@ MUTANTS = {
 @pytest.mark.parametrize("what", MUTANTS)
 def test_a_mutant_is_not_proved_and_has_a_counterexample(tmp_path: Path, what: str) -> None:
     name, old, new, action, conjunct = MUTANTS[what]
-    module = proof.load(name, edited(tmp_path, proof.PROOFS[name], old, new))
+    module = proof.load(name, edited(tmp_path, "DynamicBatch" if action == "Batches" else proof.PROOFS[name], old, new))
     about_it = (case for case in cases(module, Walk(only=action)) if conjunct in case.goals)
     assert not all(case.proves(conjunct, ATTEMPTS[:1]) for case in about_it)
     example = examples.find_counterexample(module, action, conjunct)

@@ -44,6 +44,7 @@ VARIABLES = {
 # $kind is an operand. In %kind, the variable ? is bound to a number. TLC can evaluate each of them in each state.
 GRAMMAR = {
     "int": [
+        "Cardinality({? \\in $set : Cardinality({other? \\in $set : other? < ?}) < $int})",
         "$int * $int", "Cardinality($set \\X $set)",
         "LET Sum?(A?) == Cardinality(UNION {{?} \\X (1 .. %int) : ? \\in A?}) IN Sum?($set) - Sum?($set)",
         "$int + $int", "$int - $int", "-$int", "$int % 2", "Cardinality($set)", "Cardinality($pairs)", "Len($seq)",
@@ -217,6 +218,8 @@ LAWS = [
     "LET Sum(A) == Cardinality(UNION {{x} \\X (1 .. x) : x \\in A}) IN <<Sum(S), Sum(T)>>",
     "LET Size(A) == Cardinality(UNION {x .. x + 1 : x \\in A}) IN <<Size(S), Size(T)>>",
     "{<<y, Cardinality(UNION {{x} \\X S : x \\in {z \\in T : z < y}})>> : y \\in T}",
+    "Cardinality({x \\in T : Cardinality({z \\in S : z < x}) < 2})",
+    "Cardinality({x \\in T : Cardinality({z \\in T : z < x}) < Cardinality(S)})",
     "<<IsNumbering([x \\in S |-> x - 1]), IsNumbering([x \\in T |-> x % 2]), Cardinality(S \\X T)>>",
 ]
 
@@ -265,6 +268,13 @@ FALSE_CLAIMS = [
     "LET Size(A) == Cardinality(UNION {x .. x + m : x \\in A}) IN n \\notin S => Size(S) + m <= Size(S \\cup {n})",
     "Cardinality(S \\X T) = Cardinality(S)",
     "Cardinality(S \\X Nat) >= 0",
+    "Cardinality({x \\in S : Cardinality({z \\in S : z < x}) < n}) <= n",
+    "n > 0 => Cardinality({x \\in S : Cardinality({z \\in S : z < x}) < n}) < n",
+    "n > 0 => Cardinality({x \\in S : Cardinality({z \\in T : z < x}) < n}) <= n",
+    "n > 0 => Cardinality({x \\in S : Cardinality({z \\in S : z % 2 < x % 2}) < n}) <= n",
+    "n > 0 => Cardinality({x \\in S : Cardinality({z \\in S : z < x}) < n \\/ x \\in T}) <= n",
+    "n > 0 => Cardinality({x \\in S : Cardinality({z \\in S : z < x}) > n}) <= n",
+    "n > 0 => Cardinality({x \\in S : Cardinality({z \\in Int : z < x}) < n}) <= n",
     "n * m >= n",
     "u * 0 = 0",
     "IsNumbering([x \\in S |-> 0])",
@@ -307,7 +317,8 @@ TRUE_CLAIMS = [
     "o # <<>> => o[1] \\in Int",
     f"{SUM}S \\subseteq T /\\ n \\in T \\ S => Sum(S) + 2 <= Sum(T)",
     "Cardinality({n} \\X S) = Cardinality(S)",
-    "IsNumbering(q) /\\ Len(q) > 5 => \\E k \\in DOMAIN q : q[k] = 5",
+    "n >= 0 => Cardinality({x \\in S : Cardinality({z \\in S : z < x}) < n}) <= n",
+    "IsNumbering([x \\in S |-> x]) /\\ Cardinality(S) > 5 => 5 \\in S",
 ]
 UNSUPPORTED = {
     "n \\div 2 = 4": "div",

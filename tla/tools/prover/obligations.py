@@ -11,6 +11,7 @@ A proof module extends a specification with ``Init`` and ``Next``, and defines:
   ``D \\in S`` for a definition D without parameters, or a conjunction of definitions that begins with such a type. It
   is proved from ``Given``, or from the invariant. From then on, D is any value that satisfies the lemma. A state lemma
   hides D only in the state before a step. In ``ReliesOn``, an earlier conjunct of the same lemma is primed.
+* ``OtherActions``, if the proof is to cover more steps than those of ``Next``.
 * ``Small(n)``: values for the constants that make an instance of size n, in which counterexamples are searched.
 """
 
@@ -34,7 +35,6 @@ INIT, PROMISES = "Init", "Proved"
 ATTEMPTS = (
     Attempt(10**6, {"case_split": 3, "mbqi": False}),
     Attempt(10**6, {"case_split": 1, "mbqi": False}),
-    Attempt(10**6, {"case_split": 3}),
     *(Attempt(millions * 10**6, {"case_split": order}) for millions in (4, 16) for order in (3, 1)),
 )
 """z3's luck varies with its seed and options, so several short attempts prove more than one long one."""
@@ -97,7 +97,8 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
         of_states = {name: part for name, part in promises.items() if name not in of_steps}
         yield Case(PROMISES, assumed, lemmas, _claims(of_states, Scope(before)), (before,), relies_on)
     variables = before.values.keys() - constants.values.keys()
-    for step in walk.steps(module.definition("Next").body, before):
+    actions = ["Next", "OtherActions"] if module.defines("OtherActions") else ["Next"]
+    for step in (one for name in actions for one in walk.steps(module.definition(name).body, before)):
         if step.primed.keys() != variables:
             names = ", ".join(sorted(variables ^ step.primed.keys()))
             raise UnusableError(

@@ -9,6 +9,7 @@ The size of a listed set is computed. That of any other finite set is a new symb
 * A product has as many elements as the sizes of its factors, multiplied.
 * If one result of a UNION is a subset of another, it has at most as many elements. If it also has none from some part
   of the other, it is smaller by at least the size of that part.
+* In a line without ties, at most n elements have fewer than n others ahead of them.
 
 One more law is in ``functions.is_numbering``: n different numbers from 0 to n - 1 are all of them.
 """
@@ -24,6 +25,7 @@ from rallypoint.tla.tools.prover.operators import (
     contains,
     each,
     either,
+    equal,
     is_subset,
     named_pieces,
     on_numbers,
@@ -152,7 +154,42 @@ def filtered(source: Value, test: Callable[[Value, Term], Term]) -> Set:
         is_whole, is_as_large = is_subset(of, Set(pieces)), same(count, size(of))
         return all_of([at_most(count, size(of)), (implies if count.free else same)(is_as_large, is_whole)])
 
-    return counted(pieces, of.finite, bound)
+    return counted(pieces, of.finite, lambda count: all_of([bound(count), _pigeonhole(pieces, count)]))
+
+
+def _pigeonhole(pieces: tuple[Piece, ...], count: Term) -> Term:
+    """Bound the size of a set whose test includes ``Cardinality(ahead) < limit``, where only ``ahead`` varies."""
+    if len(pieces) != 1 or count.free:
+        return TRUE
+    [one], claims = pieces, []
+    other = one.renamed()
+    for test in _conjuncts(one.guard):
+        if test.op == "not" and test.args[0].op == "<=":
+            limit, number = test.args[0].args
+            if not limit.free and (mine := _set_with_size(number)):
+                theirs = map_terms(substitution(one.variables, other.variables), mine)
+                in_line = any_of([_is_ahead(one.element, mine, theirs), _is_ahead(other.element, theirs, mine)])
+                tie = all_of([one.guard, other.guard, negate(equal(one.element, other.element)), negate(in_line)])
+                fits = any_of([at_most(count, limit), same(count, ZERO)])
+                claims.append(any_of([exists(one.variables + other.variables, tie), fits]))
+    return all_of(claims)
+
+
+def _set_with_size(number: Term) -> Set | None:
+    """Return the finite, filtered set of which this term is the size, if it is one."""
+    subject = number.data.subject if number.op == "apply" else None
+    if not isinstance(subject, Set) or subject.finite is not TRUE or not subject.count:
+        return None
+    return map_terms(substitution(subject.count.args, number.args), subject)
+
+
+def _is_ahead(element: Value, smaller: Set, larger: Set) -> Term:
+    """``smaller`` is a proper subset of ``larger``, and the element shows it."""
+    return all_of([_surely_subset(smaller, larger), contains(larger, element), negate(contains(smaller, element))])
+
+
+def _conjuncts(claim: Term) -> list[Term]:
+    return [one for part in claim.args for one in _conjuncts(part)] if claim.op == "and" else [claim]
 
 
 def compare_with_others(of: Set, family: object) -> Set:
