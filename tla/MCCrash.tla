@@ -1,6 +1,6 @@
 ---- MODULE MCCrash ----
-\* Two nodes, two places, one crash anywhere. The survivor sees the keep-alive of the dead
-\* participant run out and starts a new version; it never gets stuck in the old one.
+\* One of two nodes crashes at any step. The survivor sees its keep-alive expire, and starts a new
+\* version.
 \* Expected: it holds.
 EXTENDS Rendezvous
 

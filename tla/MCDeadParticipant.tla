@@ -1,5 +1,6 @@
 ---- MODULE MCDeadParticipant ----
-\* Two nodes for three places, one crash: no dead entry stays, although nobody else comes.
+\* Two nodes join with --nnodes=3, and one crashes. Its place becomes free, although no other node
+\* joins.
 \* Expected: it holds.
 EXTENDS Rendezvous
 

@@ -1,6 +1,6 @@
 ---- MODULE MCLostReply ----
-\* Two nodes, two places, one lost reply at any write. The node sees a refusal of its own success;
-\* it finds itself in the document by its id.
+\* Two nodes join, and the reply to any one write is lost. The node repeats the write, etcd refuses
+\* it, and the node finds its own id in the document.
 \* Expected: it holds.
 EXTENDS Rendezvous
 

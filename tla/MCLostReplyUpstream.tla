@@ -1,6 +1,6 @@
 ---- MODULE MCLostReplyUpstream ----
-\* PyTorch's rules, two nodes, one lost reply: a confirmation is repeated, counts twice, and the
-\* document is final although the other node never confirmed (L-K).
+\* Under PyTorch's rules, two nodes join and one reply is lost. A confirmation is repeated and
+\* counts twice, so the document is final although the other node never confirmed (L-K).
 \* Expected: FinalAllConfirmed is violated.
 EXTENDS RendezvousPyTorch
 

@@ -1,6 +1,6 @@
 ---- MODULE MCV3LostReply ----
-\* A write gets no reply: it may arrive at any later moment, while its sender repeats it. Each does
-\* its work once, or does nothing.
+\* A write gets no reply, and may arrive at any later step, while its node repeats it. Each write
+\* takes effect at most once.
 \* Expected: it holds.
 EXTENDS Rendezvous3
 

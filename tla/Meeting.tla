@@ -2,30 +2,30 @@
 (***************************************************************************)
 (* What a rendezvous is.                                                   *)
 (*                                                                         *)
-(* Workers try to meet.  Each try is a version: a number, and the list of  *)
-(* its participants.  A participant's place in the list is its rank.       *)
-(* Each participant confirms the list; when all have, the version is final *)
-(* and the participants may become members.  A member holds the number of  *)
-(* its version, its rank and the world size, until it leaves.              *)
+(* Nodes join in order to form a group. Each attempt is a version, which   *)
+(* has a number and a list of participants. A participant's position in    *)
+(* the list is its rank. Each participant confirms the list. When all have *)
+(* confirmed, the version is final, and they may become members. A member  *)
+(* holds the version number, its rank and the world size until it leaves.  *)
 (*                                                                         *)
-(* The actions say what may happen, not that it does, nor when.  How the   *)
-(* workers bring it about (etcd, requests, leases) is up to a protocol: it *)
-(* implements this module if each of its steps is one of these actions, or *)
-(* changes nothing that is spoken of here.                                 *)
+(* The actions say what may happen, but not that it must happen, or when.  *)
+(* A protocol defines how the nodes do it, with requests, keys and leases. *)
+(* It implements this module if each of its steps is one of these actions, *)
+(* or leaves the variables of this module unchanged.                       *)
 (*                                                                         *)
 (* x' is the value of x after the step.  /\ is "and", \/ is "or".          *)
 (***************************************************************************)
 EXTENDS Integers, Sequences
 
 CONSTANTS
-    Workers,    \* a worker that dies and starts again is another one
-    Sizes       \* Sizes[x]: the world sizes that worker x was started for
+    Workers,    \* the nodes; one that dies and is started again counts as a new node
+    Sizes       \* Sizes[x]: the world sizes that node x accepts
 
 VARIABLES
-    version,    \* the version under way
-    held,       \* held[x]: what worker x holds as a member
+    version,    \* the current version
+    held,       \* held[x]: the version, rank and world size of node x, if it is a member
     last,       \* the highest number of a final version so far
-    closed      \* the run is closed: nobody becomes a member any more
+    closed      \* whether the run is closed, so that no node can become a member
 
 vars == <<version, held, last, closed>>
 
@@ -47,7 +47,7 @@ Init ==
     /\ closed = FALSE
 
 -----------------------------------------------------------------------------
-\* A new version: its number is new, nobody is in it twice, and its size suits each participant.
+\* A new version has a higher number than all final ones, no node twice, and a size that each participant accepts.
 Propose ==
     /\ version' \in Versions
     /\ version'.number > last
@@ -63,8 +63,8 @@ Confirm ==
         /\ version' = [version EXCEPT !.confirmed = @ \cup {x}]
         /\ UNCHANGED <<held, last, closed>>
 
-\* The k-th participant sees that all others have confirmed.  So the version is final, and it may become a member:
-\* in this step, or in a later one like it.  (Places are counted from 1, ranks from 0.)
+\* The k-th participant sees that all others have confirmed. The version is then final, and this node may become
+\* a member, in this step or in a later Finish. Positions are counted from 1, and ranks from 0.
 Finish ==
     \E k \in DOMAIN version.participants :
         LET x == version.participants[k]
@@ -76,7 +76,7 @@ Finish ==
             /\ held' = held \/ held' = [held EXCEPT ![x] = member]
             /\ UNCHANGED closed
 
-\* A member meets again, closes the run, or dies.
+\* A member leaves, because it joins again, closes the run, or dies.
 Leave ==
     \E x \in Workers :
         /\ held' = [held EXCEPT ![x] = NoMember]
@@ -84,7 +84,7 @@ Leave ==
 
 Close == closed' = TRUE /\ UNCHANGED <<version, held, last>>
 
-\* The version is over, or the mark that says "closed" has run out, or both.  Members need not notice.
+\* The version ends, or a closed run becomes open again, or both. The members need not notice.
 Lose ==
     /\ version' = version \/ version' = NoVersion
     /\ closed' = closed \/ closed' = FALSE
@@ -95,7 +95,7 @@ Next == Propose \/ Confirm \/ Finish \/ Leave \/ Close \/ Lose
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* What is promised, for any number of workers (proved by proof.py). *)
+(* The safety properties. `rallypoint prove meeting` proves them for any number of nodes. *)
 
 Members == {x \in Workers : held[x] # NoMember}
 
@@ -108,7 +108,7 @@ FinalAllConfirmed == version.final => version.confirmed = Participants(version)
 
 VersionNeverReused == [][version'.final /\ ~version.final => version'.number > last]_vars
 
-\* While the run is closed, nobody becomes a member and no version becomes final.
+\* While the run is closed, no node becomes a member and no version becomes final.
 ClosedIsFinal ==
     [][closed /\ closed' =>
         /\ version'.final => version.final
