@@ -107,7 +107,7 @@ def run(probe: Probe, environment: Mapping[str, str] | None = None) -> Finding:
     try:
         out, err = child.communicate(timeout=probe.seconds)
     except subprocess.TimeoutExpired:
-        return Finding(Verdict.BROKEN, f"no answer in {probe.seconds:g} s", "see what holds it up, then run this again")
+        return Finding(Verdict.BROKEN, f"no answer in {probe.seconds:g} s", "find what blocks it, then run this again")
     finally:
         if child.poll() is None:
             os.killpg(child.pid, signal.SIGKILL)

@@ -110,7 +110,7 @@ def show(console: Console, json_file: Path | None) -> int:
     """
     npu = find_npu()
     if npu.environment is None:
-        raise UnusableError("nothing to compare", npu.text, "see to that, then run this again")
+        raise UnusableError("nothing to compare", npu.text, "fix that, then run this again")
     found = find_patches(npu.environment)
     console.print(f"torch {found.torch}, torch_npu {found.torch_npu}; {npu.text}")
     verdicts = dict.fromkeys(found.changes, Text("expected", "green"))
@@ -118,7 +118,7 @@ def show(console: Console, json_file: Path | None) -> int:
     verdicts |= dict.fromkeys(found.gone, Text("expected, not there", "yellow"))
     title = "changed by importing torch_npu, on the path of a rendezvous"
     console.print(table(title, ("verdict", "change"), ((verdict, change) for change, verdict in verdicts.items())))
-    console.print(f"beside that path (collectives, process groups): {found.beside} changes")
+    console.print(f"outside that path (collectives, process groups): {found.beside} changes")
     good = found.expected is not None and not found.unexpected and not found.gone
     pinned = "" if found.expected else f"; nothing is pinned for torch_npu {found.torch_npu}, compared with the others"
     console.print(f"{'as' if good else 'not as'} expected{pinned}")

@@ -134,7 +134,7 @@ def embedded_v2() -> Finding:
         http.call("PUT", "/rallypoint_doctor", {"value": "1"}, deadline)
         return Finding(Verdict.OK, f"started on {host}:{port}, made a key by the v2 API, stopped")
     except (UnusableError, Unavailable, OSError) as error:
-        return Finding(Verdict.BROKEN, f"the server did not serve: {error}", "see the reason; another etcd may do")
+        return Finding(Verdict.BROKEN, f"etcd does not work: {error}", "fix that error, or use another etcd")
     finally:
         server.stop()
 
@@ -178,7 +178,7 @@ def device_autoload() -> Finding:
     said = f"{AUTOLOAD} is {'not set' if value is None else repr(value)}"
     on = value in {None, "1"}  # as torch reads it
     if on and importlib.util.find_spec("torch_npu") is not None and cann().verdict is not Verdict.OK:
-        return Finding(Verdict.BROKEN, f"{said}: torch loads torch_npu, without CANN in vain", f"export {AUTOLOAD}=0")
+        return Finding(Verdict.BROKEN, f"{said}: torch loads torch_npu, which needs CANN", f"export {AUTOLOAD}=0")
     return Finding(Verdict.OK, f"{said}: torch {'loads' if on else 'does not load'} device extensions by itself")
 
 

@@ -76,7 +76,7 @@ def etcd(where: str, options: str) -> Finding:
         is_healthy, reason = health["health"] == "true", health.get("reason") or "it does not say why"
     except NotConnectedError as error:
         if isinstance(error.__cause__, TimeoutError):
-            todo = "see whether a firewall is on the way, or correct --endpoint"
+            todo = "check whether a firewall blocks it, or correct --endpoint"
             return Finding(Verdict.MISSING, f"{where} cannot be reached: there is no answer", todo)
         return Finding(
             Verdict.MISSING,
@@ -95,7 +95,7 @@ def etcd(where: str, options: str) -> Finding:
             return Finding(Verdict.BROKEN, f"{cause.what} ({where})", cause.todo)
         return Finding(Verdict.BROKEN, f"{where} answers, but not as an etcd does", "correct --endpoint")
     if not is_healthy:
-        todo = "look at the other members: a majority of them has to live and reach each other"
+        todo = "check the other members: a majority must be running and reach each other"
         found = f"etcd {version} answers that it is not healthy: {reason}"
         return Finding(Verdict.BROKEN, found, FULL if "NOSPACE" in reason else todo)
     return Finding(Verdict.OK, f"etcd {version} answers, and is healthy")

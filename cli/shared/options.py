@@ -67,7 +67,7 @@ def file_option(flag: str, name: str, help_text: str, *, read: bool = False) -> 
     return click.option(flag, name, type=kind, callback=_writable, help=help_text)
 
 
-json_option = file_option("--json", "json_file", "Write the findings to this file too; - is the standard output.")
+json_option = file_option("--json", "json_file", "Also write the results as JSON; - is the standard output.")
 
 
 def write_json(file: Path | None, report: Mapping[str, Any]) -> None:

@@ -41,7 +41,7 @@ ROWS = 40  # members that are listed; --json has all
     "--keep-alive-ttl",
     default=str(OPTIONS["keep_alive_ttl"].default),
     show_default=True,
-    help="The keep_alive_ttl of the run in seconds. It is needed to tell when a lease was renewed.",
+    help="The run's keep_alive_ttl in seconds, to compute when each lease was renewed.",
 )
 @json_option
 def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: str) -> int:

@@ -122,8 +122,10 @@ def test_a_missing_manifest_is_one_clear_line(tmp_path: Path) -> None:
 def test_selection_keeps_the_order_and_refuses_unknown_names(tmp_path: Path) -> None:
     configs = loaded(tmp_path, ENTRY + ENTRY.replace('"one"', '"two"'))
     assert select(configs, ["two", "one", "two"]) == list(configs)
-    with pytest.raises(UnusableError, match=r"no configuration 'three' .* name one of one, two"):
+    with pytest.raises(UnusableError, match=r"no configuration 'three' .* see `rallypoint tlc --list`$"):
         select(configs, ["three", "one"])
+    with pytest.raises(UnusableError, match=r"no configuration 'twoo' .* did you mean 'two'\?$"):
+        select(configs, ["twoo"])
 
 
 STEPS = tuple(Step(action, Fn({"x": 0})) for action in ("Initial predicate", "Up"))

@@ -25,6 +25,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
 
 from __future__ import annotations
 
+import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -210,9 +211,9 @@ def select(configs: Sequence[Config], names: Sequence[str]) -> list[Config]:
     known = [config.name for config in configs]
     unknown = [name for name in names if name not in known]
     if unknown:
-        raise UnusableError(
-            f"no configuration {', '.join(map(repr, unknown))}", "tla/manifest.toml", f"name one of {', '.join(known)}"
-        )
+        near = difflib.get_close_matches(unknown[0], known, n=1)
+        todo = "see `rallypoint tlc --list`" + (f"; did you mean {near[0]!r}?" if near else "")
+        raise UnusableError(f"no configuration {', '.join(map(repr, unknown))}", "tla/manifest*.toml", todo)
     return [config for config in configs if config.name in names]
 
 
