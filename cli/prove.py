@@ -22,10 +22,10 @@ from rich.console import Console
 @click.option("--spec-dir", type=FOLDER, default=SPEC_DIR, help="A folder with your own copy of the TLA+ modules.")
 @json_option
 def command(protocol: str | None, spec_dir: Path, json_file: Path | None) -> int:
-    """Prove that a protocol keeps its promises for any number of nodes and of faults. By default, prove all.
+    """Prove that a protocol keeps its safety properties for any number of nodes and faults. By default, prove all.
 
     z3 shows that the invariant in NAMEProof.tla holds at first, that each action of NAME.tla keeps it, and that it
-    implies the promises. A counterexample is one step from a state that satisfies the invariant. If no run reaches
+    implies the properties. A counterexample is one step from a state that satisfies the invariant. If no run reaches
     that state, the invariant is too weak; otherwise the protocol is wrong.
 
     The exit code is 0 only if every obligation is proved. One that exceeds z3's resource limit is "not checked".
@@ -37,7 +37,7 @@ def command(protocol: str | None, spec_dir: Path, json_file: Path | None) -> int
         for one in proofs
     ]
     title = f"for any number of nodes and of faults (z3 {z3.get_version_string()})"
-    console.print(table(title, ("protocol", "promises", "obligations", "verdict", "seconds"), rows))
+    console.print(table(title, ("protocol", "properties", "obligations", "verdict", "seconds"), rows))
     holds = all(one["verdict"] == HOLDS for one in proofs)
     write_json(json_file, {"holds": holds, "tools": {"z3": z3.get_version_string()}, "proofs": proofs})
     return 0 if holds else 1

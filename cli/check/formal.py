@@ -27,7 +27,7 @@ def check_proof(name: str) -> Checked:
     started, module = time.monotonic(), proof.load(name)
     subject = MEETING if name == "meeting" else of_module(proof.PROOFS[name]).title
     obligations = list(proof.prove(module))
-    what = f"{proof.PROOFS[name]} keeps its promises in every step: {', '.join(proof.promises(module))}"
+    what = f"{proof.PROOFS[name]} keeps these properties in every step: {', '.join(proof.promises(module))}"
     detail = "; ".join(dict.fromkeys(one.summary for one in obligations if one.verdict != HOLDS))
     detail += f"; `rallypoint prove {name}` tells more" if detail else ""
     verdict, seconds = proof.overall_verdict(obligations), time.monotonic() - started

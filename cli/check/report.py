@@ -37,7 +37,7 @@ from rallypoint.tla.tools.manifest import load_manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
 ABOUT = {
-    "proof": "z3 shows that no step of the TLA+ specification breaks these promises, however many nodes there are",
+    "proof": "z3 shows that no step of the TLA+ specification breaks these properties, however many nodes there are",
     "model": "every state that a few nodes can reach, with a fault at every moment",
     "TLC": "the same, found by another program in the TLA+ specification",
     "TLC = model": "both have found the same states and the same steps between them",
