@@ -32,6 +32,7 @@ _SMALL = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g")
 _LARGE = ("-XX:+UseParallelGC", "-XX:MaxRAMPercentage=50")
 _STACK = "-Xss64m"  # a recorded run of 48 workers needs more than Java's 1 MB
 _NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # a killed JVM would leave them behind
+_IGNORE_BAD_ARCHIVE = ("-XX:+VerifySharedSpaces", "-Xlog:disable")  # else Java crashes on damage, and warns of a misfit
 _SPEAK_ENGLISH = ("-Duser.language=en", "-Duser.country=US", "-Dfile.encoding=UTF-8")
 
 
@@ -190,7 +191,7 @@ class _Run:
         (self._place / temporary).mkdir()
         settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, *_SPEAK_ENGLISH]
         if (archive := class_archive(self._java, self._jar)).is_file():
-            settings += [f"-XX:SharedArchiveFile={archive}", "-Xlog:disable"]  # Java warns of one that does not fit.
+            settings += [f"-XX:SharedArchiveFile={archive}", *_IGNORE_BAD_ARCHIVE]
         places = [f"-Djava.io.tmpdir={self._place / temporary}", "-cp", str(self._jar.path)]
         return subprocess.Popen(
             [*_dies_with_us(), str(self._java.path), *settings, *places, *arguments],
