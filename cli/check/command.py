@@ -27,9 +27,9 @@ from rallypoint.live.jobs.search import search_jobs
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import WORKERS, JobSpace
 from rallypoint.live.machine.run import LONGEST, run_machine, sample_profile
-from rallypoint.live.shares import run_as_completed
+from rallypoint.live.shares import NoResultError, run_as_completed
 from rallypoint.live.torchrun_job import run_job
-from rallypoint.live.verdicts import HOLDS
+from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.protocols import JOB, of_module
 from rallypoint.tla.tools.manifest import load_manifest
@@ -165,12 +165,17 @@ def _check_all(live: Mapping[str, Part], torchrun: Part, timeout_s: float, conso
     completed = run_as_completed(run_part, parts.values(), timeout_s, at_once)
     with spinners(console) as progress, closing(completed):
         task = progress.add_task(f"checking {len(parts)} more parts")
-        for index, result in completed:
-            if not isinstance(result, Checked):
-                raise UnusableError(*result)
-            found[names[index]] = result
-            console.print(f"checked: {names[index]}")
-            progress.update(task, description=f"still to check: {', '.join(it for it in names if it not in found)}")
+        try:
+            for index, result in completed:
+                if not isinstance(result, Checked):
+                    raise UnusableError(*result)
+                found[names[index]] = result
+                console.print(f"checked: {names[index]}")
+                left = ", ".join(it for it in names if it not in found)
+                progress.update(task, description=f"still to check: {left}")
+        except NoResultError as error:
+            what = f"{HARNESS_FAILED}: the part {names[error.index]!r} gave no result"
+            raise UnusableError(what, error.where, error.todo) from error
     return join([found[name] for name in ("model", *names)])
 
 

@@ -55,6 +55,13 @@ def test_a_share_that_dies_is_told_and_ends_the_others(dies: str, how: str, tmp_
     assert not any(map(_lives, _begun(tmp_path)))
 
 
+def test_a_share_that_crashes_has_the_time_to_say_why(capfd: pytest.CaptureFixture[str]) -> None:
+    slow = "type('Slow', (Exception,), {'__str__': lambda _: __import__('time').sleep(0.5) or 'the reason'})"
+    with pytest.raises(UnusableError, match="exit code 1"):
+        list(run_in_processes(exec, [f"raise {slow}"]))
+    assert "Slow: the reason" in capfd.readouterr().err
+
+
 def test_a_share_that_stands_still_is_told_and_interrupted(tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match="a share of the run stands still"):
         list(run_in_processes(eval, [_endless(tmp_path)], 3.0))

@@ -32,12 +32,20 @@ CLEARING = 60.0  # seconds at most in which an interrupted share ends its worker
 AGAIN = 6.0  # seconds until it is interrupted once more: what is raised while Python collects garbage is lost
 
 
+class NoResultError(UnusableError):
+    """The process of the share with this ``index`` has died, or stands still."""
+
+    def __init__(self, index: int, what: str, where: str) -> None:
+        super().__init__(what, where, "see its output, and run it again")
+        self.index = index
+
+
 def run_in_processes(
     play: Callable[[Share], Result], shares: Iterable[Share], seconds: float = LONGEST
 ) -> Iterator[Result]:
     """Run each share in a process of its own, and yield the results in order. No process outlives the caller.
 
-    Raises UnusableError if the process of a share ends without a result, or has none after so many ``seconds``.
+    Raises NoResultError if the process of a share ends without a result, or has none after so many ``seconds``.
     """
     results: dict[int, Result] = {}
     following = 0
@@ -68,10 +76,10 @@ def run_as_completed(
             ended = wait(list(running), max(0.0, until[oldest] - time.monotonic()))
             if not ended:
                 where = f"share {shares[oldest]!r:.60}: no result after {seconds:g} s"
-                raise UnusableError("a share of the run stands still", where, "see its output, and run it again")
+                raise NoResultError(oldest, "a share of the run stands still", where)
             for output in ended:
                 number, process = running[output]
-                result = _result(process)
+                result = _result(number, process)
                 del running[output]
                 yield number, result
     finally:
@@ -100,14 +108,14 @@ def _begin(play: Callable[[Share], Result], share: Share) -> subprocess.Popen[by
     return process
 
 
-def _result(process: subprocess.Popen[bytes]) -> Any:
+def _result(index: int, process: subprocess.Popen[bytes]) -> Any:
     with process:
         assert process.stdout is not None
         data = process.stdout.read()
-    if process.returncode:
+    if process.returncode or not data:
         code = process.returncode
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        raise UnusableError("a process that ran a share of the run has died", how, "see its output, and run it again")
+        raise NoResultError(index, "a process that ran a share of the run has died", how)
     return pickle.loads(data)
 
 
@@ -134,7 +142,11 @@ def _main() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
         with contextlib.suppress(KeyboardInterrupt):
             playing.set()
-            pickle.dump(play(share), results)
+            try:
+                pickle.dump(play(share), results)
+            except Exception:  # The reader lets go when the pipe is closed, which must not cut the traceback off.
+                signal.signal(signal.SIGINT, signal.SIG_IGN)
+                raise
             results.flush()
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # the reader has it all, and lets go
 
