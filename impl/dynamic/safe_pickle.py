@@ -127,6 +127,8 @@ def unpickle_state(state: bytes) -> _RendezvousState:
             raise ValueError("a participant's rank is no number")
         if not all(type(beat) is datetime and beat.tzinfo for beat in fields["last_heartbeats"].values()):
             raise ValueError("its last_heartbeats are no times with a time zone")
+        for time in filter(None, (fields["deadline"], *fields["last_heartbeats"].values())):
+            time.replace()  # Unlike pickle, this refuses a date that does not exist.
     except SignalException:
         raise
     except Exception as error:  # unpickling fails in as many ways as there are damaged pickles

@@ -41,6 +41,7 @@ def damaged(**fields: Any) -> bytes:
     return pickle.dumps(one)
 
 
+NO_DATE = datetime(bytes([7, 234, 1, 64, 0, 0, 0, 0, 0, 0]), timezone.utc)  # The 64th of January, as pickle builds it.
 # A pickle that sets an attribute of the class itself: ``_RendezvousState.closed = True``.
 DEFACED = (
     b"\x80\x04\x8c\x37torch.distributed.elastic.rendezvous.dynamic_rendezvous\x8c\x10_RendezvousState\x93"
@@ -63,6 +64,8 @@ DEFACED = (
         (damaged(participants=a_state().last_heartbeats), "a participant's rank is no number"),
         (damaged(closed=Path("/")), "it asks for pathlib"),
         (damaged(last_heartbeats=a_state().participants), "its last_heartbeats are no times with a time zone"),
+        (damaged(deadline=NO_DATE), "day .* range"),
+        (damaged(last_heartbeats={_NodeDesc("a", 1, 2): NO_DATE}), "day .* range"),
         (DEFACED, "it is no rendezvous state"),
     ],
 )
