@@ -134,6 +134,7 @@ class Judge:
         self._files = set(map(file_of, subject.modules))
         self._probes: dict[tuple[str, str, frozenset[tuple[str, int]]], list[Probe]] = defaultdict(list)
         self._spaces = [Space(reference) for reference in references]
+        gc.unfreeze()  # Frozen objects are not listed.
         self._caches = [it for it in gc.get_objects() if _is_cache_of_the_model(it)]
         for space in self._spaces:
             self._record_space(space)
