@@ -116,9 +116,9 @@ def main(arguments: list[str]) -> int:
     wake = _wake_on_signals()
     stays = False
     try:
-        if directory:
-            os.makedirs(directory, mode=0o700, exist_ok=True)
         try:
+            if directory and not os.path.isdir(directory):
+                os.mkdir(directory, 0o700)  # Its parent may just have been removed by another reaper, for good.
             program = Program(arguments[4:], keep_tail=output == "tail")
         except OSError as error:
             _report(code=None, tail=str(error))
