@@ -98,7 +98,10 @@ def state_of(document: Document, before: _RendezvousState, me: str, last_call: f
     known[me] = node_of(me), now
 
     def entry(name: str) -> tuple[_NodeDesc, datetime]:
-        return known.get(name) or (node_of(name), now)
+        """One object for each node is pickled once, and so every reader has to build it only once."""
+        if name not in known:
+            known[name] = node_of(name), now
+        return known[name]
 
     state.participants = {entry(name)[0]: rank for name, rank in document.participants}
     state.wait_list = {entry(name)[0] for name in document.waiting}
