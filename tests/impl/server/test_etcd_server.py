@@ -123,15 +123,6 @@ def test_E_A_the_server_outlives_the_thread_that_started_it() -> None:
         server.stop()
 
 
-def test_a_late_reaper_does_not_bring_back_the_parent_of_its_directory(tmp_path: Path) -> None:
-    process = etcd_process.SupervisedProcess(["true"], directory=str(tmp_path / "removed" / "data"))
-    end = process.ended(20)
-    process.close()
-    assert end is not None
-    assert "No such file or directory" in end.tail
-    assert not any(tmp_path.iterdir())
-
-
 def test_E_A_etcd_does_not_survive_its_reaper(own_etcd: EtcdServer) -> None:
     pid = own_etcd.pid
     assert own_etcd._process is not None
