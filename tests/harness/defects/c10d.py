@@ -223,6 +223,10 @@ def rounds(stage: Stage) -> Observation:
 
 
 class _Ahead(datetime):
+    """A clock that is ahead. It returns plain datetimes, because a state that holds a subclass is refused."""
+
+    fromtimestamp: Any = datetime.fromtimestamp
+
     @classmethod
     def now(cls, tz: tzinfo | None = None) -> Any:
         return datetime.now(tz) + timedelta(seconds=4 * LOST)

@@ -13,7 +13,8 @@ from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
 from whole_jobs import Job
 
 pytestmark = pytest.mark.ci
-FIRST, ROUNDS, SAMPLES = MAX_HISTORY_ROUNDS + 2, 20, 4
+# A request that another thread has in flight adds about 20 blocks to a count. One block per round must exceed that.
+FIRST, ROUNDS, SAMPLES = MAX_HISTORY_ROUNDS + 2, 70, 6
 
 
 def count_before_each_round():
