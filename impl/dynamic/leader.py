@@ -160,6 +160,9 @@ class LeaderClient(StateClient):
         if tries and self._take_lease(text):
             if lease.holder not in self._beats and wire.is_follower_name(lease.holder):
                 self._departed.add(lease.holder)
+            if not self._heard:
+                # The first leader finds a state that has just been written, and a copy would make all read it again.
+                self._copied_at = -math.inf if lease.holder else now
             self._lead()
         else:
             self._heard, self._silent = {}, frozenset()
@@ -174,10 +177,9 @@ class LeaderClient(StateClient):
         return self._lease == lease
 
     def _lead(self) -> None:
-        is_new, began = not self._heard, time.monotonic()
+        began = time.monotonic()
         self._read_heartbeats()
-        copy_ticks = heartbeats.TICKS_PER_COPY if self._follows else 1
-        if is_new or time.monotonic() - self._copied_at > (copy_ticks - 0.5) * self._tick:
+        if heartbeats.is_copy_due((time.monotonic() - self._copied_at) / self._tick, follows=self._follows):
             self._copy_heartbeats(began)
 
     def _read_heartbeats(self) -> None:

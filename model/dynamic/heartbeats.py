@@ -56,6 +56,11 @@ def should_lead(node: str, document: Document, lease: LeaderLease, unchanged_tic
     return node in document.beating and (lease.holder == node or is_free)
 
 
+def is_copy_due(ticks_since_copy: float, *, follows: bool) -> bool:
+    """Is the leader to copy the heartbeats into the shared state? Legacy nodes need them in every tick."""
+    return ticks_since_copy > (TICKS_PER_COPY if follows else 1) - 0.5
+
+
 def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> bool:
     """Has the leader come to know a document that differs from the one with this digest, or is its lease gone?"""
     return lease.digest not in (digest, before.digest)

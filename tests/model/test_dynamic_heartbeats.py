@@ -36,6 +36,13 @@ def test_a_holder_that_an_old_document_does_not_name_keeps_the_lease():
     assert not heartbeats.should_lead("a", NAMED, LeaderLease("newcomer"), 0, is_current=False)
 
 
+@pytest.mark.parametrize(
+    ("ticks", "follows", "is_due"), [(0.5, False, False), (0.6, False, True), (1.5, True, False), (1.6, True, True)]
+)
+def test_heartbeats_are_copied_in_every_second_tick_and_in_each_for_legacy_nodes(ticks, follows, is_due):
+    assert heartbeats.is_copy_due(ticks, follows=follows) == is_due
+
+
 @pytest.mark.parametrize(("before", "now", "missed"), [(1, 1, False), (1, 7, False), (7, 8, True), (7, 0, True)])
 def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
     assert heartbeats.has_missed_change(7, LeaderLease(digest=before), LeaderLease(digest=now)) == missed

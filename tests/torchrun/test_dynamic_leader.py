@@ -16,14 +16,16 @@ from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.host import TcpStoreBackend
-from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, heartbeat_key
+from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, LeaderClient, heartbeat_key
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.network import isolated
 from rallypoint.live.torchrun_agents import PORT, wait_until
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.heartbeats import LeaderLease
 from rallypoint.model.dynamic.store import Swap
+from rallypoint.model.job.codec import encode
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"
@@ -65,6 +67,19 @@ def test_only_the_leader_touches_the_state_of_an_idle_run():
         with mock.patch.object(TcpStoreBackend, "_swap", lambda *asked: touches.update(asked[:1]) or swap(*asked)):
             assert not wait_until(lambda: any(node.num_nodes_waiting() for node in nodes), 5)
         assert list(touches) == [client_of(leader_among(nodes))._backend]
+
+
+@pytest.mark.parametrize(("holder", "copies"), [("", 0), ("gone", 1)])
+@isolated(100)
+def test_a_new_leader_copies_the_heartbeats_at_once_unless_it_is_the_first(holder, copies):
+    with stage(C10D) as run, mock.patch.object(LeaderClient, "_copy_heartbeats") as copy:
+        client = client_of(run.make(**STEADY))
+        TcpStore("127.0.0.1", PORT).set(client._lease_key, encode(LeaderLease(holder)))
+        client._tick = LONG
+        client.perform(Swap(client.read_view().document, Document(beating=(client.node,))), math.inf)
+        client.read_view()
+        assert client._heard
+        assert copy.call_count == copies
 
 
 @isolated(100)
