@@ -32,7 +32,7 @@ def rallypoint() -> Creator:
 
         return _create(create_handler, _for_etcd(params))
 
-    return create
+    return _explaining_errors(create)
 
 
 def rallypoint_etcd() -> Creator:
@@ -43,7 +43,7 @@ def rallypoint_etcd() -> Creator:
 
         return _create(create_rdzv_handler, _for_etcd(params))
 
-    return create
+    return _explaining_errors(create)
 
 
 def rallypoint_etcd3() -> Creator:
@@ -54,7 +54,7 @@ def rallypoint_etcd3() -> Creator:
 
         return _create(create_etcd3_handler, _for_etcd(params))
 
-    return create
+    return _explaining_errors(create)
 
 
 def rallypoint_c10d() -> Creator:
@@ -65,7 +65,7 @@ def rallypoint_c10d() -> Creator:
 
         return _create(create_c10d_handler, with_own_id(params) if params.max_nodes == 1 else _with_endpoint(params))
 
-    return create
+    return _explaining_errors(create)
 
 
 def rallypoint_etcd_v2() -> Creator:
@@ -76,7 +76,19 @@ def rallypoint_etcd_v2() -> Creator:
 
         return _create(create_etcd_v2_handler, _for_etcd(params))
 
-    return create
+    return _explaining_errors(create)
+
+
+def _explaining_errors(create: Creator) -> Creator:
+    def create_or_explain(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.agent.story import without_traceback
+        from rallypoint.model.errors import UnusableError
+        from torch.distributed.elastic.rendezvous import RendezvousError
+
+        with without_traceback(ValueError, UnusableError, RendezvousError):
+            return create(params)
+
+    return create_or_explain
 
 
 def _create(factory: HandlerFactory, params: RendezvousParameters) -> RendezvousHandler:

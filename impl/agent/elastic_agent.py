@@ -32,7 +32,12 @@ from torch.distributed.elastic.agent.server.api import RunResult, Worker, Worker
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.metrics.api import put_metric
 from torch.distributed.elastic.multiprocessing.api import SignalException
-from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousInfo
+from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousInfo,
+)
 from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
 
@@ -75,7 +80,7 @@ class RallypointAgent(LocalElasticAgent):
         story.tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
         self._supervisor = Supervisor(self._handler, self._describe_node(spec))
         at_once = False
-        with _sigterm_raises():
+        with _sigterm_raises(), story.without_traceback(RendezvousError, UnhealthyNodeError):
             try:
                 result: RunResult = super().run(role)
                 return result

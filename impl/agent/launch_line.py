@@ -1,6 +1,7 @@
-"""Recovers ``--master-addr``, ``--master-port`` and ``--node-rank``, which torchrun passes only to ``static``.
+"""Finds out whether torchrun is the launcher, and what its user has typed.
 
-torchrun has no other way to hand them over, so they are read from the argument of the running call of its ``run``.
+torchrun passes ``--master-addr``, ``--master-port`` and ``--node-rank`` only to ``static``. It has no other way to hand
+them over, so they are read from the argument of the running call of its ``run``.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ def read_launch_line() -> LaunchLine:
     if ":" in host and not host.startswith("["):
         host = f"[{host}]"
     return LaunchLine(f"{host}:{port}" * has_master, port if has_port else None, args.node_rank if has_rank else None)
+
+
+def is_under_torchrun() -> bool:
+    return _torchrun_arguments() is not None
 
 
 def _torchrun_arguments() -> argparse.Namespace | None:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from types import TracebackType
 
+from rallypoint.impl.agent.launch_line import is_under_torchrun
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.record import (
@@ -50,6 +54,25 @@ def log_like_torchrun() -> None:
 def tell(line: object, level: int = logging.INFO) -> None:
     """Log one line of the job's story."""
     logger.log(level, "rallypoint: %s", line, stacklevel=2)
+
+
+@contextmanager
+def without_traceback(*kinds: type[Exception]) -> Iterator[None]:
+    """If such an error ends torchrun, print only its last line, which says what to do. It is raised all the same."""
+    try:
+        yield
+    except kinds as error:
+        explained, previous = error, sys.excepthook
+
+        def show(kind: type[BaseException], value: BaseException, stack: TracebackType | None) -> None:
+            if value is explained:
+                sys.stderr.writelines(traceback.format_exception_only(value))
+            else:
+                previous(kind, value, stack)
+
+        if is_under_torchrun() and os.environ.get("LOGLEVEL") != "DEBUG":
+            sys.excepthook = show
+        raise
 
 
 @contextmanager

@@ -1,0 +1,33 @@
+"""What the real ``torchrun`` prints when rallypoint ends it with an error."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from rallypoint.impl.agent.story import without_traceback
+from rallypoint.live.network import isolated
+from rallypoint.live.torchrun_agents import ENDPOINT
+
+TYPO = "--rdzv-conf=join_timout=1", "ValueError: unknown rendezvous option join_timout (did you mean join_timeout?)"
+ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out after 1 s"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("option", "message", "level"), [(*TYPO, "INFO"), (*ALONE, "INFO"), (*TYPO, "DEBUG")])
+@isolated(150)
+def test_an_error_that_says_what_to_do_has_a_traceback_only_for_debugging(option, message, level):
+    launch = ["--nnodes=2", "--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}", option]
+    command = [sys.executable, "-m", "torch.distributed.run", *launch, "--no-python", "true"]
+    environment = {**os.environ, "LOGLEVEL": level}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 1
+    assert message in done.stderr
+    assert ("Traceback" in done.stderr) == (level == "DEBUG")
+
+
+def test_another_program_keeps_its_tracebacks():
+    hook = sys.excepthook
+    with pytest.raises(ValueError, match="wrong"), without_traceback(ValueError):
+        raise ValueError("wrong")
+    assert sys.excepthook is hook
