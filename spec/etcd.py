@@ -100,7 +100,7 @@ def told_if_room(config: Config, state: State) -> bool:
 
 
 def one_slot_each(config: Config, state: State) -> bool:
-    """An attempt to join takes one slot at most: no more participants than attempts, no owner twice."""
+    """No node appears twice in a round, and a round has no more participants than there were attempts to join."""
     document = system.document(config.rules, state.store)
     if document is None:
         return True

@@ -43,6 +43,7 @@ from rallypoint.model.etcd.store import (
 )
 from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.text import count_nodes
 
 
 def _start_over(worker: Worker) -> Worker:
@@ -395,7 +396,7 @@ def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tupl
     if worker.pc == "closed" or document is None or document.status != FINAL:
         return MembershipStatus(0, False, "")
     count = waiting(rules, document, keys)
-    return MembershipStatus(count, False, f"{count} workers wait to be let in" if count else "")
+    return MembershipStatus(count, False, f"{count_nodes(count)} waiting to join" if count else "")
 
 
 def waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 SUCCEEDED = "succeeded"
 FAILED = "failed"
 
-NODE_FAILED = "a node has failed for good"
+NODE_FAILED = "a node has failed permanently"
 
 
 def check_bounds(low: int, high: int) -> None:

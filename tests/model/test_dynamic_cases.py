@@ -32,7 +32,7 @@ def member(roster: str = "ab", **fields: object) -> Worker:
     [
         (member(), round_of("ab"), (0, False, "")),
         (member(), round_of("ab", waiting=("x", "y")), (2, False, "2 nodes waiting to join")),
-        (member(), round_of("ab", closed=True, outcome="failed"), (1, True, "a node has failed for good")),
+        (member(), round_of("ab", closed=True, outcome="failed"), (1, True, "a node has failed permanently")),
         (member(then="wait"), round_of("ab"), (1, True, "the exchange of ranks in round 4 was broken off")),
         (member(), round_of("a", closed=True), (0, False, "")),
         (member(), round_of("ab", closed=True, round=5), (1, True, "round 4 is over")),

@@ -131,7 +131,7 @@ def member(name: str = "b", rank: int = 1, version: int = 4) -> machine.Worker:
     [
         (member(), view_of(PAIR), (0, False, "")),
         (member("a", 0), view_of(docs.tell_of(PAIR, 2)), (2, False, "2 nodes waiting to join")),
-        (member(), view_of(PAIR, mark="failed 4"), (1, True, "a node has failed for good")),
+        (member(), view_of(PAIR, mark="failed 4"), (1, True, "a node has failed permanently")),
         (member(), view_of(None, mark="succeeded 4"), (0, False, "")),
         (replace(member(), pc="closed"), view_of(None), (0, False, "")),
         (member(), view_of(None), (1, True, "version 4 is over: it has lost a member")),

@@ -307,7 +307,7 @@ def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_
         called = int(error is not None)
         assert (members[1].num_nodes_waiting(), plain.num_nodes_waiting()) == (called, called)
         if error:
-            with pytest.raises(RendezvousClosedError, match="a node has failed for good"):
+            with pytest.raises(RendezvousClosedError, match="a node has failed permanently"):
                 members[1].next_rendezvous()
         with pytest.raises(RendezvousClosedError):
             plain.next_rendezvous()
@@ -326,7 +326,7 @@ def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend:
             waiting = pool.submit(other.next_rendezvous)
             assert wait_until(lambda: lost.num_nodes_waiting() == 1, 10)
             end(lost, WORKERS_FAILED)
-            with pytest.raises(RendezvousClosedError, match="a node has failed for good"):
+            with pytest.raises(RendezvousClosedError, match="a node has failed permanently"):
                 waiting.result(10)
 
 

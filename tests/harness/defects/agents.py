@@ -41,7 +41,7 @@ def outage(stage: Stage) -> Observation:
 @of_etcd_v2(
     "D-A",
     "a torchrun agent that joins later never starts its worker",
-    "one address per version, published by that version's rank 0",
+    "each round has its own master address",
     25,
     bound=120,
     reports=("R31", "R32"),

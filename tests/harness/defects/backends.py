@@ -22,7 +22,7 @@ def backend_of(stage: Stage, run_id: str = "job", endpoint: str = "") -> Any:
     )
 
 
-@of_etcd_v2("B-B", "a token of 0 creates the state", "a token never creates", 1)
+@of_etcd_v2("B-B", "set_state with the token 0 creates the state", "a write with a token needs an existing state", 1)
 def token_of_zero(stage: Stage) -> Observation:
     """A token that never was one, and no state."""
     backend = backend_of(stage)
@@ -36,9 +36,7 @@ def token_of_zero(stage: Stage) -> Observation:
     return Observation(not made, seen)
 
 
-@of_etcd_v2(
-    "B-D", "text that nobody wrote is read as a state", "what cannot have been written is a RendezvousStateError", 1
-)
+@of_etcd_v2("B-D", "a corrupt value is read as a state", "a corrupt value raises RendezvousStateError", 1)
 def foreign_state(stage: Stage) -> Observation:
     """Text that no backend has written."""
     from torch.distributed.elastic.rendezvous import RendezvousStateError
@@ -64,7 +62,7 @@ def alike_run_ids(stage: Stage) -> Observation:
     return Observation(ok, f"job?1, job?2 and job#3 hold {', '.join(states)}")
 
 
-@of_etcd_v2("B-G", "a run id leaves the prefix", "each run id has a key of its own", 1)
+@of_etcd_v2("B-G", "a run id can name keys outside etcd_prefix", "each run id has a key of its own", 1)
 def escaping_run_id(stage: Stage) -> Observation:
     """A run id that leads out of the prefix."""
     try:
@@ -75,7 +73,12 @@ def escaping_run_id(stage: Stage) -> Observation:
     return Observation(not outside, f"the state is at {'/torch/other/k' if outside else 'a key of its own'}")
 
 
-@of_etcd_v2("B-H", "a state that vanished is a connection error, forever", "a token for a vanished key gives None", 1)
+@of_etcd_v2(
+    "B-H",
+    "once the state is deleted, every write raises a connection error",
+    "set_state returns None if the state is gone",
+    1,
+)
 def vanished_state(stage: Stage) -> Observation:
     """The state's key is gone while a token for it is held."""
     backend = backend_of(stage)
@@ -161,7 +164,10 @@ def endpoints(stage: Stage) -> Observation:
 
 
 @of_etcd_v2(
-    "R84", "no user can be given, and options have other names than for etcd", "the same names for both, and users", 2
+    "R84",
+    "etcd-v2 has no authentication, and other option names than etcd",
+    "both accept a user and the same option names",
+    2,
 )
 def user_and_password(stage: Stage) -> Observation:
     """An etcd that asks for a user; and options under the names that the backend ``etcd`` has for them."""
@@ -207,7 +213,7 @@ def changed_advertisement(stage: Stage) -> Observation:
 @of_etcd_v2(
     "R86",
     "another package named etcd: the import fails",
-    "a module of that name that is not python-etcd's does no harm",
+    "another package named etcd does no harm",
     1,
 )
 def foreign_module(stage: Stage) -> Observation:
@@ -224,7 +230,7 @@ def foreign_module(stage: Stage) -> Observation:
     return Observation(attempt.returned(10), f"is_closed() with such a module: {attempt.told()}")
 
 
-@of_etcd_v2("R05", "jobs without an id of their own are one run", "jobs without an id never share keys", 1)
+@of_etcd_v2("R05", "jobs without --rdzv-id join each other", "jobs without an id never share keys", 1)
 def no_id(stage: Stage) -> Observation:
     """Two jobs without an id of their own, as torchrun starts them."""
     from torch.distributed.run import get_args_parser

@@ -66,7 +66,7 @@ def _go_on(agents: Agents, nodes: str, since: float) -> Observation:
     return Observation(False, f"{time.monotonic() - since:.0f} s later {seen}")
 
 
-@of_c10d("C-A", "a node joins a running job: all agents end", "one address per round", 3, same_as="D-A")
+@of_c10d("C-A", "a node joins a running job: all agents end", "each round has its own master address", 3, same_as="D-A")
 def scale_up(stage: Stage) -> Observation:
     """A second node joins a job that runs with one."""
     agents = _running(_agents(stage, "1:2", own_store=False), "A")
@@ -91,7 +91,7 @@ def restart(stage: Stage) -> Observation:
     return Observation(False, f"the old keys are still there; {after.seen if after.ok else 'no new group has formed'}")
 
 
-@of_c10d("C-C", "a standby node ends instead of stepping in", "one address per round", 8, same_as="D-A")
+@of_c10d("C-C", "a standby node ends instead of stepping in", "each round has its own master address", 8, same_as="D-A")
 def spare(stage: Stage) -> Observation:
     """One of two members is killed while a third node waits."""
     agents = _running(_agents(stage, "2", keep_alive_interval=3, keep_alive_max_attempt=3), "AB")
@@ -100,7 +100,7 @@ def spare(stage: Stage) -> Observation:
     return _go_on(agents, "AC", agents.kill("B"))
 
 
-@of_c10d("C-D", "a node is restarted while the others gather: all agents end", "nobody waits for a lost node", 10)
+@of_c10d("C-D", "a node restarts during the rendezvous: all agents exit", "nobody waits for a lost node", 10)
 def ghost(stage: Stage) -> Observation:
     """Two of three nodes wait. One gets SIGTERM and is started again; then the third comes."""
     agents = _agents(stage, "3", keep_alive_max_attempt=8)
@@ -121,7 +121,7 @@ def lost_peer(stage: Stage) -> Observation:
     return _go_on(agents, "A", agents.kill("B"))
 
 
-@of_c10d("C-F", "after a node was paused, one job has two worlds", "a node that counts as lost learns of it", 10)
+@of_c10d("C-F", "after a node was paused, two groups train at once", "an evicted node is told so", 10)
 def two_worlds(stage: Stage) -> Observation:
     """The only node hangs until a newcomer runs without it."""
     agents = _running(_agents(stage, "1:2"), "A")
@@ -130,7 +130,7 @@ def two_worlds(stage: Stage) -> Observation:
     return _go_on(agents, "AB", time.monotonic())
 
 
-@of_c10d("C-G", "a node that gives up waiting closes the run for all", "only the end of the job closes its run", 7)
+@of_c10d("C-G", "a node that times out closes the run for all", "only the end of the job closes its run", 7)
 def gives_up(stage: Stage) -> Observation:
     """A node is alone until its timeout. It is started again, and the second one comes."""
     agents = _agents(stage, "2", join_timeout=5)
@@ -149,7 +149,9 @@ def lost_host(stage: Stage) -> Observation:
     return _go_on(agents, "AB", agents.start("A"))
 
 
-@of_c10d("C-I", "a hung store keeps the agent from its workers", "no call outlasts its timeout", 6, same_as="D-I")
+@of_c10d(
+    "C-I", "a hung store stops the agent from monitoring its workers", "no call outlasts its timeout", 6, same_as="D-I"
+)
 def hung_host(stage: Stage) -> Observation:
     """The store is stopped (SIGSTOP) under a member with a read timeout of 2 s."""
     agents, handler = _agents(stage, "1"), _handler(stage.side, 1, 1, 1, read_timeout=2)
@@ -181,7 +183,9 @@ def lost_at_the_end(stage: Stage) -> Observation:
     return Observation(code == 0, f"{time.monotonic() - lost:.0f} s later A {fate}")
 
 
-@of_c10d("C-L", "the members of one round get different world sizes", "the size is that of the completed round", 14)
+@of_c10d(
+    "C-L", "the members of one round get different world sizes", "all members get the size of the completed round", 14
+)
 def two_sizes(stage: Stage) -> Observation:
     """A round is completed with a node that has just been killed; a slow member looks when that one counts as lost."""
     _agents(stage, "2:3")
@@ -232,7 +236,7 @@ class _Ahead(datetime):
         return datetime.now(tz) + timedelta(seconds=4 * LOST)
 
 
-@of_c10d("C-N", "with clocks apart, a healthy node counts as lost", "no two hosts' clocks are compared", 4)
+@of_c10d("C-N", "with clock skew, a healthy node is evicted", "no two hosts' clocks are compared", 4)
 def clocks_apart(stage: Stage) -> Observation:
     """The clock of the second node is 20 s ahead (injected: datetime.now)."""
     _agents(stage, "2")

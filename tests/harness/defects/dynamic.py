@@ -49,7 +49,7 @@ def lost_member(stage: Stage) -> Observation:
 @of_etcd_v2(
     "D-E",
     "the state is lost: the members are no longer in it, and are not told",
-    "a member of an old version learns of the new one",
+    "a member of an old round learns of the new one",
     3,
 )
 def lost_state(stage: Stage) -> Observation:
@@ -64,8 +64,8 @@ def lost_state(stage: Stage) -> Observation:
 
 @of_etcd_v2(
     "D-B",
-    "rank 0 is lost: the others go to two addresses, one of them the lost one's",
-    "one address per version, published by that version's rank 0",
+    "rank 0 is lost: the others use different master addresses",
+    "each round has its own master address",
     8,
     reports=("R31", "R32"),
 )
@@ -100,7 +100,7 @@ def foreign_text(stage: Stage) -> Observation:
     return Observation(alive, f"the member's heartbeats {'go on' if alive else 'have ended for good'}")
 
 
-@of_etcd_v2("D-I", "a hung etcd: the agent is kept from its workers", "no call outlasts its timeout", 4)
+@of_etcd_v2("D-I", "a hung etcd stops the agent from monitoring its workers", "no call outlasts its timeout", 4)
 def hung_server(stage: Stage) -> Observation:
     """etcd is stopped (SIGSTOP) under a member with a read timeout of 2 s, whose agent asks for waiting nodes."""
     handler = _handler(stage, keep_alive_interval=60)
@@ -122,7 +122,10 @@ class _Marker:
 
 
 @of_etcd_v2(
-    "D-L", "anyone who can write the state's key can run code in every agent", "nothing foreign is unpickled", 2
+    "D-L",
+    "anyone who can write the state's key can run code in every agent",
+    "only the classes of the state are unpickled",
+    2,
 )
 def foreign_pickle(stage: Stage) -> Observation:
     """Somebody else writes a pickle that runs code (here: mkdir) when it is loaded."""

@@ -63,8 +63,8 @@ def documented_prefix(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-Q",
-    "different maxima on two nodes: retried once a second until the timeout",
-    "a mismatch is an error that says so, as soon as the others are known to be alive",
+    "nodes with different MAX in --nnodes retry until they time out",
+    "a mismatch is reported as soon as the others are known to be alive",
     10,
     reports=("R10",),
 )
@@ -85,7 +85,7 @@ def unequal_maximum(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-R",
-    "different minima on two nodes: nobody owns the last call, version after version expires",
+    "nodes with different MIN in --nnodes never complete a round",
     "nodes that keep trying form a group, or get an error that says why not",
     12,
 )
@@ -178,7 +178,7 @@ def contended(stage: Stage) -> Observation:
 
 @of_legacy(
     "R10",
-    "a key is missing: retried once a second until the timeout",
+    "if a key is missing, a node retries until it times out",
     "a missing key is made again, or an error names it at once",
     1,
     reports=("R10",),
@@ -250,7 +250,7 @@ def unheard(stage: Stage) -> Observation:
 
 @of_legacy(
     "R05-ETCD",
-    "jobs without an id of their own are one run",
+    "jobs without --rdzv-id join each other",
     "jobs without an id never share keys",
     2,
     reports=("R05",),

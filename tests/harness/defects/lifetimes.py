@@ -12,8 +12,8 @@ from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, wait_until
 
 @of_legacy(
     "L-A",
-    "the run's directory expires under a running job: a second version 1 with a second rank 0",
-    "if two versions have members, the older ones learn of it",
+    "the run's directory expires under a running job: a second group forms, with its own rank 0",
+    "if two rounds have members, those of the older one are told",
     7,
     reports=("R14", "R18"),
 )
@@ -32,8 +32,8 @@ def run_directory(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-A-MIXED",
-    "the same, with a directory that an upstream node has made",
-    "members are told, and the next version is numbered above the lost one",
+    "as L-A, with a directory that PyTorch's handler has created",
+    "members are told, and the next round gets a higher number",
     10,
 )
 def foreign_run_directory(stage: Stage) -> Observation:
@@ -50,8 +50,8 @@ def foreign_run_directory(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-B",
-    "a killed waiter counts forever, so the members restart again and again",
-    "every entry has a live owner, or expires",
+    "a killed waiting node is counted forever, so the members restart again and again",
+    "the entries of a dead node expire",
     5,
 )
 def dead_waiter(stage: Stage) -> Observation:
@@ -69,7 +69,7 @@ def dead_waiter(stage: Stage) -> Observation:
 
 @of_legacy(
     "R63",
-    "a member is called back for a node for which there is no room",
+    "a full round restarts for a node that cannot join it",
     "nodes beyond the maximum wait, and disturb nobody",
     3,
     reports=("R63",),
@@ -87,7 +87,7 @@ def spare(stage: Stage) -> Observation:
 @of_legacy(
     "L-E",
     "a closed run id can never be used again",
-    "the closed mark has a stated life time",
+    "an id can be used again after a documented time",
     2,
     reports=("R04", "R06"),
 )
@@ -101,7 +101,7 @@ def closed_mark(stage: Stage) -> Observation:
 
 @of_legacy(
     "R112",
-    "a node that gives up waiting closes the run for all nodes",
+    "a node that times out closes the run for all nodes",
     "only a decision about the job closes its run",
     5,
     reports=("R112",),
@@ -122,7 +122,7 @@ def given_up(stage: Stage) -> Observation:
 @of_legacy(
     "L-N",
     "a node that died before the minimum was reached keeps its place",
-    "every entry has a live owner, or expires",
+    "the entries of a dead node expire",
     7,
     reports=("R69",),
 )
@@ -191,8 +191,8 @@ def outage(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-W",
-    "a member of a version that was superseded is never told",
-    "a member of an old version learns of the new one",
+    "a member of a superseded round is never told",
+    "a member of an old round learns of the new one",
     5,
     reports=("R01",),
 )
@@ -246,8 +246,8 @@ def last_call(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-I",
-    "after a node has joined twice, a late node destroys a healthy version",
-    "if two versions have members, the older ones learn of it",
+    "after a node has joined twice, a late node destroys a healthy round",
+    "if two rounds have members, those of the older one are told",
     6,
 )
 def late_worker(stage: Stage) -> Observation:

@@ -37,8 +37,8 @@ def _is_ready(exchange: Exchange) -> bool:
 
 @of_legacy(
     "L-K",
-    "a lost reply makes a version final that a member has not confirmed",
-    "final means that each participant has confirmed, once",
+    "after a lost reply, a round completes without a member's confirmation",
+    "a round completes when each participant has confirmed it",
     4,
 )
 def lost_confirmation(stage: Stage) -> Observation:
@@ -63,7 +63,7 @@ def lost_confirmation(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-L",
-    "a lost reply to the version counter makes the node fail",
+    "a node fails if the reply from the round counter is lost",
     "no node fails because of a race or a lost reply",
     2,
 )
@@ -85,7 +85,7 @@ def _waiters_after(stage: Stage, fault: Fault, picks: Predicate, times: int) -> 
     return int(member.num_nodes_waiting())
 
 
-@of_legacy("L-M", "a lost reply counts one waiter twice", "a waiter counts once", 4)
+@of_legacy("L-M", "after a lost reply, a waiting node is counted twice", "a waiting node is counted once", 4)
 def lost_announcement(stage: Stage) -> Observation:
     """A waiting worker announces itself, and does not get the reply."""
     count = _waiters_after(stage, Fault.DROP_REPLY, writes("active_version", '"num_workers_waiting": 1'), 1)
@@ -93,7 +93,7 @@ def lost_announcement(stage: Stage) -> Observation:
     return Observation(count == 1, f"one waiter, num_nodes_waiting = {count}")
 
 
-@of_legacy("L-C", "a waiter whose connection is cut is counted again", "a waiter counts once", 5)
+@of_legacy("L-C", "a waiting node whose connection is cut is counted again", "a waiting node is counted once", 5)
 def cut_waiter(stage: Stage) -> Observation:
     """The connection of a waiting worker is cut while it watches, more often than the client itself retries."""
     count = _waiters_after(stage, Fault.DROP_REQUEST, lambda one: one.form.get("wait") == "true", 8)
@@ -102,7 +102,7 @@ def cut_waiter(stage: Stage) -> Observation:
 
 @of_legacy(
     "L-O",
-    "a node that takes longer than 5 s to open a version fails",
+    "a node that takes longer than 5 s to open a round fails",
     "no node fails because of a race or a lost reply",
     6,
 )
@@ -128,7 +128,12 @@ def lost_addition(stage: Stage) -> Observation:
     return Observation((first, second) == (1, 2), f"add(1) twice from nothing: {first}, {second}")
 
 
-@of_etcd_v2("B-A", "a lost reply: set_state denies its own write", "an own write that is seen again is a success", 1)
+@of_etcd_v2(
+    "B-A",
+    "after a lost reply, set_state reports its own write as failed",
+    "a write that took effect is reported as a success",
+    1,
+)
 def lost_state(stage: Stage) -> Observation:
     """The reply to a write of the state is lost."""
     backend = backend_of(stage, endpoint=stage.proxy.endpoint)
@@ -140,7 +145,7 @@ def lost_state(stage: Stage) -> Observation:
 
 @of_store(
     "S-G",
-    "a key set between a reader's look and its watch is missed",
+    "a key that is set between a read and a watch is missed",
     "no wake-up is lost, in any order of set and wait",
     3,
     reports=("R15", "R82"),

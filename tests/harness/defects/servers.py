@@ -119,7 +119,7 @@ def failed_start_deletes(stage: Stage) -> Observation:
     return _keeps_notes(stage, starts=False)
 
 
-@of_server("E-D", "a wrong path to etcd is replaced by what is on PATH", "what the user names is used, or refused", 1)
+@of_server("E-D", "a wrong path to etcd is replaced by what is on PATH", "a wrong path is an error", 1)
 def wrong_binary(stage: Stage) -> Observation:
     """The variable names no program, and there is another etcd on the PATH."""
     place = mkdtemp()
@@ -131,13 +131,13 @@ def wrong_binary(stage: Stage) -> Observation:
     return Observation(not ran and attempt.error is not None, seen)
 
 
-@of_server("E-E", "a blank in the data directory's name", "any path works", 2)
+@of_server("E-E", "a space in the data directory's name keeps etcd from starting", "any path works", 2)
 def blank_in_path(stage: Stage) -> Observation:
     """A data directory with a blank in its name."""
     return _starts(_server(stage, Path(mkdtemp(), "my data")))
 
 
-@of_server("E-G", "an etcd without the v2 API, as 3.6, does not start", "any etcd starts", 1)
+@of_server("E-G", "an etcd without the v2 API, as 3.6, does not start", "every version of etcd starts", 1)
 def no_v2(stage: Stage) -> Observation:
     """An etcd that does not know --enable-v2."""
     return _starts(_server(stage, binary=without_v2(mkdtemp())))
@@ -209,8 +209,8 @@ def socket_error(stage: Stage) -> Observation:
 
 @of_server(
     "R76",
-    "no etcd anywhere: three starts, and the error does not say where it was looked for",
-    "one error names the places",
+    "if etcd is not installed, the error does not say where it was searched for",
+    "the error names the paths that were searched",
     1,
 )
 def nowhere(stage: Stage) -> Observation:

@@ -20,7 +20,7 @@ def _set_and_get(store: Any, key: str | bytes) -> Attempt:
     return tried(lambda: store.set(key, b"v") or store.get(key), 5)
 
 
-@of_store("S-A", "with a prefix without leading slash nothing is found again", "documented examples run", 1)
+@of_store("S-A", "if the prefix has no leading slash, written keys are not found", "documented examples run", 1)
 def plain_prefix(stage: Stage) -> Observation:
     """A prefix without leading slash."""
     store = store_of(stage, "jobs/store")
@@ -29,7 +29,7 @@ def plain_prefix(stage: Stage) -> Observation:
     return Observation(there, f"set, then check: {there}")
 
 
-@of_store("S-F", "keys whose base64 holds a slash are lost, or cannot be set", "each key is a key of its own", 2)
+@of_store("S-F", "keys whose base64 holds a slash are lost, or cannot be set", "every key can be set and read", 2)
 def slash_in_base64(stage: Stage) -> Observation:
     """Keys whose base64 holds a slash."""
     store = store_of(stage, seconds=1)
@@ -38,7 +38,7 @@ def slash_in_base64(stage: Stage) -> Observation:
     return Observation(set(got.values()) == {b"v"}, f"set and get of {seen}")
 
 
-@of_store("S-I", "each get reads the whole directory", "a get reads its key", 3, reports=("R26", "R27"))
+@of_store("S-I", "each get reads the whole directory", "a get reads only its key", 3, reports=("R26", "R27"))
 def cost_of_get(stage: Stage) -> Observation:
     """What one get reads from a store of 300 keys of 1 kB."""
     writer = store_of(stage, seconds=30)
@@ -75,7 +75,7 @@ def hung_server(stage: Stage) -> Observation:
     return Observation(ok, f"timeout 1 s: {type(attempt.error).__name__} after {attempt.seconds:.1f} s")
 
 
-@of_store("S-M", "half of Store's methods are missing", "the whole interface", 1)
+@of_store("S-M", "half of Store's methods are missing", "all methods of Store work", 1)
 def whole_interface(stage: Stage) -> Observation:
     """The methods that other stores have."""
     store = store_of(stage)
@@ -92,7 +92,12 @@ def whole_interface(stage: Stage) -> Observation:
     return Observation(not missing, f"missing: {', '.join(missing)}" if missing else "all of them work")
 
 
-@of_store("S-N", "bytearray and classes derived from str or bytes are refused", "takes what TCPStore takes", 1)
+@of_store(
+    "S-N",
+    "bytearray and classes derived from str or bytes are refused",
+    "the store accepts the types that TCPStore accepts",
+    1,
+)
 def kinds_of_text(stage: Stage) -> Observation:
     """Keys and values that are str, bytes or bytearray, or of a class derived from str or bytes."""
 
