@@ -155,6 +155,7 @@ def network(etcd_server: EtcdServer) -> Iterator[FaultProxy]:
 
 
 @pytest.mark.timeout(3600)
+@pytest.mark.ci
 def test_one_client(network: FaultProxy) -> None:
     machine = type("OneNetwork", (StoreMachine,), {"proxy": network, "faults": {}})
     run_state_machine_as_test(  # type: ignore[no-untyped-call,unused-ignore]

@@ -79,6 +79,7 @@ def test_upstream_shows_it_and_ours_does_not(play: Play, defect: str) -> None:
     assert counts["groups"] >= 1  # it has healed
 
 
+@pytest.mark.ci
 def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -> None:
     play(script((1, 2), f"{MEET}, lose_reply 0 1, start K, kill 0".replace("K", OURS)))
     run = session.runs[-1]
@@ -167,6 +168,7 @@ EVERYTHING = (
 )
 
 
+@pytest.mark.ci
 def test_every_kind_of_fault_in_one_mixed_run(play: Play) -> None:
     finding, counts = play(script((1, 3), EVERYTHING))
     assert finding is None, finding

@@ -38,6 +38,7 @@ PROPERTIES {" ".join(proof.STEPS)}
 SIZES = {"w0": {1, 2}, "w1": {2}}
 
 
+@pytest.mark.ci
 def test_the_proof() -> None:
     findings = [*proof.proved(), *proof.needed()]
     assert [finding.what for finding in findings if not finding.good] == []
@@ -132,6 +133,7 @@ def test_what_is_remembered_changes_nothing(name: str) -> None:
     assert {(cut[source], cut[target]) for source, _, target in noted.edges} == {(a, b) for a, _, b in protocol.edges}
 
 
+@pytest.mark.ci
 def test_each_action_of_the_definition_is_needed(tmp_path: Path) -> None:
     """What may happen and never does would be a promise given away."""
     [config] = select(load_manifest(), ["v3-closing-meeting"])
