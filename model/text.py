@@ -39,12 +39,13 @@ def describe_joined(count: int, min_nodes: int, max_nodes: int) -> str:
     """Say how many nodes have joined a round, and how many it takes."""
     if count < min_nodes:
         return f"{count} of {'at least ' * (min_nodes < max_nodes)}{count_nodes(min_nodes)} joined"
-    return f"{count} of {'up to ' * (min_nodes < max_nodes)}{count_nodes(max_nodes)} joined"
+    joined = f"{count} of {'up to ' * (min_nodes < max_nodes)}{count_nodes(max_nodes)} joined"
+    return f"{joined}, enough to start after the last call" if count < max_nodes else joined
 
 
 def describe_other_bounds(of_run: tuple[int, ...], of_node: tuple[int, ...]) -> str:
     """Explain to a node that its ``--nnodes`` differs from that of the run."""
     return (
         f"the run is for --nnodes={of_run[0]}:{of_run[1]}, and this node has --nnodes={of_node[0]}:{of_node[1]}"
-        ": give all nodes the same, or another job an --rdzv-id of its own"
+        ": give all nodes the same --nnodes. Another job needs its own --rdzv-id, or with rallypoint-c10d its own port"
     )

@@ -41,7 +41,8 @@ ROWS = 40  # members that are listed; --json has all
     "--keep-alive-ttl",
     default=str(OPTIONS["keep_alive_ttl"].default),
     show_default=True,
-    help="The run's keep_alive_ttl in seconds, to compute when each lease was renewed.",
+    help="The run's keep_alive_ttl in seconds, to compute when each lease was renewed. "
+    "On c10d and etcd-v2, it counts only if it is above PyTorch's 15 s.",
 )
 @json_option
 def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: str) -> int:
@@ -84,9 +85,8 @@ def _one_report(sight: RunInspector, run_id: str) -> Report:
         with suppress(UnusableError):
             others = list(sight.reports(leases=False))
         near = difflib.get_close_matches(run_id, others, n=10, cutoff=0) or others[:10]
-        there = (
-            f"the ids here are {', '.join(near)}{', ...' if len(others) > 10 else ''}" if others else "there is none"
-        )
+        quoted = ", ".join(f"'{other}'" for other in near)
+        there = f"the ids here are {quoted}{', ...' if len(others) > 10 else ''}" if others else "there is none"
         todo = "check --run-id, and --prefix if the job has an etcd_prefix of its own"
         where = f"{sight.first.place} on {sight.first.endpoint}: {there}{sight.unseen}"
         raise UnusableError(f"no run '{run_id}'", where, todo)

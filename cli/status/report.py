@@ -174,7 +174,7 @@ class Report:
                 return "PyTorch's handler has closed the run, so its id cannot be used again"
             return f"the id is free again in {span(left)}, at {clock(int(time.time() + left))}"
         if self.nameless or not all(one.alive for one in inside):
-            return "the other nodes restart their workers in a new round without the missing ones"
+            return "the other nodes start a new round if at least MIN remain, and otherwise wait for a replacement"
         if self.waiting and len(inside) < self.highest:
             return "the nodes restart their workers in a new round with the waiting ones"
         return "the round goes on until a node is lost or joins"

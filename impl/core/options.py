@@ -182,12 +182,12 @@ OPTION_TABLE = {
         _WITH_HEARTBEATS,
         ("read_timeout", parse_duration, "s", "how long an operation on the store may take"),
         ("close_timeout", parse_duration, "s", "how long closing the run may take"),
-        ("keep_alive_interval", parse_duration, "s", "one factor of the heartbeat timeout; 3 if it is not given"),
+        ("keep_alive_interval", parse_duration, "s", "times the next option, it gives the heartbeat timeout"),
         (
             "keep_alive_max_attempt",
             parse_duration,
             "number",
-            "the other factor; 3 if it is not given, so a silent node is lost after 9 s",
+            "both are 3 unless they are given, so a silent node is lost after 9 s",
         ),
     ),
     **_rows(

@@ -113,7 +113,7 @@ def test_the_page_offers_each_step_of_ours_and_of_pytorchs() -> None:
     shown = walker.look(["Wait 1", "Enter 1", "Sync 0", "Write 0", "SetAddress 0"])
     assert [(it["whose"], it["reason"]) for it in shown["workers"]] == [
         ("PyTorch's", "exchanging the ranks of the workers"),
-        ("ours", "waiting for nodes: 1 of up to 2 nodes joined"),
+        ("ours", "waiting for nodes: 1 of up to 2 nodes joined, enough to start after the last call"),
     ]
 
 
@@ -152,7 +152,10 @@ def test_every_state_has_words() -> None:
 
     for config in SMALL.values():
         every_state(config, note)
-    assert {"waiting for nodes: 1 of up to 2 nodes joined", "waiting for the address of rank 0, 0.0"} <= told
+    assert {
+        "waiting for nodes: 1 of up to 2 nodes joined, enough to start after the last call",
+        "waiting for the address of rank 0, 0.0",
+    } <= told
     assert any("TORCH_DISABLE_SHARE_RDZV_TCP_STORE" in text for text in told)
 
 

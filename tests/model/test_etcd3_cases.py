@@ -163,7 +163,11 @@ def test_a_member_that_a_late_registration_has_put_into_the_next_version_leaves(
         ("confirm", view_of(OPENED), "confirming"),
         ("wait", view_of(PAIR), "waiting until the running round of 2 nodes admits this node"),
         ("wait", view_of(OPENED), "waiting for the leader a: the round is joinable"),
-        ("gather", view_of(OPENED, "abc"), "waiting for nodes: 3 of up to 6 nodes joined"),
+        (
+            "gather",
+            view_of(OPENED, "abc"),
+            "waiting for nodes: 3 of up to 6 nodes joined, enough to start after the last call",
+        ),
         ("gather", view_of(docs.freeze(OPENED, "abcd")), "waiting for b, c, d to confirm"),
         ("gather", view_of(docs.freeze(OPENED, "abcde")), "waiting for b, c, d and others to confirm"),
     ],

@@ -183,7 +183,7 @@ def test_what_cannot_be_shown_is_one_line_and_exit_2(status: Status, make: Make,
     code, _, printed = status("--run-id", "other")
     assert code == 2
     assert "no run 'other'" in printed
-    assert "the ids here are job" in printed
+    assert "the ids here are 'job'" in printed
     for wrong, said in (
         (("--endpoint", "h:port"), "not HOST:PORT: 'h:...'"),
         (("--run-id", ""), "must not be empty"),

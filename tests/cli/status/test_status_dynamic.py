@@ -78,7 +78,7 @@ def test_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
             assert f'rallypoint_{name}{{run_id="job"}} {value}.0' in metrics
         assert [one["verdict"] for one in said("gc", at, "--remove")[1]["runs"]] == ["kept"]
         code, _, printed = said("status", at, "--run-id", "other")
-        assert (code, "the ids here are job" in printed) == (2, True)
+        assert (code, "the ids here are 'job'" in printed) == (2, True)
         first.set_closed()
         assert job(at)["then"].startswith("the id is free again " + ("in " if server else "when the store has ended"))
 
