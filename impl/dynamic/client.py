@@ -84,6 +84,7 @@ class StateClient:
 
     ``ttl``: seconds after which a node is lost whose heartbeat does not change; ``plain_ttl``: one that runs PyTorch's
     handler. ``last_call`` in seconds. ``looked``: when the state was last known, in monotonic seconds.
+    A node that ``has_withdrawn`` sends no heartbeat, even if a late write names it again.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class StateClient:
         self._unanswered: tuple[dict[str, str], int] | None = None
         self._expired: set[str] = set()
         self.looked = self._read_at = 0.0
+        self.has_withdrawn = False
         self.renewal_interval = ttl / 3
         self._shown = threading.local()
 
@@ -282,7 +284,7 @@ class StateClient:
     def _send_heartbeat_if_due(self) -> bool:
         """Return whether a heartbeat was due. If so, the state has just been read."""
         mine, began = self._beats.get(self.node), time.monotonic()
-        if mine is None or began - mine.new < self._ttl / 3 * min(2, self._heartbeat_scale()):
+        if mine is None or self.has_withdrawn or began - mine.new < self._ttl / 3 * min(2, self._heartbeat_scale()):
             return False
         while self.node in self._beats and not self._write(wire.with_heartbeat(self._state, self.node)):
             if time.monotonic() - began > self._period:

@@ -50,7 +50,7 @@ class LeaderClient(StateClient):
         self._lease_key = f"{RUN_KEYS}{run_id}/leader"
         self._bell = Bell(self._keys, f"{RUN_KEYS}{run_id}/changed")
         self._must_read = True
-        self._follows = self._is_behind = False
+        self._may_follow = self._is_behind = False
         self._paused_until = 0.0
         self._digest = 0
         self._lease, self._lease_since = LeaderLease(), 0.0
@@ -80,6 +80,10 @@ class LeaderClient(StateClient):
     @property
     def has_legacy_nodes(self) -> bool:
         return bool(wire.legacy_nodes(self._state))
+
+    @property
+    def _follows(self) -> bool:
+        return self._may_follow and not self.has_withdrawn
 
     def _has_news(self, timeout: float = 0.0) -> bool:
         return self._is_behind or self._bell.has_rung(timeout)
@@ -113,7 +117,7 @@ class LeaderClient(StateClient):
         super()._remember_state(found, state)
         if self._document != before:
             self._digest = zlib.crc32(repr(self._document).encode())
-            self._follows = heartbeats.follows_leader(self.node, self._document, wire.legacy_nodes(self._state))
+            self._may_follow = heartbeats.follows_leader(self.node, self._document, wire.legacy_nodes(self._state))
             self._departed = (self._departed | self._heard.keys()) - self._beats.keys()
             self._heard = {name: beat for name, beat in self._heard.items() if name in self._beats}
             self._silent = self._silent.intersection(self._beats)
@@ -141,9 +145,10 @@ class LeaderClient(StateClient):
     def _tick_if_due(self) -> None:
         """Send a heartbeat, look at the leader's lease, and lead if that is this node's turn."""
         now = time.monotonic()
-        if self.node not in self._beats:
+        if self.node not in self._beats or self.has_withdrawn:
             self._heard, self._silent = {}, frozenset()
-        if self.node not in self._beats or now < self._tick_due:
+            return
+        if now < self._tick_due:
             return
         text = self._keys.set_and_read(heartbeat_key(self.node), b"%d" % (1000 * _wall_clock()), self._lease_key)
         if time.monotonic() - self._ticked_at >= self._ttl / 2:  # While nobody looked, nobody was lost.

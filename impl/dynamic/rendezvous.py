@@ -86,6 +86,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
             while worker.pc not in machine.ENDED and time.monotonic() < deadline:
                 reply = self.client.perform(machine.want(self.rules, worker), deadline)
                 worker = worker if reply is None else machine.step(self.rules, worker, reply)
+        self.client.has_withdrawn = True
 
     def _perform(self, worker: Worker, until: float) -> Any:
         if self.batcher is not None:
@@ -219,8 +220,11 @@ class DynamicRendezvous(Rendezvous[Worker]):
 
     def living_nodes(self) -> frozenset[str]:
         with self._translated_errors():
-            document, lost = self._driver.client.current_view()
-        return frozenset(document.beating) - set(lost)
+            return self._living_in(self._driver.client.current_view())
+
+    def _living_in(self, view: View) -> frozenset[str]:
+        gone = (*view.lost, self.node) if self._driver.client.has_withdrawn else view.lost
+        return frozenset(view.document.beating).difference(gone)
 
     def expire(self, node_id: str) -> None:
         with self._translated_errors():
@@ -270,7 +274,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
         deadline = time.monotonic() + seconds
         with contextlib.suppress(Unavailable, RendezvousError):
             while self._place.is_kept_here() and time.monotonic() < deadline:
-                now, lost = self._driver.client.read_view(anew=True)
-                if now.closed != closed or set(now.beating) <= set(lost):
+                view = self._driver.client.read_view(anew=True)
+                if view.document.closed != closed or not self._living_in(view):
                     break
                 time.sleep(RETRY_PAUSE_S)

@@ -4,7 +4,8 @@ May live here: who may wait for a batch, what it writes, and when it is written.
 
 Nodes that have decided to enter or leave in the same ``stage`` put their names on a list. The first of them takes the
 list and writes the batch, by the usual compare-and-set. Each of them then goes on as after a refused write of its own.
-A newcomer that gives up while it is on the list is named all the same, until it is found silent.
+A newcomer that gives up while it is on the list is named all the same, until it is found silent. If it was to
+write the batch, the next nodes on that list first wait for it, for less than a TTL and a ``window``.
 """
 
 from __future__ import annotations

@@ -182,6 +182,23 @@ def test_the_nodes_that_take_over_from_a_slow_writer_write_its_whole_batch_at_on
 
 
 @isolated(100)
+def test_a_host_that_has_withdrawn_does_not_keep_its_name_alive_when_a_late_write_brings_it_back():
+    with stage(C10D) as run:
+        host, other = run.make(nodes=(2, 3)), run.make(nodes=(2, 3))
+        name = client_of(host).node
+        host.rendezvous.leave()
+        named = Document(beating=tuple(sorted((name, client_of(other).node))))
+        client_of(other).perform(Swap(client_of(other).read_view().document, named), math.inf)
+        assert name not in host.rendezvous.living_nodes()
+
+        def is_lost():
+            host.rendezvous.living_nodes()
+            return name in client_of(other).recent_view().lost
+
+        assert wait_until(is_lost, LONG)
+
+
+@isolated(100)
 def test_members_whose_clocks_are_ahead_of_all_heartbeats_meet_again():
     class Ahead(datetime):
         @classmethod
