@@ -47,6 +47,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         options = parse_options(params.config, "c10d")
         if options.store_type.strip().lower() != "tcp":
             raise ValueError("store_type must be tcp: name HOST:PORT in --rdzv-endpoint")
+        if "@" in params.endpoint:  # The message must not repeat a password.
+            raise ValueError("--rdzv-endpoint is not HOST:PORT: a TCPStore has no users")
         host, port = parse_rendezvous_endpoint(params.endpoint, DEFAULT_PORT)
         try:
             host.encode("idna")
@@ -71,7 +73,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         name = f"the store at {host}:{port}"
         todo = (
             "the machine that --rdzv-endpoint or --master-addr names must be one of the nodes, and let the others "
-            "reach this port. If that address is forwarded to a node, give the node --rdzv-conf=is_host=1"
+            "reach this port. If that address is forwarded to a node, give the node --rdzv-conf=is_host=1. "
+            "If another program has the port, name a free one"
         )
         place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves, store.close)
         return _handler(params, options, place._replace(first_node_number=FIRST_FOLLOWER_ID), LeaderClient, agent_store)

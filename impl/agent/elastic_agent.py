@@ -80,7 +80,7 @@ class RallypointAgent(LocalElasticAgent):
         story.tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
         self._supervisor = Supervisor(self._handler, self._describe_node(spec))
         at_once = False
-        with _sigterm_raises(), story.without_traceback(RendezvousError, UnhealthyNodeError):
+        with _sigterm_raises(), story.without_traceback(RendezvousError, UnhealthyNodeError, SignalException):
             try:
                 result: RunResult = super().run(role)
                 return result

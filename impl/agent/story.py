@@ -58,17 +58,19 @@ def tell(line: object, level: int = logging.INFO) -> None:
 
 @contextmanager
 def without_traceback(*kinds: type[Exception]) -> Iterator[None]:
-    """If such an error ends torchrun, print only its last line, which says what to do. It is raised all the same."""
+    """If such an error ends torchrun, print only its message and that of its cause. It is raised all the same."""
     try:
         yield
     except kinds as error:
         explained, previous = error, sys.excepthook
 
         def show(kind: type[BaseException], value: BaseException, stack: TracebackType | None) -> None:
-            if value is explained:
-                sys.stderr.writelines(traceback.format_exception_only(value))
-            else:
+            if value is not explained:
                 previous(kind, value, stack)
+                return
+            if value.__cause__ is not None and str(value.__cause__) not in str(value):
+                sys.stderr.writelines(traceback.format_exception_only(value.__cause__))
+            sys.stderr.writelines(traceback.format_exception_only(value))
 
         if is_under_torchrun() and os.environ.get("LOGLEVEL") != "DEBUG":
             sys.excepthook = show

@@ -214,6 +214,7 @@ OPTION_TABLE = {
 UNUSED_OPTIONS = ("heartbeat", "heartbeat_timeout", "cas_backoff_max_seconds", "use_libuv")
 """Options of PyTorch's backends that none of ours needs."""
 
+_STRAY_PASSWORD = re.compile(r"(?:^|[;\s])password[=:]")
 _NAMES = {name: own for own, option in OPTION_TABLE.items() for name in (own, *option.aliases)}
 
 
@@ -228,6 +229,9 @@ def normalize_config(config: Mapping[str, Any]) -> dict[str, Any]:
         name.removeprefix(quote).replace("-", "_"): value[:-1] if name == last else value
         for name, value in sorted(config.items(), key=lambda item: item[0].startswith(quote))  # The user's value wins.
     }
+    texts = (f"{name}={value}" for name, value in normal.items() if name not in ("password", "health_command"))
+    if any(map(_STRAY_PASSWORD.search, texts)):  # Other errors would repeat it.
+        raise ValueError("the password is part of another option: write --rdzv-conf=NAME=VALUE,password=PASSWORD")
     if unknown := sorted(normal.keys() - {*_NAMES, *UNUSED_OPTIONS}):
         near = difflib.get_close_matches(unknown[0], _NAMES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""

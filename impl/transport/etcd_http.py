@@ -417,7 +417,7 @@ def _read_refusal(reply: Reply, where: str) -> Refusal:
         )
     if "page not found" in cause:
         raise UnusableError("this server has no v2 API", where, NO_V2)
-    raise EtcdUnavailable(f"etcd at {where} says: {message} ({cause.strip()[:200]})", maybe_applied=True)
+    raise EtcdUnavailable(f"etcd at {where} says: {message} ({' '.join(cause.split())[:200]})", maybe_applied=True)
 
 
 def translate_network_error(error: Exception, where: str) -> EtcdUnavailable | UnusableError:

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from rallypoint.impl.core.options import NO_ID, resolve_run_id
+from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, options_table, settings_of
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, create_rdzv_handler, rendezvous_parameters
 from rallypoint.impl.etcd_server import EtcdServer
@@ -169,6 +170,22 @@ def test_an_endpoint_that_is_none_is_refused(endpoint: str) -> None:
 def test_an_endpoint_with_a_password_is_refused_without_showing_it(form: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT") as caught:
         create_rdzv_handler(params(form.format(SECRET), "job", 1, 1))
+    assert SECRET not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize("create", [create_rdzv_handler, create_c10d_handler])
+@pytest.mark.parametrize(
+    ("endpoint", "options"),
+    [
+        ("h:1", {"cacert": f"/x;password={SECRET}"}),
+        ("h:1", {"password_file": f"/x password={SECRET}"}),
+        ("h:1", {f"password:{SECRET}": "1"}),
+        (f"me:{SECRET}@h:1", {}),
+    ],
+)
+def test_a_password_in_the_wrong_place_is_not_shown(create: Any, endpoint: str, options: dict[str, str]) -> None:
+    with pytest.raises(ValueError, match=r"part of another option|not HOST:PORT") as caught:
+        create(params(endpoint, "job", 1, 1, **options))
     assert SECRET not in "".join(traceback.format_exception(caught.value))
 
 

@@ -11,13 +11,16 @@ from rallypoint.live.torchrun_agents import ENDPOINT
 
 TYPO = "--rdzv-conf=join_timout=1", "ValueError: unknown rendezvous option join_timout (did you mean join_timeout?)"
 ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out after 1 s"
+NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job", f"{ENDPOINT} cannot be reached"
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("option", "message", "level"), [(*TYPO, "INFO"), (*ALONE, "INFO"), (*TYPO, "DEBUG")])
+@pytest.mark.parametrize(
+    ("option", "message", "level"), [(*TYPO, "INFO"), (*ALONE, "INFO"), (*NO_ETCD, "INFO"), (*TYPO, "DEBUG")]
+)
 @isolated(150)
 def test_an_error_that_says_what_to_do_has_a_traceback_only_for_debugging(option, message, level):
-    launch = ["--nnodes=2", "--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}", option]
+    launch = ["--nnodes=2", "--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}", *option.split()]
     command = [sys.executable, "-m", "torch.distributed.run", *launch, "--no-python", "true"]
     environment = {**os.environ, "LOGLEVEL": level}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
