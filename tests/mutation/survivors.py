@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 _QUOTE = "It changes only how much of a broken text the error quotes."
+_PLACEHOLDER = "It stands in for a revision that no decision reads, so any fixed number will do."
 _NO_REPETITION = "A node of ours finds itself listed and does not write again: nothing repeats in these spaces."
 
 REASONS: dict[str, str] = {
@@ -14,6 +15,8 @@ REASONS: dict[str, str] = {
     "etcd3.participant._find constant 1": "The slice is only asked whether it is empty, so its length does not matter.",
     "etcd3.participant._opened_at constant 1": "Callers pass a view without a document only if it is empty.",
     "etcd3.participant.others comparison 2": "Only the leader, who is left out, shares the revision of the document.",
+    "etcd3.system._settled constant 3": _PLACEHOLDER,
+    "etcd3.system._settled constant 4": _PLACEHOLDER,
     "etcd3.system._settled guard 1": "It only saves work: a store that has not changed is settled already.",
     "dynamic.agent.moves constant 1": "It stands in for a missing world size, and a member always has one.",
     "dynamic.system._batches constant 2": "It also asks for combinations of more nodes than there are, and gets none.",

@@ -16,7 +16,7 @@ from rallypoint.tla.tools.trace import Validated, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 
 # Upstream's thread for the run's directory dies at once on etcd 3.5 (defect L-A).
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
 
 JOBS = (upstream_scenes.two_with_a_lost_join, upstream_scenes.three_meet_again)
 Recorded = tuple[Rules, list[History]]
@@ -55,13 +55,11 @@ def test_the_model_accepts_them(recorded: list[Recorded]) -> None:
     assert all(one.requests > 40 for one in replayed)
 
 
-@pytest.mark.ci
 def test_tlc_accepts_them(validated: Validated) -> None:
     assert validated.failure == ""
     assert validated.refusals[:2] == (None, None)
 
 
-@pytest.mark.ci
 def test_by_our_rules_both_judges_refuse_them(recorded: list[Recorded], validated: Validated) -> None:
     for rules, histories in recorded:
         with pytest.raises(RejectedError, match="expected the attempt to start as"):
