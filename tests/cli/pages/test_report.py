@@ -36,6 +36,7 @@ from matrix import record, store
 from mutate import Mutant
 from results import surroundings
 
+pytestmark = pytest.mark.ci
 NAMES = ["crash", "closing-upstream"]
 HOST = socket.gethostname()
 
@@ -214,7 +215,6 @@ def leave_out_long_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(check, "run_as_completed", run_proofs)
 
 
-@pytest.mark.ci
 def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     run, part = check.run_as_completed, partial(select, [], ["none"])
     monkeypatch.setattr(check, "load_manifest", tuple)
@@ -224,7 +224,6 @@ def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, cap
     assert "no configuration 'none'" in line
 
 
-@pytest.mark.ci
 def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command itself, with little to check: the parts that take minutes are left out."""
     monkeypatch.setattr(check, "load_manifest", lambda: select(load_manifest(), NAMES))
