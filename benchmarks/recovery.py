@@ -30,9 +30,9 @@ STABLE_S = 0.5  # A round that ends sooner does not count as a recovery.
 POLL_INTERVAL_S = 0.1
 FAILURE_PERIOD_S = 30
 FAILURES = 3
-ROUNDS = 1000
-SAMPLES = {"early": 0.1, "middle": 0.5, "late": 1.0}  # The memory is read after these shares of the rounds.
-ROUNDS_TIMEOUT_S = 500
+ROUNDS = 2000
+SAMPLES = {"early": 0.05, "middle": 0.5, "late": 1.0}  # The memory is read after these shares of the rounds.
+ROUNDS_TIMEOUT_S = 550
 
 
 class Job(Cluster):

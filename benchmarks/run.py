@@ -1,4 +1,4 @@
-"""Measure the figures of docs/reference/benchmarks.md. It takes about 25 minutes, on a machine that does nothing else.
+"""Measure the figures of docs/reference/benchmarks.md. It takes about 40 minutes, on a machine that does nothing else.
 
 Every run has a network of its own, and is saved when it ends. The exit code is 1 if the harness failed in a run.
 """
@@ -101,11 +101,8 @@ PLAN = (
     *_runs(STAGGERED, ("grow", [OUR_C10D], [3])),
     *_runs(ALONE, ("rendezvous", (*OURS, FT, C10D, STATIC), (16, 64)), ("rendezvous", [STATIC], [256])),
     # An idle run that is alone times its rendezvous, too.
-    *_runs(ALONE, ("idle-handlers", OURS, [256]), repetitions=range(2)),
-    *_runs(ALONE, ("rendezvous", OURS, [256]), repetitions=range(2, RUNS)),
-    *_runs(ALONE, ("idle-handlers", (FT, C10D), [256]), repetitions=ONCE),
-    *_runs(ALONE, ("rendezvous", [FT], [256]), repetitions=range(1, RUNS)),
-    *_runs(ALONE, ("large", OURS, [1024]), repetitions=ONCE),
+    *_runs(ALONE, ("idle-handlers", (*OURS, FT, C10D), [256])),
+    *_runs(ALONE, ("large", OURS, [1024])),
     *_runs(
         OWN_CORE,
         ("memory", [OUR_C10D], [2]),
@@ -124,6 +121,7 @@ PLAN = (
         ("idle-handlers", [C10D], [16]),
         ("idle-agents", (*OURS, FT, C10D), [16]),
     ),
+    # Several of these would keep each other from completing a round.
     *_runs(SIDE_BY_SIDE, ("idle-handlers", [C10D], [64]), repetitions=ONCE),
 )
 
@@ -213,7 +211,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         run.launcher.preload()
     inspect.stack()  # PyTorch's handlers call it, and the first call looks at every module.
     gc.freeze()  # Otherwise a collection in a fork would copy all of torch.
-    print(f"{len(runs)} runs; all {len(PLAN)} take about 25 minutes", flush=True)
+    print(f"{len(runs)} runs; all {len(PLAN)} take about 40 minutes", flush=True)
     failed = False
     for run, record in execute(runs):
         if isinstance(record, Record):
