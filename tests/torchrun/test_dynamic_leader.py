@@ -3,6 +3,7 @@
 import gc
 import itertools
 import math
+import os
 import resource
 import time
 from collections import Counter
@@ -216,10 +217,11 @@ def test_members_whose_clocks_are_ahead_of_all_heartbeats_meet_again():
 
 @isolated(100)
 def test_the_host_of_a_large_run_may_open_enough_files():
-    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1024))
+    inherited = len(os.listdir("/proc/self/fd"))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (inherited + 100, 4096))
     with stage(C10D) as run:
-        run.make(nodes=(100, 100))
-    assert resource.getrlimit(resource.RLIMIT_NOFILE) == (800, 1024)
+        run.make(nodes=(500, 500))
+    assert resource.getrlimit(resource.RLIMIT_NOFILE) == (4000, 4096)
 
 
 @isolated(200)
