@@ -26,7 +26,7 @@ from rallypoint.live.trace_file import Run, read, read_runs
 from rallypoint.live.trace_judge import Judgement, judge_by_tlc
 from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd3.store import Await
+from rallypoint.model.etcd3.store import Await, Grant
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 pytestmark = pytest.mark.v3
@@ -85,11 +85,12 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
 
 @pytest.mark.ci
 def test_it_holds_when_each_write_loses_its_first_reply(etcd3_server, tmp_path, monkeypatch) -> None:
+    """Grants keep their replies. A repeated revoke gets no revision, so the next grant must place it in order."""
     perform, sent = EtcdV3.perform, set()
 
     def lossy(self, request, deadline):
         reply = perform(self, request, deadline)
-        if isinstance(request, Await) or request in sent:
+        if isinstance(request, Await | Grant) or request in sent:
             return reply
         sent.add(request)
         raise EtcdUnavailable("the reply was lost", maybe_applied=True)
