@@ -84,21 +84,23 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
 
 
 @pytest.mark.ci
-def test_it_holds_when_each_write_loses_its_first_reply(etcd3_server, tmp_path, monkeypatch) -> None:
-    """Grants keep their replies. A repeated revoke gets no revision, so the next grant must place it in order."""
+@pytest.mark.parametrize("grants_too", [False, True])
+def test_it_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server, tmp_path, monkeypatch) -> None:
+    """A repeated revoke gets no revision. So TLC can only order a run in which the next grant keeps its reply."""
     perform, sent = EtcdV3.perform, set()
 
     def lossy(self, request, deadline):
         reply = perform(self, request, deadline)
-        if isinstance(request, Await | Grant) or request in sent:
+        if isinstance(request, Await if grants_too else Await | Grant) or request in sent:
             return reply
         sent.add(request)
         raise EtcdUnavailable("the reply was lost", maybe_applied=True)
 
     monkeypatch.setattr(EtcdV3, "perform", lossy)
-    run = run_of(play(etcd3_server, tmp_path, "lossy", 3))
+    run = run_of(play(etcd3_server, tmp_path, f"lossy-{grants_too}", 3))
     assert replay(run.rules, run.histories).lost > 10
-    assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
+    if not grants_too:
+        assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
 
 
 def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
