@@ -91,6 +91,14 @@ def die(handler: DynamicRendezvousHandler) -> None:
     handler._rdzv_impl._driver.release()
 
 
+def overwrite(state: RendezvousBackend, text: bytes) -> bytes:
+    """Replace the shared state, although a heartbeat may come between the read and the write. Return what it held."""
+    while True:
+        before, token = state.get_state()
+        if state.set_state(text, token)[2]:
+            return before
+
+
 def end(handler: RendezvousHandler, error: BaseException | None = None) -> None:
     """As torch's launcher does."""
     with contextlib.suppress(ChildFailedError, RendezvousError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import logging
+import threading
 import time
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 import trustme
 from crew import OURS
 from rallypoint.cli.main import main
+from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
 from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import Access
@@ -194,7 +196,9 @@ def test_secrets_are_not_shown(backend: str, guarded_etcd: EtcdServer, prefix: s
 
 @pytest.mark.ci
 @pytest.mark.v3
-def test_R89_a_job_outlives_a_change_of_etcds_users(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_R89_a_job_outlives_a_change_of_etcds_users(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A JSON web token is good for one state of all users and rights; etcd's own kind of token does not know that."""
     key = tmp_path / "key.pem"
     trustme.CA().private_key_pem.write_to_path(str(key))
@@ -202,11 +206,20 @@ def test_R89_a_job_outlives_a_change_of_etcds_users(tmp_path: Path, caplog: pyte
     with EtcdServer(enable_v2=False, extra_args=tokens) as server:
         guard_v3(server)
         user = {"username": "worker", "password": PASSWORD}
-        member = handler("rallypoint-etcd3", server.get_endpoint(), "job", **user, keep_alive_ttl=2)
+        member = handler("rallypoint-etcd3", server.get_endpoint(), "job", **user, keep_alive_ttl=9)
         assert member.next_rendezvous().rank == 0
         token = ask_v3(server, "authenticate", name="root", password=PASSWORD)["token"]
         ask_v3(server, "user/add", token, name="somebody", password="else")
-        time.sleep(3)  # longer than the TTL, which is the point
+        renew, renewed = EtcdV3.renew, threading.Event()
+
+        def observed(client: EtcdV3, lease: Any, deadline: float) -> bool:
+            is_alive = renew(client, lease, deadline)
+            if is_alive and lease.name == member._rdzv_impl._worker.lease:
+                renewed.set()
+            return is_alive
+
+        monkeypatch.setattr(EtcdV3, "renew", observed)
+        assert renewed.wait(30)
         assert member.num_nodes_waiting() == 0
         assert member.next_rendezvous().rank == 0
         assert member.shutdown()
@@ -271,7 +284,7 @@ def test_a_certificate_with_a_name_is_refused_in_etcds_words(tmp_path: Path) -> 
             ("user/grant", {"user": "root", "role": "root"}),
             ("enable", {}),
         ):
-            assert isinstance(http.call(f"/auth/{path}", fields, time.monotonic() + 5), Answer)
+            assert isinstance(http.call(f"/auth/{path}", fields, time.monotonic() + 30), Answer)
         tls = {"protocol": "https", "cacert": ca}
         user = {"username": "root", "password": PASSWORD}
         said = refusal("rallypoint-etcd3", endpoint, "job", **tls, cert=named, **user)

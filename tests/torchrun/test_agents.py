@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import time
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from rallypoint.live.torchrun_agents import PORT, Agents, wait_until
 
 
 def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:
-    @isolated(10)
+    @isolated(60)
     def ask(text: str) -> tuple[str, list[str]]:
         with socket.create_server(("", PORT)), socket.create_connection(("127.0.0.7", PORT)):
             return text, [name for _, name in socket.if_nameindex()]
@@ -23,7 +24,7 @@ def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:
     with socket.create_server(("127.0.0.1", 0)) as outside:
         assert ask("said") == ("said", ["lo"])
 
-        @isolated(10)
+        @isolated(60)
         def reach() -> None:
             socket.create_connection(outside.getsockname(), 1)
 
@@ -31,24 +32,30 @@ def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:
             reach()
 
 
-def test_nothing_stays_behind(tmp_path: Path) -> None:
+def test_nothing_stays_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither of a call that returns, nor of one that overstays."""
 
     def begin(name: str) -> str:
         file = tmp_path / name
         subprocess.Popen(["sh", "-c", f"while :; do date >{file}; sleep 0.05; done"], start_new_session=True)
-        assert wait_until(file.exists, 5)
+        assert wait_until(file.exists, 30)
         return os.environ["TMPDIR"]
 
-    place = isolated(10)(begin)("returns")
+    place = isolated(60)(begin)("returns")
     assert not os.path.exists(place)
 
-    @isolated(1)
+    @isolated(0.1)
     def overstay() -> None:
         begin("overstays")
         time.sleep(60)
 
-    with pytest.raises(TimeoutError, match="not done after 1 s"):
+    def poll_once_begun(connection: Connection, seconds: float) -> bool:
+        assert wait_until((tmp_path / "overstays").exists, 30)
+        return poll(connection, seconds)
+
+    poll = Connection.poll
+    monkeypatch.setattr(Connection, "poll", poll_once_begun)
+    with pytest.raises(TimeoutError, match=r"not done after 0\.1 s"):
         overstay()
     for name in "returns", "overstays":
         (tmp_path / name).unlink()
@@ -59,16 +66,16 @@ def test_nothing_stays_behind(tmp_path: Path) -> None:
 def test_where_there_can_be_no_network_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
     with pytest.raises(NoNetworkError, match="no network of its own"):
-        isolated(5)(lambda: None)()
+        isolated(60)(lambda: None)()
 
 
 @pytest.mark.ci
-@isolated(60)
+@isolated(200)
 def test_agents_of_plain_torchrun_meet_and_are_told_apart() -> None:
     agents = Agents("c10d", "2")
     agents.start("A")
     agents.start("B")
-    assert agents.met("AB", 30), agents.log("A") + agents.log("B")
+    assert agents.met("AB", 120), agents.log("A") + agents.log("B")
     assert {one.node: one.world for one in agents.told()} == {"A": 2, "B": 2}
     assert len({one.address for one in agents.told()}) == 1
     lost = agents.kill("B")

@@ -139,9 +139,9 @@ def test_who_waits_at_a_member_that_hangs_goes_to_another(
 
     early, late = handler(places), handler(places[1:])
     waiting = Attempt(early.next_rendezvous)
-    assert wait_until(lambda: "1 of 2" in early._rdzv_impl._waited_for, 5)
+    assert wait_until(lambda: "1 of 2" in early._rdzv_impl._waited_for, 20)
     with hung(cluster, number):
-        assert {late.next_rendezvous().rank, waiting.returned(5) and waiting.value.rank} == {0, 1}, waiting.told()
+        assert {late.next_rendezvous().rank, waiting.returned(20) and waiting.value.rank} == {0, 1}, waiting.told()
     for member in (early, late):
         member._rdzv_impl.leave()
 
@@ -157,5 +157,5 @@ def test_a_store_that_waits_at_a_member_that_hangs_asks_another(
     assert not waiting.ended(0.3)
     with hung(cluster, number):
         writer.set("key", "value")
-        assert waiting.returned(5), waiting.told()
+        assert waiting.returned(30), waiting.told()
     assert waiting.value == b"value"

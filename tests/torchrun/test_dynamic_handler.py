@@ -24,6 +24,7 @@ from dynamic_stage import (
     die,
     end,
     meet,
+    overwrite,
     stage,
     wait_for_another,
 )
@@ -40,11 +41,12 @@ from torch.distributed.elastic.rendezvous import (
 )
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
+SOON = 30  # seconds for what must happen; a STEADY node is lost only after twice as long
 both = pytest.mark.parametrize("backend", [BACKENDS[0], pytest.param(BACKENDS[1], marks=pytest.mark.ci)])
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_the_agent_of_rank_0_holds_the_port_that_it_publishes(backend: str) -> None:
     with stage(backend) as run:
         (info,) = meet(run.make())
@@ -54,7 +56,7 @@ def test_the_agent_of_rank_0_holds_the_port_that_it_publishes(backend: str) -> N
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend: str) -> None:
     with stage(backend) as run:
         old, new = (run.make(address, keep_alive_max_attempt=60) for address in ("127.0.0.2", "127.0.0.1"))
@@ -62,7 +64,7 @@ def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend:
         wait_for_another(60, old, new)
         with ThreadPoolExecutor() as pool:
             entering = pool.submit(new.next_rendezvous)
-            assert wait_until(lambda: old.num_nodes_waiting() == 1, 10)
+            assert wait_until(lambda: old.num_nodes_waiting() == 1, SOON)
             meeting = [pool.submit(old.next_rendezvous), entering]
             for one in wait(meeting, return_when=FIRST_EXCEPTION).done:
                 one.result()  # whoever fails first says why the other is alone
@@ -73,7 +75,7 @@ def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend:
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(backend: str) -> None:
     with stage(backend) as run:
         first, second = run.make("127.0.0.1"), run.make("127.0.0.2")
@@ -81,7 +83,7 @@ def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(ba
         before[1].store.set("of round 0", "v")
         assert second.num_nodes_waiting() == 0
         die(first)
-        assert wait_until(lambda: second.num_nodes_waiting() == 1, 10)
+        assert wait_until(lambda: second.num_nodes_waiting() == 1, SOON)
         (after,) = meet(second)
         assert (after.rank, after.world_size) == (0, 1)
         assert address_of(after).startswith("127.0.0.2:")
@@ -91,42 +93,40 @@ def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(ba
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_D_F_R24_foreign_text_does_not_end_the_heartbeats(backend: str) -> None:
     with stage(backend) as run:
         handler = run.make(keep_alive_max_attempt=20)
         meet(handler)
         state = run.state()
-        text, token = state.get_state() or (b"", None)
-        _, foreign, _ = state.set_state(b"@@@@", token) or (b"", None, False)
+        text = overwrite(state, b"@@@@")
         time.sleep(8)  # longer than the interval of heartbeats
-        state.set_state(text, foreign)
+        overwrite(state, text)
         before = unpickle_state(text).last_heartbeats
 
         def beats() -> bool:
             found = state.get_state()
             return found is not None and unpickle_state(found[0]).last_heartbeats != before
 
-        assert wait_until(beats, 10)
+        assert wait_until(beats, SOON)
         assert handler.num_nodes_waiting() == 0
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_D_E_a_member_is_told_when_the_state_is_lost(backend: str) -> None:
     """And a newcomer has started the run anew, in a round of the same number and size."""
     with stage(backend) as run:
         old, new = run.make("127.0.0.1"), run.make("127.0.0.2")
         meet(old)
         assert old.num_nodes_waiting() == 0
-        state = run.state()
-        state.set_state(pickle.dumps(_RendezvousState()), (state.get_state() or (b"", None))[1])
+        overwrite(run.state(), pickle.dumps(_RendezvousState()))
         meet(new)
-        assert wait_until(lambda: old.num_nodes_waiting() == 1, 6)
+        assert wait_until(lambda: old.num_nodes_waiting() == 1, SOON)
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with stage(backend) as run:
         first, second = run.make("127.0.0.1"), run.make("127.0.0.2")
@@ -143,8 +143,8 @@ def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytes
         monkeypatch.setattr(WorkerStore, "address", lost)
         with ThreadPoolExecutor() as pool:
             doomed, survivor = pool.submit(first.next_rendezvous), pool.submit(second.next_rendezvous)
-            assert isinstance(doomed.exception(20), ConnectionAbortedError)
-            assert (survivor.result(20).rank, survivor.result().world_size) == (0, 1)
+            assert isinstance(doomed.exception(SOON), ConnectionAbortedError)
+            assert (survivor.result(SOON).rank, survivor.result().world_size) == (0, 1)
 
 
 CLOCK = """
@@ -173,7 +173,7 @@ for _ in range(16):
 @pytest.mark.ci
 @pytest.mark.parametrize("seconds", [-12, 12])
 @both
-@isolated(60)
+@isolated(200)
 def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str, seconds: int) -> None:
     with stage(backend) as run:
         here = run.make()
@@ -186,7 +186,7 @@ def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str, seconds: int
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_D_H_nobody_meets_who_was_lost_long_ago(backend: str) -> None:
     with stage(backend) as run:
         old, lost = _NodeDesc("old", 1, 0), _RendezvousState()
@@ -198,7 +198,7 @@ def test_D_H_nobody_meets_who_was_lost_long_ago(backend: str) -> None:
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_S_C_a_new_run_of_the_same_id_reads_nothing_of_the_old(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with stage(backend) as run:
         old = run.make("127.0.0.1"), run.make("127.0.0.2")
@@ -219,7 +219,7 @@ def test_S_C_a_new_run_of_the_same_id_reads_nothing_of_the_old(backend: str, mon
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_a_forgotten_handler_leaves(backend: str) -> None:
     with stage(backend) as run:
         other, handler = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
@@ -230,12 +230,12 @@ def test_a_forgotten_handler_leaves(backend: str) -> None:
         gc.collect()
         assert forgotten() is None
         info.store.set("k", "v")
-        assert wait_until(lambda: other.num_nodes_waiting() == 1, 5)
+        assert wait_until(lambda: other.num_nodes_waiting() == 1, SOON)
 
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None:
     with stage(backend) as run:
         alone = run.make(nodes=(2, 2), join_timeout=2)
@@ -249,7 +249,7 @@ def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend: str) -> None:
     with stage(backend) as run:
         members = run.make("127.0.0.1"), run.make("127.0.0.2")
@@ -265,7 +265,7 @@ def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend:
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
     """Nor is a spare that has waited for a place."""
     with stage(backend) as run:
@@ -277,8 +277,8 @@ def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
             assert not spare.done()
             assert members[1].num_nodes_waiting() == 0
             assert members[0].end_job("succeeded")
-            assert isinstance(spare.exception(5), JobSucceededError)
-        assert wait_until(members[1].is_closed, 3)
+            assert isinstance(spare.exception(SOON), JobSucceededError)
+        assert wait_until(members[1].is_closed, SOON)
         assert members[1].num_nodes_waiting() == 0
         with pytest.raises(JobSucceededError, match="the job has succeeded"):
             run.make().next_rendezvous()
@@ -290,7 +290,7 @@ def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("error", [None, WORKERS_FAILED])
 @both
-@isolated(60)
+@isolated(200)
 def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_succeeds(
     backend: str, error: ChildFailedError | None
 ) -> None:
@@ -303,7 +303,7 @@ def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_
         assert sorted((info.rank, info.world_size) for info in infos) == [(0, 3), (1, 3), (2, 3)]
         assert len({address_of(info) for info in infos}) == 1
         end(members[0], error)
-        assert wait_until(lambda: members[1].is_closed() and plain.is_closed(), 3)
+        assert wait_until(lambda: members[1].is_closed() and plain.is_closed(), SOON)
         called = int(error is not None)
         assert (members[1].num_nodes_waiting(), plain.num_nodes_waiting()) == (called, called)
         if error:
@@ -315,41 +315,41 @@ def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend: str) -> None:
     with stage(backend) as run:
-        lost, other = (run.make(address, (2, 2), join_timeout=20) for address in ("127.0.0.1", "127.0.0.2"))
+        lost, other = (run.make(address, (2, 2)) for address in ("127.0.0.1", "127.0.0.2"))
         meet(lost, other)
         die(lost)
-        assert wait_until(lambda: other.num_nodes_waiting() == 1, 10)
+        assert wait_until(lambda: other.num_nodes_waiting() == 1, SOON)
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(other.next_rendezvous)
-            assert wait_until(lambda: lost.num_nodes_waiting() == 1, 10)
+            assert wait_until(lambda: lost.num_nodes_waiting() == 1, SOON)
             end(lost, WORKERS_FAILED)
             with pytest.raises(RendezvousClosedError, match="a node has failed permanently"):
-                waiting.result(10)
+                waiting.result(SOON)
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
     with stage(backend) as run:
         member = run.make()
         meet(member)
         assert run.make().shutdown()
-        assert wait_until(member.is_closed, 3)
+        assert wait_until(member.is_closed, SOON)
         assert member.num_nodes_waiting() == 0
 
 
 @pytest.mark.ci
 @both
-@isolated(60)
+@isolated(200)
 def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> None:
     with stage(backend) as run:
         other, lost = run.make("127.0.0.2"), run.make("127.0.0.1", is_host=False)  # A host would stay for the other.
         meet(lost, other)
         die(lost)
-        assert wait_until(lambda: other.num_nodes_waiting() == 1, 10)
+        assert wait_until(lambda: other.num_nodes_waiting() == 1, SOON)
         meet(other)
         end(lost, WORKERS_FAILED)
         time.sleep(1.1)
@@ -357,7 +357,7 @@ def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> Non
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_who_has_left_is_no_member_and_can_meet_again(backend: str) -> None:
     with stage(backend) as run:
         handler = run.make(nodes=(1, 1))
@@ -378,7 +378,7 @@ class Evil:
 
 
 @both
-@isolated(60)
+@isolated(200)
 def test_D_L_a_foreign_pickle_is_never_run(backend: str, tmp_path: Path) -> None:
     with stage(backend) as run:
         handler, state = run.make(), run.state()

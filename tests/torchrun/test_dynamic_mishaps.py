@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
@@ -68,7 +69,7 @@ def test_something_else_listens_at_the_endpoint():
 
     def answer():
         while True:
-            with other.accept()[0] as client:
+            with suppress(ConnectionError), other.accept()[0] as client:
                 client.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     threading.Thread(target=answer, daemon=True).start()
@@ -223,8 +224,8 @@ def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
 @isolated(200)
 def test_the_next_job_is_not_taken_for_the_last(run_id):
     last = running(options=(f"--rdzv-id={run_id}",))
-    last.kill_worker("B")
     host = TcpStoreBackend("127.0.0.1", PORT, run_id, LONG, is_host=False)
+    last.kill_worker("B")
     assert wait_until(lambda: load_state(host.get_state()[0]).closed, LONG)
     job = started("B", options=(f"--rdzv-id={run_id}",))
     assert wait_until(lambda: "A" in last.ended(), LONG)

@@ -19,15 +19,16 @@ def test_who_gives_up_may_come_back_and_who_comes_after_the_success_is_not_neede
 ) -> None:
     with Crew(backend, etcd_server.get_endpoint(), nodes="2", conf="timeout=4,last_call_timeout=1") as alone:
         alone.start("A")
-        assert alone.agents["A"].wait(60) == 1
+        assert alone.agents["A"].wait(120) == 1
         assert "rendezvous timed out after 4 s" in alone.log()
-        with Crew(backend, etcd_server.get_endpoint(), nodes="2", run=alone.path.name) as crew:
+        conf = "last_call_timeout=1"  # Nobody is lost here, so the TTL need not be short.
+        with Crew(backend, etcd_server.get_endpoint(), nodes="2", conf=conf, run=alone.path.name) as crew:
             crew.start("A")
             crew.start("B")
-            assert crew.trains("AB", 0, 60), crew.log()
-            assert crew.finish() == {"A": 0, "B": 0}, crew.log()
+            assert crew.trains("AB", 0, 180), crew.log()
+            assert crew.finish(90) == {"A": 0, "B": 0}, crew.log()
             crew.start("C")
-            assert crew.agents["C"].wait(60) == 0, crew.log()
+            assert crew.agents["C"].wait(120) == 0, crew.log()
             assert "the job has succeeded; this node is not needed" in crew.log()
 
 

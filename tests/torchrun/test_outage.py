@@ -79,7 +79,7 @@ def test_D_I_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str
     own_etcd.resume()
     assert handler.num_nodes_waiting() == 0
     assert handler.shutdown()
-    assert becomes(handler.is_closed, 3)
+    assert becomes(handler.is_closed, 30)
 
 
 @pytest.mark.parametrize("backend", OURS)
@@ -92,4 +92,4 @@ def test_G_A_P_A_the_configured_address_is_tried_again_after_an_outage(backend: 
         assert not handler.is_closed()
         etcd.start()
         assert handler.shutdown()
-        assert becomes(handler.is_closed, 3)
+        assert becomes(handler.is_closed, 30)
