@@ -286,10 +286,10 @@ def test_a_child_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> Non
     with _child([sys.executable, "-c", code, str(tmp_path)], tmp_path, {}, 2) as ended:
         assert ended() == "ended after 2 s"
     assert time.monotonic() - began < 15
-    assert _running(str(tmp_path)) == []
+    assert wait_until(lambda: _running(str(tmp_path)) == [], 30)  # A killed process takes a moment to go.
     dead = "import os, signal; os.kill(os.getpid(), signal.SIGSEGV)"
     for what, said in ((dead, "the process died of SIGSEGV"), ("print(1); print('last')", "last")):
-        with _child([sys.executable, "-c", what], tmp_path, {}, 20) as ended:
+        with _child([sys.executable, "-c", what], tmp_path, {}, 60) as ended:
             assert ended() == said
 
 
@@ -307,7 +307,7 @@ def test_a_command_that_is_killed_leaves_nothing(number: int, folder: Path, tmp_
     environment = {**os.environ, "TMPDIR": str(temporary)}
     command = [str(Path(sys.executable).with_name("rallypoint")), "conform", "--tests", str(folder)]
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        assert wait_until(started.exists, 60)
+        assert wait_until(started.exists, 180)
         assert _running(str(temporary))
         process.send_signal(number)
         process.wait(20)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from base64 import b64encode
@@ -17,6 +18,7 @@ from rallypoint.cli.doctor import probes, servers
 from rallypoint.cli.doctor.command import absent_features
 from rallypoint.cli.doctor.conditions import Condition, Finding, Probe, Verdict, examine, run
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.torchrun_agents import wait_until
 
 
 def healthy() -> Finding:
@@ -58,12 +60,21 @@ def test_an_exception_is_a_finding() -> None:
     assert (finding.verdict, finding.found) == (Verdict.BROKEN, "RuntimeError: no such thing")
 
 
-def test_a_hang_is_ended_in_time(tmp_path: Path) -> None:
-    pid_file = tmp_path / "pid"
-    began = time.monotonic()
-    finding = run(Probe("hanging", hanging, seconds=5, arguments=(str(pid_file),)))
-    assert (finding.verdict, finding.found) == (Verdict.BROKEN, "no answer in 5 s")
-    assert time.monotonic() - began < 9
+def test_a_hang_is_ended_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pid_file, hangs_since = tmp_path / "pid", []
+
+    class Hanging(subprocess.Popen):
+        """The probe's time begins when it hangs, however long its imports take."""
+
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options)
+            assert wait_until(lambda: pid_file.exists() and pid_file.read_text(), 120)
+            hangs_since.append(time.monotonic())
+
+    monkeypatch.setattr(subprocess, "Popen", Hanging)
+    finding = run(Probe("hanging", hanging, seconds=0.1, arguments=(str(pid_file),)))
+    assert (finding.verdict, finding.found) == (Verdict.BROKEN, "no answer in 0.1 s")
+    assert time.monotonic() - hangs_since[0] < 4
     with pytest.raises(ProcessLookupError):
         os.kill(int(pid_file.read_text()), 0)
 

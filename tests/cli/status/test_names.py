@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -60,11 +61,13 @@ def test_all_runs_cost_as_many_requests_as_one(
     etcd_server: EtcdServer, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []
+    tester = threading.current_thread()
     for kind in (EtcdHttp, Etcd3Http):
         call = kind.call
 
         def counted(self: Any, *arguments: Any, call: Any = call) -> Any:
-            asked.append(str(arguments[:2]))
+            if threading.current_thread() is tester:  # Handlers of earlier tests may still renew their leases.
+                asked.append(str(arguments[:2]))
             return call(self, *arguments)
 
         monkeypatch.setattr(kind, "call", counted)
@@ -74,6 +77,7 @@ def test_all_runs_cost_as_many_requests_as_one(
         asked.clear()
         main(["status", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix])
         counts.append(len(asked))
+    assert counts[0] > 0
     assert counts == counts[:1] * len(counts)
 
 

@@ -24,13 +24,14 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError, Rendezvo
 
 def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) -> None:
     member, late = make(1, 2), make(1, 2)
+    began = time.monotonic()
     member.next_rendezvous()
     code, told, printed = status()
     assert (code, told["reachable"], told["broken"], told["doubts"]) == (0, True, False, [])
     [one] = told["members"]
     assert one["who"] == member._rdzv_impl._worker.id
     assert (one["role"], one["alive"]) == ("member 0", True)
-    assert 8 <= one["ttl_left"] <= 10
+    assert 10 - (time.monotonic() - began) <= one["ttl_left"] <= 10
     assert one["renewed_ago"] == 10 - one["ttl_left"]
     assert one["who"] in printed
     assert "the model can be in this state" in printed

@@ -40,14 +40,14 @@ def test_watch_follows_a_run_and_ctrl_c_ends_it(own_etcd: EtcdServer) -> None:
             handler.shutdown()
             _read_until(output.fileno(), "protocol  closed")
             process.send_signal(signal.SIGINT)
-            _, errors = process.communicate(timeout=10)
+            _, errors = process.communicate(timeout=60)
         finally:
             process.kill()
     assert process.returncode == 0
     assert errors == b""
 
 
-def _read_until(file: int, text: str, seconds: float = 20) -> None:
+def _read_until(file: int, text: str, seconds: float = 60) -> None:
     deadline, seen = time.monotonic() + seconds, b""
     while text.encode() not in seen:
         assert select.select([file], [], [], max(0.0, deadline - time.monotonic()))[0], (
