@@ -14,7 +14,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, EtcdUnavailable
 from rallypoint.live.gate import Gate, HeldRequest, is_watch
 from rallypoint.live.machine.etcd import step_of
-from rallypoint.live.proxy import Exchange
+from rallypoint.live.proxy import Exchange, FaultProxy
 from rallypoint.model.errors import UnusableError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
 from torch.distributed.elastic.rendezvous import etcd_rendezvous as upstream_rendezvous
@@ -130,12 +130,13 @@ def test_denied_is_final(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: s
     assert value_of(http, prefix) == "z"
 
 
-def test_who_has_given_up_is_not_served_later(gate: Kept, etcd_server: EtcdServer, http: EtcdHttp, prefix: str) -> None:
-    hasty = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=0.2)
-    doing = put(hasty, prefix, "x")
-    held = gate.await_request()
-    assert isinstance(doing.done(), EtcdUnavailable)
-    hasty.close()
+def test_who_has_given_up_is_not_served_later(gate: Kept, http: EtcdHttp, prefix: str) -> None:
+    with FaultProxy(("127.0.0.1", gate.port)) as line:
+        client = EtcdHttp(Access(endpoints=(("127.0.0.1", line.port),)))
+        doing = put(client, prefix, "x")
+        held = gate.await_request()
+        line.cut()
+        assert isinstance(doing.done(), EtcdUnavailable)
     held.release()
     with pytest.raises(TimeoutError):
         gate.await_reply(held, 0.2)
@@ -157,10 +158,12 @@ def test_renewals_and_watches_pass(gate: Kept, behind: EtcdHttp, http: EtcdHttp,
         gate.await_request(0.05)
 
 
-def test_watches_are_held_on_request(etcd_server: EtcdServer, prefix: str) -> None:
+def test_watches_are_held_on_request(etcd_server: EtcdServer, http: EtcdHttp, prefix: str) -> None:
+    """The watch begins at the present: etcd answers at once to an index that it has forgotten."""
+    index = http.call("GET", prefix, {}, time.monotonic() + 10).index + 1
     with Kept(("127.0.0.1", etcd_server.get_port()), hold_watches=True) as gate:
         behind = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)))
-        watch = Doing(lambda: behind.watch(prefix, 1, time.monotonic() + 10, recursive=False))
+        watch = Doing(lambda: behind.watch(prefix, index, time.monotonic() + 10, recursive=False))
         held = gate.await_request()
         assert is_watch(held.exchange)
         held.release()

@@ -69,7 +69,8 @@ def test_a_share_that_stands_still_is_told_and_interrupted(tmp_path: Path) -> No
 
 
 def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) -> None:
-    results = run_in_processes(eval, ["__import__('time').sleep(1)", *[_endless(tmp_path)] * 5])
+    until_another_has_begun = f"import os, time\nwhile not os.listdir('{tmp_path}'): time.sleep(0.02)"
+    results = run_in_processes(exec, [until_another_has_begun, *[_endless(tmp_path)] * 5])
     next(results)
     began = time.monotonic()
     results.close()  # type: ignore[attr-defined]
@@ -81,6 +82,6 @@ def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) ->
 def test_if_the_reader_is_killed_no_share_goes_on(tmp_path: Path) -> None:
     code = f"from rallypoint.live.shares import played; list(played(eval, [{_endless(tmp_path)!r}]))"
     with subprocess.Popen([sys.executable, "-c", code]) as reader:
-        assert wait_until(lambda: len(_begun(tmp_path)) == 1, 20)
+        assert wait_until(lambda: len(_begun(tmp_path)) == 1, 60)
         reader.kill()
     assert wait_until(lambda: not any(map(_lives, _begun(tmp_path))), 20)

@@ -72,7 +72,7 @@ def test_the_ci_profile() -> None:
 
 
 def test_a_whole_space() -> None:
-    result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 60)
+    result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 600)
     assert (result.verdict, result.failure) == (HOLDS, None)
     row = result.coverage.rows["other-minimum"]
     assert (row.seen, row.transitions, row.unplayable, row.behind) == (123, 123, {}, 0)

@@ -15,6 +15,7 @@ from hypothesis import settings
 from running import judge
 
 CROSSHAIR_BUDGET_S = 10.0  # of the processor, for each protocol
+LEAST_TRIED = 5  # contracts of each protocol, however slow the processor is
 
 EVERY_CONTRACT = [pytest.param(it, id=f"{protocol} {it.name}") for protocol, some in CONTRACTS.items() for it in some]
 EVERY_PLANT = [
@@ -49,14 +50,14 @@ def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
     deadline = time.process_time() + CROSSHAIR_BUDGET_S
     tried: dict[str, int] = {}
     for contract in sorted(symbolic, key=lambda contract: len(contract.arguments)):
-        if time.process_time() > deadline:
+        if time.process_time() > deadline and len(tried) >= LEAST_TRIED:
             break
         verdict = judge(contract, examples=4, backend="crosshair")
         assert verdict.failure is None, f"{contract.name}: {verdict.failure}"
         tried[contract.name] = verdict.tried
     left_out = [contract.name for contract in symbolic if contract.name not in tried]
     print(f"crosshair: {sum(tried.values())} calls of {len(tried)} properties; no time for: {left_out or 'none'}")
-    assert len(tried) >= 5
+    assert len(tried) >= LEAST_TRIED
     assert all(tried.values())
 
 

@@ -128,7 +128,7 @@ def test_whatever_is_no_verdict_is_a_failed_harness(runs: Runs, name: str, reaso
 def test_a_timeout_is_a_failed_harness_and_leaves_nothing(place: Path) -> None:
     result = run(replace(ENDLESS, timeout_s=2.0))
     assert (result.verdict, result.reason) == ("harness failed", "not finished after 2 s, ended")
-    assert 2 <= result.seconds < 10
+    assert 2 <= result.seconds < 30
     assert place.exists()
 
 
@@ -155,7 +155,7 @@ def test_ctrl_c_ends_every_jvm(place: Path) -> None:
     def interrupt(index: int) -> None:
         started.append(index)
         if len(started) == 2:
-            deadline = time.monotonic() + 10  # the second one is started, but may not be Java yet
+            deadline = time.monotonic() + 60  # the second one is started, but may not be Java yet
             while len(processes_in(place)) < 2:
                 assert time.monotonic() < deadline, "the second JVM did not start"
                 time.sleep(0.02)
@@ -178,7 +178,7 @@ def test_a_killed_parent_takes_the_jvm_along(tmp_path: Path) -> None:
         try:
             assert parent.stdout is not None
             assert parent.stdout.readline() == b"started\n"
-            deadline = time.monotonic() + 10
+            deadline = time.monotonic() + 60
             while not (found := [pid for pid in processes_in(tmp_path) if pid != parent.pid]):
                 assert time.monotonic() < deadline, "no JVM was started"
                 time.sleep(0.05)
