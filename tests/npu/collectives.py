@@ -134,6 +134,12 @@ def gathered(rank: int) -> list[int]:
     return [int(one.cpu().sum()) for one in all_gathers(rank, "npu")]
 
 
+def begin(rank: int) -> None:
+    """All ranks come together, however late one of them is. From then on, a collective has one second."""
+    gathered(rank)
+    os.environ["HCCL_EXEC_TIMEOUT"] = "1"
+
+
 def killed(rank: int, _: str) -> Any:
     gathered(rank)
     if rank == 2:
@@ -143,7 +149,7 @@ def killed(rank: int, _: str) -> Any:
 
 def refusing(rank: int, _: str) -> Any:
     """One rank asks for what is not emulated: its part never reaches the others."""
-    gathered(rank)
+    begin(rank)
     made = numbers(rank, "npu")
     if rank == 2:
         made = (made.float().exp() * 0 + 1).to(torch.int64)
@@ -153,7 +159,7 @@ def refusing(rank: int, _: str) -> Any:
 
 def unequal(rank: int, _: str) -> Any:
     """An exchange of unequal parts is not emulated."""
-    gathered(rank)
+    begin(rank)
     made = torch.zeros(RANKS * (rank + 1), dtype=torch.int64).to("npu")
     sent = numbers(rank, "npu", count=sum(range(1, RANKS + 1)))
     dist.all_to_all_single(made, sent, [rank + 1] * RANKS, list(range(1, RANKS + 1)))
@@ -162,7 +168,7 @@ def unequal(rank: int, _: str) -> Any:
 
 def alike(rank: int, _: str) -> Any:
     """Two collectives of one size are two collectives."""
-    gathered(rank)
+    begin(rank)
     made = numbers(rank, "npu")
     if rank:
         dist.all_reduce(made)
@@ -172,13 +178,13 @@ def alike(rank: int, _: str) -> Any:
 
 
 def different(rank: int, _: str) -> Any:
-    gathered(rank)
+    begin(rank)
     return gathered(rank) if rank else all_reduces(rank, "npu")[0].cpu().tolist()
 
 
 def stopped(rank: int, _: str) -> Any:
     """A peer that only stands still: HCCL's time limit."""
-    gathered(rank)
+    begin(rank)
     if rank == 2:
         signal.alarm(4)
         signal.pause()
@@ -232,7 +238,6 @@ def main() -> None:
     import torch_npu  # noqa: F401
 
     results = {backend: play(all_collectives, backend) for backend in ("gloo", "hccl")}
-    os.environ["HCCL_EXEC_TIMEOUT"] = "1"
     trouble = {name: play(what, "hccl") for name, what in TROUBLE.items()}
     print(json.dumps({**results, "trouble": trouble}))
 

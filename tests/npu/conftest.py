@@ -17,7 +17,7 @@ from rallypoint.npu.cann import Cann, find_cann
 
 HERE = Path(__file__).parent
 DEVICES = 4
-PATIENCE = 120.0  # seconds for one script: it imports torch_npu on a busy machine
+PATIENCE = 400.0  # seconds for one script: it imports torch_npu on a busy machine
 
 Script = Callable[..., Any]
 

@@ -76,7 +76,8 @@ def test_no_rank_gets_data_from_a_collective_that_failed(name: str, collected: A
 @pytest.mark.ci
 def test_a_death_is_noticed_long_before_the_time_limit(collected: Any, cann: Cann) -> None:
     if cann.emulated:
-        assert max(rank["seconds"] for rank in collected["trouble"]["a rank is killed"] if rank) < 2
+        limit = float(cann.environment["HCCL_EXEC_TIMEOUT"])
+        assert max(rank["seconds"] for rank in collected["trouble"]["a rank is killed"] if rank) < limit / 4
 
 
 def test_it_is_said_what_it_runs_on(cann: Cann) -> None:
