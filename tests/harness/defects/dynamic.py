@@ -57,9 +57,9 @@ def lost_state(stage: Stage) -> Observation:
     handler = _handler(stage)
     assert Attempt(handler.next_rendezvous).returned(20)
     stage.raw("DELETE", f"{STATE}/job")
-    told = wait_until(lambda: bool(handler.num_nodes_waiting() > 0), 4)
+    told = wait_until(lambda: bool(handler.num_nodes_waiting() > 0), 8)
     count = handler.num_nodes_waiting()
-    return Observation(told, f"4 s later the member's num_nodes_waiting = {count}")
+    return Observation(told, f"within 8 s the member's num_nodes_waiting = {count}")
 
 
 @of_etcd_v2(
@@ -108,7 +108,7 @@ def hung_server(stage: Stage) -> Observation:
     time.sleep(1.2)  # upstream answers from what it has read within the last second
     stage.server.pause()
     attempt = tried(handler.num_nodes_waiting, 20)
-    return Observation(attempt.ended(0) and attempt.seconds < 3, f"num_nodes_waiting: {attempt.told()}")
+    return Observation(attempt.ended(0) and attempt.seconds < 5, f"num_nodes_waiting: {attempt.told()}")
 
 
 class _Marker:

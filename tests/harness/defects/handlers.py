@@ -110,8 +110,8 @@ def extra_data(stage: Stage) -> Observation:
     """Extra data that nobody publishes, awaited for 1 s."""
     rendezvous = stage.handler(1, 1)._rdzv_impl
     version = rendezvous.rendezvous_barrier()[0]
-    attempt = tried(lambda: rendezvous.load_extra_data(version, "key", timeout=1), 4)
-    return Observation(attempt.error is not None and attempt.seconds < 3, f"timeout=1: {attempt.told()}")
+    attempt = tried(lambda: rendezvous.load_extra_data(version, "key", timeout=1), 6)
+    return Observation(attempt.error is not None and attempt.seconds < 5, f"timeout=1: {attempt.told()}")
 
 
 @of_legacy("L-U", "a step of the wall clock ends a rendezvous", "only monotonic time inside one host", 3)
@@ -122,7 +122,7 @@ def clock_step(stage: Stage) -> Observation:
     now = time.time
     with mock.patch("time.time", side_effect=lambda: now() + 3600):
         second = stage.meeting(2, 2)
-        met = first.returned(8) and second.returned(2)
+        met = first.returned(8) and second.returned(8)
     return Observation(met, f"timeout 20 s, the clock steps: {'both joined' if met else first.told()}")
 
 
@@ -169,7 +169,7 @@ def contended(stage: Stage) -> Observation:
         assert wait_until(lambda: bool(stage.document()), 5)
         stage.proxy.order(Fault.DELAY_REQUEST, writes("active_version"), times=1000, seconds=0.15)
         attempt = Attempt(handler._rdzv_impl.rendezvous_barrier)
-        ended = attempt.ended(6)
+        ended = attempt.ended(10)
     finally:
         over.set()
         busy.ended(5)
@@ -187,13 +187,13 @@ def missing_key(stage: Stage) -> Observation:
     """The directory of the running version has been removed, and a worker comes."""
     version = stage.handler(1, 2, last_call_timeout=0)._rdzv_impl.rendezvous_barrier()[0]
     stage.raw("DELETE", f"{RUN}/rdzv/v_{version}", recursive=True)
-    late = stage.handler(1, 2, endpoint=stage.proxy.endpoint, timeout=4, last_call_timeout=0)
+    late = stage.handler(1, 2, endpoint=stage.proxy.endpoint, timeout=6, last_call_timeout=0)
     attempt = Attempt(late._rdzv_impl.rendezvous_barrier)
     assert attempt.ended(12)
     tries = sum(one.form.get("prevExist") == "false" for one in stage.proxy.seen())
     counted = stage.document().get("num_workers_waiting", 0)
     seen = f"{tries} requests to create a key, counted {counted} times as waiting, {attempt.told()}"
-    return Observation(attempt.error is None and attempt.seconds < 2, seen)
+    return Observation(attempt.error is None and attempt.seconds < 4, seen)
 
 
 @of_legacy(

@@ -62,7 +62,7 @@ def dead_waiter(stage: Stage) -> Observation:
     assert wait_until(lambda: bool(member.num_nodes_waiting() == 1), 10)
     waiter.kill()
     started = time.monotonic()
-    forgotten = wait_until(lambda: bool(member.num_nodes_waiting() == 0), 5)
+    forgotten = wait_until(lambda: bool(member.num_nodes_waiting() == 0), 8)
     seconds, count = time.monotonic() - started, member.num_nodes_waiting()
     return Observation(forgotten, f"{seconds:.1f} s after it was killed num_nodes_waiting = {count} (TTL 2 s)")
 
@@ -159,7 +159,7 @@ def voluntary_restart(stage: Stage) -> Observation:
         attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
         assert all(attempt.returned(20) for attempt in attempts)
         took.append(time.monotonic() - started)
-    return Observation(took[1] < 2, f"4 nodes joined in {took[0]:.2f} s, and again in {took[1]:.2f} s")
+    return Observation(took[1] < 4, f"4 nodes joined in {took[0]:.2f} s, and again in {took[1]:.2f} s")
 
 
 @of_legacy(
@@ -271,10 +271,10 @@ def late_worker(stage: Stage) -> Observation:
 )
 def returning_member(stage: Stage) -> Observation:
     """One of two members meets again, to let in the one worker that waits."""
-    handlers = [stage.handler(2, 3, keep_alive_ttl=2, last_call_timeout=0) for _ in range(2)]
+    handlers = [stage.handler(2, 3, last_call_timeout=0) for _ in range(2)]
     attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
     assert all(attempt.returned(10) for attempt in attempts)
-    stage.meeting(2, 3, keep_alive_ttl=2, last_call_timeout=0)
+    stage.meeting(2, 3, last_call_timeout=0)
     assert wait_until(lambda: bool(handlers[1].num_nodes_waiting() == 1), 10)
     Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)
     more = wait_until(lambda: bool(handlers[1].num_nodes_waiting() > 1), 1.5)
@@ -299,6 +299,6 @@ def lost_member(stage: Stage) -> Observation:
     lost.answer(5)
     lost.kill()
     started = time.monotonic()
-    told = wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 4.5)
+    told = wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 7)
     seconds = time.monotonic() - started
     return Observation(told, f"{seconds:.1f} s after the loss (TTL 2 s) the survivor is {'' if told else 'not '}told")

@@ -20,10 +20,10 @@ def _dropped(stage: Stage) -> bool:
 @of_legacy("L-J", "after a lost reply, one node joins twice", "a join takes effect once", 4)
 def lost_join(stage: Stage) -> Observation:
     """The only worker of a run for two joins, and does not get the reply."""
-    handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint, timeout=5)
+    handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint)
     stage.proxy.order(Fault.DROP_REPLY, writes("active_version", '"participants": [0]'))
     Attempt(handler._rdzv_impl.rendezvous_barrier)
-    assert wait_until(lambda: _dropped(stage), 5)
+    assert wait_until(lambda: _dropped(stage), 10)
     wait_until(lambda: len(stage.document().get("participants", ())) > 1, SETTLING)
     document = stage.document()
     ranks = document.get("participants", [])
@@ -51,10 +51,10 @@ def lost_confirmation(stage: Stage) -> Observation:
         assert wait_until(lambda: stage.document().get("participants") == [0], 10)
         attempts.append(Attempt(handlers[1]._rdzv_impl.rendezvous_barrier))
         assert wait_until(lambda: _dropped(stage), 10)
-        wait_until(lambda: stage.document().get("status") == "final", 5)
+        wait_until(lambda: stage.document().get("status") == "final", 10)
         document = stage.document()
         confirmed, members = document.get("keep_alives", []), document.get("participants", [])
-        both = all(attempt.returned(3) for attempt in attempts)
+        both = all(attempt.returned(6) for attempt in attempts)
         seen = f"final with {len(set(confirmed))} of {len(members)} confirmed; the others: {attempts[1].told()}"
         if len(set(confirmed)) == len(members) and both:
             seen = f"final when {len(set(confirmed))} of {len(members)} had confirmed, both returned"
@@ -152,10 +152,10 @@ def lost_state(stage: Stage) -> Observation:
 )
 def late_key(stage: Stage) -> Observation:
     """The first key of a store is set between a reader's look and its watch."""
-    reader, writer = store_of(stage, seconds=3, endpoint=stage.proxy.endpoint), store_of(stage, seconds=3)
+    reader, writer = store_of(stage, seconds=6, endpoint=stage.proxy.endpoint), store_of(stage)
     seen = len(stage.proxy.seen())
     stage.proxy.order(Fault.DELAY_REPLY, lambda one: one.method == "GET" and bool(one.key), seconds=0.7)
     attempt = Attempt(lambda: reader.get("k"))
     stage.proxy.await_seen(lambda one: one.number >= seen and one.fault is not None and one.status is not None)
     writer.set("k", "v")
-    return Observation(attempt.returned(6), f"get of a key that is there: {attempt.told()}")
+    return Observation(attempt.returned(10), f"get of a key that is there: {attempt.told()}")

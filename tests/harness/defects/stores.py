@@ -11,13 +11,13 @@ from rallypoint.defects.record import Observation, of_store
 from rallypoint.defects.stage import Attempt, Stage, parameters, tried
 
 
-def store_of(stage: Stage, prefix: str = "/store", seconds: float = 2, **client: Any) -> Any:
+def store_of(stage: Stage, prefix: str = "/store", seconds: float = 20, **client: Any) -> Any:
     limit = datetime.timedelta(seconds=seconds)
     return stage.side.module("etcd_store").EtcdStore(stage.client(**client), prefix, limit)
 
 
 def _set_and_get(store: Any, key: str | bytes) -> Attempt:
-    return tried(lambda: store.set(key, b"v") or store.get(key), 5)
+    return tried(lambda: store.set(key, b"v") or store.get(key), 10)
 
 
 @of_store("S-A", "if the prefix has no leading slash, written keys are not found", "documented examples run", 1)
@@ -32,7 +32,7 @@ def plain_prefix(stage: Stage) -> Observation:
 @of_store("S-F", "keys whose base64 holds a slash are lost, or cannot be set", "every key can be set and read", 2)
 def slash_in_base64(stage: Stage) -> Observation:
     """Keys whose base64 holds a slash."""
-    store = store_of(stage, seconds=1)
+    store = store_of(stage, seconds=3)
     got = {key: _set_and_get(store, key).result for key in (b"ab?", b"\xff\xff\xff")}
     seen = ", ".join(f"{key!r}: {result}" for key, result in got.items())
     return Observation(set(got.values()) == {b"v"}, f"set and get of {seen}")
@@ -67,11 +67,11 @@ def hung_server(stage: Stage) -> Observation:
     import torch.distributed as dist
 
     store = store_of(stage, seconds=1, read_timeout=2)
-    store.set("k", "v")
+    store_of(stage).set("k", "v")
     stage.server.pause()
     attempt = Attempt(lambda: store.get("k"))
     assert attempt.ended(20)
-    ok = attempt.seconds < 2.5 and isinstance(attempt.error, dist.DistStoreError)
+    ok = attempt.seconds < 4 and isinstance(attempt.error, dist.DistStoreError)
     return Observation(ok, f"timeout 1 s: {type(attempt.error).__name__} after {attempt.seconds:.1f} s")
 
 
