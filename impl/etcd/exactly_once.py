@@ -83,7 +83,7 @@ def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline
     Where the history is gone, the value that the key holds now must do.
     """
     try:
-        first = next(key_history(http, key, modified, deadline), None)
+        first = next(key_history(http, key, modified, deadline, existed=True), None)
         return first if first is not None and first.node.value == value else None
     except HistoryLostError:
         now = retry_until_answered(http, "GET", key, {}, deadline).reply
@@ -110,17 +110,20 @@ def delete_once(http: EtcdHttp, key: str, modified: int, deadline: float) -> boo
         return True
     if not outcome.unsure:
         return False
-    first = next(key_history(http, key, modified, deadline), None)
+    first = next(key_history(http, key, modified, deadline, existed=True), None)
     return first is not None and first.action == "compareAndDelete"
 
 
-def key_history(http: EtcdHttp, key: str, since: int, deadline: float) -> Iterator[Answer]:
-    """Yield the events of one key after index ``since``, in order. Raises as ``write_once`` does."""
+def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existed: bool = False) -> Iterator[Answer]:
+    """Yield the events of one key after index ``since``, in order. Raises as ``write_once`` does.
+
+    If the key ``existed`` at that index and is gone now, there is a first event, however slow etcd is to tell it.
+    """
     now = retry_until_answered(http, "GET", key, {}, deadline).reply
     last = now.node.modified if isinstance(now, Answer) else None
     index = since + 1
     while last is None or index <= last:
-        event = _event(http, key, index, deadline, exists=last is not None)
+        event = _event(http, key, index, deadline, exists=last is not None or (existed and index == since + 1))
         if event is None:
             return
         yield event

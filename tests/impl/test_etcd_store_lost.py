@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 import etcd
 import pytest
+from rallypoint.impl.etcd import exactly_once
 from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
@@ -90,9 +91,11 @@ def test_S_B_a_lost_reply_and_then_somebody_elses_write(
     etcd_store: EtcdStore,
     calls: tuple[Callable[[EtcdStore], object], Callable[[EtcdStore], object]],
     present: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The value that the lost write left is gone when its author looks again: only the history can tell."""
     call, then = calls
+    monkeypatch.setattr(exactly_once, "HISTORY_WAIT_S", 10)
     if present:
         etcd_store.set("k", "7")
     reference = EtcdStore(etcd_store.client, prefix + "/reference", timedelta(seconds=5))
@@ -150,6 +153,26 @@ def test_S_B_a_deleted_folder_of_a_similar_name_is_no_event_of_this_one(
     assert space.read(names, deadline).value == b"5x"
 
 
+def test_S_B_a_slow_history_of_a_deleted_key_is_not_taken_for_an_empty_one(
+    proxy: FaultProxy, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exactly_once, "HISTORY_WAIT_S", 0)  # No reply comes as fast as this.
+    store, other = behind(proxy, etcd.Client, prefix), EtcdStore(http, prefix)
+    other.set("k", "7")
+    proxy.order(Fault.DROP_REPLY, is_write)
+    gate = proxy.order(Fault.DELAY_REQUEST, is_write)
+    with ThreadPoolExecutor() as pool:
+        added = pool.submit(store.add, "k", 1)
+        proxy.await_seen(lambda one: one.fault is Fault.DELAY_REQUEST)
+        other.delete_key("k")
+        gate.set()
+        assert added.result(10) == 8
+    assert not other.check(["k"])
+    other.set("k", "7")
+    proxy.order(Fault.DROP_REPLY, is_write)
+    assert store.delete_key("k") is True
+
+
 def test_a_lost_reply_of_delete_key_and_of_a_queue(
     proxy: FaultProxy, connect: Connect, prefix: str, etcd_store: EtcdStore
 ) -> None:
@@ -172,9 +195,10 @@ def test_a_write_that_nobody_can_tell_of_is_an_error_not_a_second_effect(
     """In v2; in v3 there is a mark for each writer."""
     etcd_store = EtcdStore(http, prefix)
     etcd_store.set("k", "0")
-    store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
+    patient = EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=120)  # It outwaits the noise below.
+    store = EtcdStore(patient, prefix, timedelta(seconds=120))
     proxy.order(Fault.DROP_REPLY, is_write)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.number > 1)
+    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.number > 1, seconds=120)
     with ThreadPoolExecutor() as pool:
         result = pool.submit(store.add, "k", 1)
         proxy.await_seen(lambda one: one.fault is Fault.DROP_REPLY and one.status is not None)
