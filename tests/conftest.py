@@ -10,6 +10,7 @@ import glob
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import threading
 import uuid
@@ -146,6 +147,19 @@ def nothing_left_behind() -> Iterator[None]:
     assert directories == []
     left = [thread.name for thread in threading.enumerate() if thread not in threads and "proxy" in thread.name]
     assert left == []
+
+
+@pytest.fixture(autouse=True)
+def stores_closed() -> Iterator[None]:
+    """An EtcdStore lasts as long as its process, so later tests would inherit hundreds of idle connections."""
+
+    def stores() -> dict[int, Any]:
+        return getattr(sys.modules.get("rallypoint.impl.etcd_store"), "_kept_for_torch", {})
+
+    before = len(stores())
+    yield
+    for store in list(stores().values())[before:]:
+        store._kv.http.close()
 
 
 @pytest.fixture(scope="session")
