@@ -73,7 +73,7 @@ def test_what_does_not_come_is_a_timeout(store: Any, call: str) -> None:
 
 
 def test_two_prefixes_are_two_stores(side: Side, etcd_server: EtcdServer, store: Any, prefix: str) -> None:
-    other = side.store.EtcdStore(etcd_server.get_client(), f"{prefix}-other", SHORT)
+    other = side.store.EtcdStore(etcd_server.get_client(), f"{prefix}-other", timedelta(seconds=PROMPT))
     store.set("k", "v")
     other.set("another", "v")
     assert not other.check(["k"])
@@ -104,7 +104,7 @@ def test_the_rest_of_the_interface(side: Side, store: Any, call: str) -> None:
 
 
 def test_a_directory_that_does_not_start_with_a_slash(side: Side, etcd_server: EtcdServer, prefix: str) -> None:
-    store = side.store.EtcdStore(etcd_server.get_client(), prefix.lstrip("/"), SHORT)
+    store = side.store.EtcdStore(etcd_server.get_client(), prefix.lstrip("/"), timedelta(seconds=PROMPT))
     store.set("k", "v")
     with documented(side, "S-A", r"AssertionError: assert False\n.*check\(\['k'\]\)"):
         assert store.check(["k"])

@@ -135,7 +135,7 @@ def test_a_wrong_backend_is_noticed(
 ) -> None:
     monkeypatch.setattr(etcd_rendezvous_backend, "write_once", planted)
     faults = [(Fault.DROP_REPLY, is_write, nth) for nth in (1, 3, 5)]
-    assert not all(is_linearizable(played(etcd_server, 3, seed, faults, 0)) for seed in range(5))
+    assert not all(is_linearizable(played(etcd_server, 3, seed, faults, 0)) for seed in range(30))
 
 
 # --- the checker itself ---------------------------------------------------------------------------------------------

@@ -271,7 +271,14 @@ def test_a_wrong_store_is_noticed(
     planted: Callable[..., object], etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_kv, "write_once", planted)
-    store, hands = worked(etcd_server, 3, 1, [2, 4, 6])
-    with pytest.raises(AssertionError):
-        judge(store, hands)
-    store.client.close()
+
+    def is_noticed(seed: int) -> bool:
+        """Not every interleaving shows the fault: a lost reply may belong to a write that was refused anyway."""
+        store, hands = worked(etcd_server, 3, seed, [2, 4, 6])
+        try:
+            judge(store, hands)
+        except AssertionError:
+            return True
+        return False
+
+    assert any(map(is_noticed, range(1, 31)))

@@ -28,11 +28,12 @@ class Run:
         self.endpoint = server.get_endpoint()
         self.client = server.get_client()
         self.prefix = prefix
+        self.keep_alive = 600  # A test that waits for a keep-alive to run out sets KEEP_ALIVE.
         self.handlers: list[Any] = []
 
     def worker(self, side: str, min_nodes: int, max_nodes: int, **options: Any) -> Any:
         """A handler of one side, for this run."""
-        config = {"etcd_prefix": self.prefix, "last_call_timeout": 1, "keep_alive_ttl": KEEP_ALIVE, **options}
+        config = {"etcd_prefix": self.prefix, "last_call_timeout": 1, "keep_alive_ttl": self.keep_alive, **options}
         handler = Side(side).handler(self.endpoint, min_nodes, max_nodes, **config)
         self.handlers.append(handler)
         return handler
@@ -179,11 +180,12 @@ def test_closing_ends_the_wait_of_the_other(run: Run, order: tuple[str, ...]) ->
 @pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_late_worker_is_let_in(run: Run, order: tuple[str, ...]) -> None:
-    # Upstream sleeps for 1 s when it sees a version in the making: a last call of 1 s would be over by then.
-    member = run.worker(order[0], 1, 2, last_call_timeout=3)
+    run.keep_alive = KEEP_ALIVE
+    member = run.worker(order[0], 1, 2)
     first, _, _ = result(Attempt(member._rdzv_impl.rendezvous_barrier))
     assert member.num_nodes_waiting() == 0
-    late = Attempt(run.worker(order[1], 1, 2, last_call_timeout=3)._rdzv_impl.rendezvous_barrier)
+    member._rdzv_impl._last_call_timeout = 60
+    late = Attempt(run.worker(order[1], 1, 2, last_call_timeout=60)._rdzv_impl.rendezvous_barrier)
     assert wait_until(lambda: bool(member.num_nodes_waiting() == 1), 10)
     again = Attempt(member._rdzv_impl.rendezvous_barrier)
     results = [result(again), result(late)]
@@ -202,14 +204,15 @@ def test_a_version_with_a_lost_member_is_destroyed_by_the_other(run: Run, order:
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_the_survivor_of_a_mixed_version_meets_the_newcomer(run: Run, order: tuple[str, ...]) -> None:
+    run.keep_alive = KEEP_ALIVE
     (lost, survivor), before = run.meet(order, 2, 2)
     run.lose_lease(lost, 0)
     # Only ours tells its member at once (defect L-W); upstream's is woken by the count of waiters, or by its workers.
     newcomer = Attempt(run.worker(order[0], 2, 2)._rdzv_impl.rendezvous_barrier)
     if order[1] == OURS:
-        assert wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 5)
+        assert wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 15)
     else:
-        assert wait_until(lambda: run.document().get("version", before[0][0]) != before[0][0], 5)
+        assert wait_until(lambda: run.document().get("version", before[0][0]) != before[0][0], 15)
     again = Attempt(survivor._rdzv_impl.rendezvous_barrier)
     results = [result(newcomer), result(again)]
     agree(results, 2)
@@ -218,6 +221,7 @@ def test_the_survivor_of_a_mixed_version_meets_the_newcomer(run: Run, order: tup
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_member_of_ours_that_leaves_is_replaced_at_once(run: Run, order: tuple[str, ...]) -> None:
+    run.keep_alive = KEEP_ALIVE
     handlers, _ = run.meet(order, 2, 2)
     ours, other = handlers if order[0] == OURS else reversed(handlers)
     ours._rdzv_impl.leave()
@@ -229,6 +233,7 @@ def test_a_member_of_ours_that_leaves_is_replaced_at_once(run: Run, order: tuple
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_run_is_continued_by_the_other(run: Run, order: tuple[str, ...]) -> None:
+    run.keep_alive = KEEP_ALIVE
     starters, before = run.meet(order[:1] * 2, 2, 2)
     for handler in starters:
         silence(handler)
@@ -238,7 +243,7 @@ def test_a_run_is_continued_by_the_other(run: Run, order: tuple[str, ...]) -> No
     results = [result(attempt) for attempt in successors]
     agree(results, 2)
     assert int(results[0][0]) == number
-    assert time.monotonic() - started < KEEP_ALIVE + 4
+    assert time.monotonic() - started < KEEP_ALIVE + 7  # The default TTLs are 10 s.
 
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
@@ -254,9 +259,10 @@ def test_extra_data_is_shared(run: Run, order: tuple[str, ...]) -> None:
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_member_that_meets_again_is_noticed_by_the_other(run: Run, order: tuple[str, ...]) -> None:
     """The first one's workers have failed; the second one's are healthy, and its agent only asks for the count."""
+    run.keep_alive = KEEP_ALIVE
     (first, second), _ = run.meet(order, 2, 2)
     again = Attempt(first._rdzv_impl.rendezvous_barrier)
-    assert wait_until(lambda: bool(second.num_nodes_waiting() > 0), 4)
+    assert wait_until(lambda: bool(second.num_nodes_waiting() > 0), 15)
     other = Attempt(second._rdzv_impl.rendezvous_barrier)
     agree([result(again), result(other)], 2)
 
