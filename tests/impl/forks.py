@@ -8,7 +8,7 @@ import signal
 import warnings
 from collections.abc import Callable
 
-BOUND = 10.0  # seconds for what a child does
+BOUND = 60.0  # seconds for what a child does
 
 
 def start(call: Callable[[], object]) -> tuple[int, int]:

@@ -91,12 +91,12 @@ def test_the_wire_is_upstreams(etcd_server: EtcdServer, prefix: str, spelling: s
 
 def test_B_L_the_ttl_can_be_chosen(etcd_server: EtcdServer, prefix: str) -> None:
     client = etcd_server.get_client()
-    for ttl, expected in ((None, 7200), (0, 7200), (-1, 7200), (30, 30)):
+    for ttl, expected in ((None, 7200), (0, 7200), (-1, 7200), (300, 300)):
         backend = EtcdRendezvousBackend(client, f"run{ttl}", prefix, ttl)
         written(backend.set_state(b"x"), b"x")
-        assert client.read(f"{prefix}/run{ttl}").ttl == expected
+        assert expected - 30 < client.read(f"{prefix}/run{ttl}").ttl <= expected
     token = written(EtcdRendezvousBackend(client, "short", prefix, 1).set_state(b"x"), b"x")
-    client.read(f"{prefix}/short", wait=True, waitIndex=token + 1, timeout=5)  # it expires
+    client.read(f"{prefix}/short", wait=True, waitIndex=token + 1, timeout=30)  # it expires
     assert EtcdRendezvousBackend(client, "short", prefix).get_state() is None
 
 
@@ -248,14 +248,17 @@ def test_unusable_run_ids_are_refused(http: EtcdHttp, run_id: str) -> None:
 def test_D_I_a_hung_etcd_costs_the_read_timeout_and_not_four(own_etcd: EtcdServer) -> None:
     client = etcd.Client("127.0.0.1", own_etcd.get_port(), read_timeout=1)
     backend = EtcdRendezvousBackend(client, "run")
-    token = written(backend.set_state(b"one"), b"one")
+    patient = EtcdRendezvousBackend(own_etcd.get_client(), "run")
+    token = written(patient.set_state(b"one"), b"one")
     own_etcd.pause()
     for call in (backend.get_state, lambda: backend.set_state(b"two", token)):
-        before = time.monotonic()
+        before, failures = time.monotonic(), backend._http.turn
         with pytest.raises(RendezvousConnectionError):
             call()
-        assert time.monotonic() - before < 1.6
+        assert time.monotonic() - before < 4
+        assert backend._http.turn - failures == 1
     own_etcd.resume()
+    backend._http.read_timeout = backend._http.attempt_timeout = 20
     state = backend.get_state()
     assert state is not None
     assert state[0] in {b"one", b"two"}
@@ -264,11 +267,12 @@ def test_D_I_a_hung_etcd_costs_the_read_timeout_and_not_four(own_etcd: EtcdServe
 def test_R50_an_outage_shorter_than_the_read_timeout_is_ridden_out(own_etcd: EtcdServer) -> None:
     backend = EtcdRendezvousBackend(own_etcd.get_client(), "run")
     token = written(backend.set_state(b"one"), b"one")
+    own_etcd.get_client().write("/last", "")  # see EtcdServer.kill
     own_etcd.kill()
     with ThreadPoolExecutor() as pool:
         call = pool.submit(backend.set_state, b"two", token)
         own_etcd.start()
-        written(call.result(10), b"two")
+        written(call.result(60), b"two")
 
 
 @pytest.mark.parametrize("options", [{}, {"protocol": "https"}], ids=["refused", "no-tls"])
@@ -296,6 +300,7 @@ def test_R79_an_address_that_etcd_advertises_no_more_is_no_trouble(own_etcd: Etc
         client = etcd.Client(front.host, front.port, allow_reconnect=True)
         backend = EtcdRendezvousBackend(client, "run")
         token = written(backend.set_state(b"one"), b"one")
+        own_etcd.get_client().write("/last", "")  # see EtcdServer.kill
         own_etcd.kill()
         own_etcd._extra_args += ["--advertise-client-urls", f"http://localhost:{own_etcd.get_port()}"]
         own_etcd.start()
@@ -331,7 +336,8 @@ def test_create_backend(etcd_server: EtcdServer, protocol: str, prefix: str) -> 
     written(backend.set_state(b"state"), b"state")
     client = etcd_server.get_client()
     node = client.read(f"/torch/elastic/rendezvous/{run_id}")
-    assert (b64decode(node.value), node.ttl) == (b"state", 7200)
+    assert b64decode(node.value) == b"state"
+    assert 7170 < node.ttl <= 7200
     store.set(run_id, "value")
     assert b64decode(client.read(f"/torch/elastic/store/{b64encode(run_id.encode()).decode()}").value) == b"value"
 

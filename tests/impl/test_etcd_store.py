@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import os
-import random
 import threading
 import time
 import uuid
@@ -12,6 +11,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import etcd
@@ -24,8 +24,9 @@ from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
+from rallypoint.impl.transport import etcd_keyspace
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, EtcdHttp
 from rallypoint.live.proxy import Exchange, Fault, FaultProxy, is_write
 from torch.distributed import DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore
@@ -143,16 +144,21 @@ def test_R27_a_barrier_reads_two_small_keys(proxy: FaultProxy, prefix: str, etcd
 # Waiting
 
 
+def patient_store(proxy: FaultProxy, prefix: str) -> EtcdStore:
+    """A store behind the proxy whose requests and watches do not end by themselves while a test waits for them."""
+    return EtcdStore(EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=120), prefix, timedelta(seconds=120))
+
+
 def test_S_G_R15_no_wake_up_is_lost_on_the_first_key(proxy: FaultProxy, prefix: str, etcd_store: EtcdStore) -> None:
     """The key is set after the waiter has read "not found" and before its watch reaches etcd."""
-    store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
+    store = patient_store(proxy, prefix)
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(store.get, "k")
         proxy.await_seen(lambda one: "wait" in one.form)
         etcd_store.set("k", "v")
         gate.set()
-        assert waiter.result(3) == b"v"  # sooner than the end of a watch
+        assert waiter.result(30) == b"v"  # sooner than the end of a watch
 
 
 def test_R28_a_barrier_is_not_opened_by_an_arrival_that_is_sent_twice(
@@ -185,7 +191,7 @@ def test_R25_the_store_outlives_who_leaves_first(etcd_server: EtcdServer, prefix
 
 def test_R81_a_cleared_history_does_not_stop_a_waiter(proxy: FaultProxy, prefix: str, http: EtcdHttp) -> None:
     """More than 1000 events elsewhere between the read and the watch."""
-    store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
+    store = patient_store(proxy, prefix)
     writer = EtcdStore(http, prefix)
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
@@ -194,7 +200,7 @@ def test_R81_a_cleared_history_does_not_stop_a_waiter(proxy: FaultProxy, prefix:
         writer.set("k", "v")
         list(pool.map(lambda number: writer.set("noise", str(number)), range(1010)))
         gate.set()
-        assert waiter.result(3) == b"v"
+        assert waiter.result(30) == b"v"
 
 
 def watches(proxy: FaultProxy) -> int:
@@ -206,7 +212,7 @@ def test_R82_a_watch_that_is_cut_is_set_up_again(proxy: FaultProxy, prefix: str,
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(store.get, "k")
         for number in range(1, 4):
-            proxy.await_seen(lambda _: watches(proxy) == number)  # noqa: B023  (called at once)
+            proxy.await_seen(lambda _: watches(proxy) >= number)  # noqa: B023  (called at once)
             proxy.cut()
         etcd_store.set("k", "v")
         assert waiter.result(10) == b"v"
@@ -230,14 +236,15 @@ def test_S_L_timeouts_hold_on_a_hung_etcd(own_etcd: EtcdServer, call: Callable[[
     before = time.monotonic()
     with pytest.raises(StoreTimeoutError) as caught:
         call(store)
-    assert 0.5 < time.monotonic() - before < 1.3
+    assert 0.5 < time.monotonic() - before < ATTEMPT_TIMEOUT
     assert isinstance(caught.value, DistStoreError)
     assert isinstance(caught.value, LookupError)
 
 
 def test_an_outage_is_ridden_out(own_etcd: EtcdServer) -> None:
-    store = EtcdStore(own_etcd.get_client(), "/s", timedelta(seconds=20))
+    store = EtcdStore(own_etcd.get_client(), "/s", timedelta(seconds=60))
     store.set("k", "1")
+    store.set("last", "")  # see EtcdServer.kill
     own_etcd.kill()
     with ThreadPoolExecutor() as pool:
         calls: list[Future[Any]] = [
@@ -246,7 +253,7 @@ def test_an_outage_is_ridden_out(own_etcd: EtcdServer) -> None:
             pool.submit(store.set, "late", "v"),
         ]
         own_etcd.start()
-        assert [one.result(15) for one in calls] == [2, b"v", None]
+        assert [one.result(60) for one in calls] == [2, b"v", None]
 
 
 def test_an_etcd_without_v2_is_named() -> None:
@@ -294,10 +301,10 @@ def test_R21_no_attribute_collides_with_torchs(etcd_store: EtcdStore) -> None:
     assert EtcdStore(etcd_store.client, "/x").timeout == timedelta(seconds=300)
 
 
-def test_cas_delay_is_there() -> None:
-    before = time.monotonic()
+def test_cas_delay_is_there(pauses: list[float]) -> None:
     cas_delay()
-    assert time.monotonic() - before < 1
+    [pause] = pauses
+    assert pause <= 0.1
 
 
 def test_R24_replies_of_many_threads_are_not_mixed_up(etcd_store: EtcdStore) -> None:
@@ -327,24 +334,18 @@ def test_seen_requests_are_described() -> None:
 
 @pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
 def test_a_pause_after_a_refused_write_ends_by_the_deadline(
-    api: str, server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
+    api: str, server: EtcdServer, prefix: str, pauses: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     access = Access((("127.0.0.1", server.get_port()),))
     space = KeyValue(EtcdHttp(access), prefix) if api == "v2" else KeyValue3(Etcd3Http(access), prefix)
-    names, late, sleep = space.names(b"k"), [], time.sleep
-    deadline = time.monotonic() + 0.5
-
-    def noted(seconds: float) -> None:
-        late.append(time.monotonic() + seconds - deadline)
-        sleep(seconds)
+    names, deadline = space.names(b"k"), time.monotonic() + 60
 
     def overtaken(_: bytes | None) -> bytes:
-        space.put(names, os.urandom(8), deadline + 5)  # so the write that follows is refused
+        space.put(names, os.urandom(8), deadline)  # so the write that follows is refused
         return b"mine"
 
-    monkeypatch.setattr(time, "sleep", noted)
-    monkeypatch.setattr(random, "uniform", lambda _, longest: longest)
+    monkeypatch.setattr(etcd_keyspace, "random", SimpleNamespace(uniform=lambda *_: 1 if len(pauses) < 5 else 3600))
     with pytest.raises(OutOfTimeError):
         space.update(names, overtaken, deadline)
-    assert len(late) > 5
-    assert max(late) < 0.001
+    assert len(pauses) > 5
+    assert sum(pauses) <= 60

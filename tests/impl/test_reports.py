@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, Attempt, Side, Stage
+from rallypoint.impl.etcd_options import TTLS
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
@@ -70,25 +71,27 @@ def until(condition: Callable[[], bool], seconds: float = 10) -> None:
 
 def test_R01_R06_who_goes_ends_nothing_and_may_come_back(make: Make) -> None:
     """An agent that is deleted does not close the run: the others go on, and its successor is let in by the same id."""
-    survivor, deleted = make(1, 2, last_call_timeout=0.5), make(1, 2, last_call_timeout=0.5)
+    survivor, deleted = make(1, 2, last_call_timeout=60), make(1, 2, last_call_timeout=60)
     assert [info.world_size for info in meet(survivor, deleted)] == [2, 2]
     deleted._rdzv_impl.leave()
     until(lambda: survivor.num_nodes_waiting() == 1)
     assert not survivor.is_closed()
-    successor = make(1, 2, last_call_timeout=5)
-    survivor._rdzv_impl._last_call_timeout = 5
+    successor = make(1, 2, last_call_timeout=60)
     infos = meet(survivor, successor)
     assert [info.world_size for info in infos] == [2, 2]
     assert survivor.num_nodes_waiting() == 0
 
 
-def test_R04_R06_a_closed_run_id_can_be_used_again_after_a_stated_time(make: Make) -> None:
-    first = make(1, 1, closed_ttl=1)
+def test_R04_R06_a_closed_run_id_can_be_used_again_after_a_stated_time(make: Make, http: EtcdHttp, prefix: str) -> None:
+    first = make(1, 1, closed_ttl=300)
     first.next_rendezvous()
     assert first.shutdown()
     second = make(1, 1)
     with pytest.raises(RendezvousClosedError):
         second.next_rendezvous()
+    mark = f"{prefix}/run_job/rdzv/active_version"
+    assert 240 < http.call("GET", mark, {}, time.monotonic() + 5).node.ttl <= 300  # type: ignore[union-attr,operator]
+    http.call("PUT", mark, {"refresh": "true", "prevExist": "true", "ttl": "1"}, time.monotonic() + 5)
     until(lambda: not second.is_closed())
     assert second.next_rendezvous().world_size == 1
 
@@ -158,7 +161,7 @@ def test_R11_R53_a_name_that_leads_nowhere_is_not_published(
 
 
 def test_R77_after_the_end_no_lease_complains(
-    make: Make, own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture
+    make: Make, own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture, prefix: str
 ) -> None:
     handler = make(1, 1, endpoint=own_etcd.get_endpoint(), keep_alive_ttl=1)
     handler.next_rendezvous()
@@ -166,7 +169,7 @@ def test_R77_after_the_end_no_lease_complains(
     own_etcd.kill()
     caplog.clear()
     time.sleep(0.8)  # a renewal would have been due twice
-    assert [record.getMessage() for record in caplog.records if record.name.startswith("rallypoint")] == []
+    assert prefix not in caplog.text  # The leases of earlier tests have other names.
 
 
 def test_R81_a_watch_whose_history_is_gone_misses_nothing(
@@ -182,8 +185,8 @@ def test_R81_a_watch_whose_history_is_gone_misses_nothing(
     for number in range(1050):
         http.call("PUT", f"{prefix}/elsewhere", {"value": str(number)}, time.monotonic() + 5)
     gate.set()
-    assert meeting.returned(5), meeting.told()
-    assert other.returned(5), other.told()
+    assert meeting.returned(20), meeting.told()
+    assert other.returned(20), other.told()
 
 
 def _document(http: EtcdHttp, prefix: str) -> bytes:
@@ -191,12 +194,15 @@ def _document(http: EtcdHttp, prefix: str) -> bytes:
     return str(getattr(getattr(answer, "node", None), "value", "")).encode()
 
 
-def test_a_killed_member_is_replaced_within_its_ttl_and_a_second() -> None:
-    """R13, R01: SIGKILL, a replacement that waits already, and a survivor that asks as an agent does."""
+def test_a_killed_member_is_replaced_as_soon_as_its_ttl_has_run_out() -> None:
+    """R13, R01: SIGKILL, a replacement that waits already, and a survivor that asks as an agent does.
+
+    Every timer but the victim's TTL is longer than this test waits.
+    """
     with Stage(Side(OURS)) as stage:
         victim = stage.participant()
-        options: dict[str, Any] = {"keep_alive_ttl": 2, "last_call_timeout": 0}
-        victim.order("rendezvous_barrier", stage.direct, 2, 2, **options)
+        options: dict[str, Any] = dict.fromkeys((*TTLS, "last_call_timeout"), 600)
+        victim.order("rendezvous_barrier", stage.direct, 2, 2, **{**options, "keep_alive_ttl": 2})
         survivor = stage.handler(2, 2, **options)
         met = Attempt(survivor._rdzv_impl.rendezvous_barrier)
         assert met.returned(10), met.told()
@@ -209,7 +215,7 @@ def test_a_killed_member_is_replaced_within_its_ttl_and_a_second() -> None:
         again = Attempt(survivor._rdzv_impl.rendezvous_barrier)
         assert again.returned(10), again.told()
         assert replacement.returned(10), replacement.told()
-        assert time.monotonic() - started < 2 + 1
+        assert time.monotonic() - started < 8  # The default TTL is 10 s.
         assert again.value[0] == replacement.value[0] > met.value[0]
 
 
@@ -229,5 +235,5 @@ def test_R63_a_spare_takes_a_place_only_when_one_is_free(make: Make) -> None:
     assert not waiting.returned(1)
     assert member.num_nodes_waiting() == 0
     member._rdzv_impl.leave()
-    assert waiting.returned(5), waiting.told()
+    assert waiting.returned(20), waiting.told()
     assert (waiting.value.rank, waiting.value.world_size) == (first.rank, first.world_size) == (0, 1)

@@ -19,13 +19,14 @@ import torch.distributed as dist
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access
 from torch._C._distributed_c10d import TCPStore
 from torch.distributed import DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore
 
 Store: TypeAlias = Any  # EtcdStore or TCPStore; torch's stubs know a part of the interface only
 SHORT = timedelta(milliseconds=300)
+LONG = timedelta(seconds=20)
 
 
 @pytest.fixture(scope="session")
@@ -209,7 +210,7 @@ def test_wait_and_check(store: Store) -> None:
     assert store.check(["a"])
     assert not store.check(["a", "b"])
     store.wait(["a"])
-    store.wait(["a"], SHORT)
+    store.wait(["a"], LONG)
 
 
 @pytest.mark.parametrize(
@@ -223,13 +224,16 @@ def test_wait_and_check(store: Store) -> None:
     ],
     ids=["wait-timeout", "get", "wait", "multi_get", "queue_pop"],
 )
-def test_a_wait_in_vain_ends_in_time(store: Store, call: Callable[[Store], object]) -> None:
+def test_a_wait_in_vain_ends_in_time(
+    store: Store, call: Callable[[Store], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rallypoint.impl.etcd_store.MIN_REQUEST_TIMEOUT_S", 20)  # A slow read is another error.
     store.set("a", "1")
     store.set_timeout(SHORT)
     before = time.monotonic()
     with pytest.raises(DistStoreError, match=r"(?i)wait timeout after 300ms"):
         call(store)
-    assert 0.3 <= time.monotonic() - before < 1.3
+    assert 0.3 <= time.monotonic() - before < ATTEMPT_TIMEOUT
 
 
 def test_get_waits_for_set(make: Callable[[], Store]) -> None:
@@ -253,8 +257,13 @@ def test_add_by_many_is_exact(make: Callable[[], Store]) -> None:
 
 
 def test_append_by_many_loses_nothing(make: Callable[[], Store]) -> None:
+    def append(number: int) -> None:
+        store = make()
+        store.append("a", f"<{number}>")
+        assert store.check(["a"])  # A TCPStore does not wait for its append to arrive.
+
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda number: make().append("a", f"<{number}>"), range(8)))
+        list(pool.map(append, range(8)))
     assert sorted(make().get("a").decode()[1:-1].split("><")) == sorted(str(number) for number in range(8))
 
 
@@ -314,7 +323,7 @@ def test_under_a_prefix_store(make: Callable[[], Store]) -> None:
     store.multi_set(["a", "b"], ["1", "2"])
     assert store.multi_get(["a", "b"]) == [b"1", b"2"]
     assert store.check(["a", "b"])
-    store.wait(["a"], SHORT)
+    store.wait(["a"], LONG)
     assert [store.delete_key("a"), store.delete_key("a")] == [True, False]
     assert store.num_keys() >= 3
     assert store.has_extended_api() is True

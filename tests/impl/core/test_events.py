@@ -13,10 +13,12 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from rallypoint.defects.stage import wait_until
 from rallypoint.impl.etcd import rendezvous as etcd_run
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
+from timing import Clock
 from torch.distributed.elastic import events
 from torch.distributed.elastic.events import handlers as event_handlers
 from torch.distributed.elastic.rendezvous import (
@@ -72,9 +74,11 @@ def test_a_run_from_start_to_close_is_recorded(make: Make, listener: Listener) -
     assert closed["message"] == "closed run 'job'"
 
 
-def test_every_way_to_fail_is_recorded(make: Make, listener: Listener, http: EtcdHttp, prefix: str) -> None:
+def test_every_way_to_fail_is_recorded(
+    make: Make, listener: Listener, http: EtcdHttp, prefix: str, dead_ports: tuple[int, int]
+) -> None:
     with pytest.raises(RendezvousTimeoutError):
-        make(2, 2, timeout=0.5).next_rendezvous()
+        make(2, 2).next_rendezvous(timeout=0.5)
     document = joined_key(prefix, "run_job/rdzv/active_version")
     http.call("PUT", document, {"value": "no json"}, time.monotonic() + 5)
     for call in ("next_rendezvous", "is_closed", "num_nodes_waiting", "set_closed"):
@@ -85,7 +89,7 @@ def test_every_way_to_fail_is_recorded(make: Make, listener: Listener, http: Etc
     with pytest.raises(RendezvousClosedError):
         make().next_rendezvous()
     with pytest.raises(RendezvousConnectionError):
-        make(endpoint="127.0.0.1:1", timeout=0.3)
+        make(endpoint=f"127.0.0.1:{dead_ports[0]}", timeout=0.3)
     with pytest.raises(ValueError, match="unknown"):
         make(nonsense=1)
     failed = [(call, message.partition(":")[0]) for call, state, message in listener.told() if state == "FAILED"]
@@ -135,21 +139,28 @@ def lines(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
 
 def test_each_not_yet_is_said_once_per_change(make: Make, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="rallypoint")
-    first, second = make(2, 3, last_call_timeout=0.5), make(2, 3, last_call_timeout=0.5)
+    first, second, last = (make(2, 3, last_call_timeout=60) for _ in range(3))
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda handler: handler.next_rendezvous(), (first, second)))
-    assert len(lines(caplog, "waiting for nodes: 1 of at least 2")) <= 2, "the second one waits to be let in"
-    assert len(lines(caplog, "waiting for nodes: 2 of up to 3")) == 2, "one line per node"
-    assert len(lines(caplog, "in protocol version")) == 2
+        infos = pool.map(lambda handler: handler.next_rendezvous(), (first, second))
+        assert wait_until(lambda: len(lines(caplog, "waiting for nodes: 2 of up to 3")) >= 2, 15)
+        assert len(lines(caplog, "waiting for nodes: 1 of at least 2")) <= 2, "the second one waits to be let in"
+        last.next_rendezvous()
+        list(infos)
+    for handler in (first, second):
+        assert len(lines(caplog, f"{handler.rendezvous.node_id}: waiting for nodes: 2 of up to 3")) == 1
+    assert len(lines(caplog, "in protocol version")) == 3
     said = [(record.threadName, record.getMessage()) for record in caplog.records]
     for name in {name for name, _ in said}:
         own = [text for thread, text in said if thread == name]
         assert all(one != other for one, other in pairwise(own)), own
 
 
-def test_a_waiting_worker_says_once_what_it_waits_for(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_waiting_worker_says_once_what_it_waits_for(
+    make: Make, caplog: pytest.LogCaptureFixture, clock: Clock
+) -> None:
     caplog.set_level(logging.INFO, logger="rallypoint")
-    member, late = make(1, 2), make(1, 2, timeout=1.5)
+    member, late = make(1, 2), make(1, 2)
+    clock.time_out(late, "waiting for the running round to end")
     member.next_rendezvous()
     with pytest.raises(RendezvousTimeoutError, match="waiting for the running round to end"):
         late.next_rendezvous()
@@ -160,10 +171,10 @@ def test_a_member_is_told_once_why_it_must_meet_again(make: Make, caplog: pytest
     caplog.set_level(logging.INFO, logger="rallypoint")
     member = make(1, 2)
     member.next_rendezvous()
-    late = make(1, 2, timeout=5)
+    late = make(1, 2)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(late.next_rendezvous)
-        deadline = time.monotonic() + 5
+        deadline = time.monotonic() + 15
         while member.num_nodes_waiting() == 0:
             assert time.monotonic() < deadline
             time.sleep(0.02)
@@ -178,15 +189,16 @@ def test_a_member_is_told_once_why_it_must_meet_again(make: Make, caplog: pytest
 def test_an_outage_is_said_at_its_begin_and_at_its_end(
     make: Make, own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_run, "POLL_TIMEOUT_S", 0.3)
-    member = make(endpoint=own_etcd.get_endpoint(), keep_alive_ttl=10)
+    member = make(endpoint=own_etcd.get_endpoint(), timeout=60)
     member.next_rendezvous()
     own_etcd.kill()
+    monkeypatch.setattr(etcd_run, "POLL_TIMEOUT_S", 0.3)
     for _ in range(2):
         assert member.num_nodes_waiting() == 0
     assert not member.is_closed()
     assert len(lines(caplog, "going on without etcd")) == 1
     own_etcd.start()
+    monkeypatch.setattr(etcd_run, "POLL_TIMEOUT_S", 20)
     assert member.num_nodes_waiting() == 0
     assert len(lines(caplog, "etcd is back")) == 1
     member.shutdown()
@@ -206,7 +218,7 @@ def test_no_thread_of_an_event_is_left(make: Make, listener: Listener) -> None:
     handler = make()
     handler.next_rendezvous()
     handler.shutdown()
-    deadline = time.monotonic() + 3
+    deadline = time.monotonic() + 20
     while threading.active_count() > before and time.monotonic() < deadline:
         time.sleep(0.02)
     assert threading.active_count() <= before

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from forks import BOUND, in_fork, result, start
+from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
@@ -21,6 +22,7 @@ from rallypoint.impl.server.process import is_healthy
 from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease
+from timing import renew_now
 
 
 def soon() -> float:
@@ -76,7 +78,7 @@ def test_no_ticket_is_given_twice(http: EtcdHttp, prefix: str) -> None:
 @pytest.fixture
 def member(etcd_server: EtcdServer, prefix: str) -> Any:
     """A member of a version of its own."""
-    run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 0, ttls={"keep_alive_ttl": 2})
+    run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 0, ttls={"keep_alive_ttl": 600})
     run.rendezvous_barrier()
     yield run
     run.leave()
@@ -123,12 +125,14 @@ def test_an_inherited_driver_keeps_the_childs_own_leases(
     member: EtcdRendezvous, etcd_server: EtcdServer, prefix: str
 ) -> None:
     def own_lease_after_the_parents_is_given_up() -> bool:
-        run = EtcdRendezvous(etcd_server.get_client(), prefix, "child", 1, 1, 10, 0, ttls={"keep_alive_ttl": 1})
+        run = EtcdRendezvous(etcd_server.get_client(), prefix, "child", 1, 1, 10, 0, ttls={"keep_alive_ttl": 600})
         run.rendezvous_barrier()
         member._driver.revoke_leases()
         lease = run._worker.lease
         assert lease is not None
-        time.sleep(2.5)  # longer than the TTL, which is the point
+        [ticket] = run._driver._tickets.values()
+        renewals = renew_now(ticket)
+        assert wait_until(lambda: renewals == [True], 20), renewals
         return isinstance(run._driver.client.perform(model.Get(lease), soon()), model.Done)
 
     assert in_fork(own_lease_after_the_parents_is_given_up) == "True"

@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from rallypoint.defects.stage import wait_until
+from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.etcd import rendezvous as etcd_run
@@ -32,10 +34,12 @@ from rallypoint.impl.etcd_rendezvous import (
 )
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.transport.connections import ConnectionPool
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, joined_key
+from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, Answer, EtcdHttp, joined_key
 from rallypoint.model.etcd import document
 from rallypoint.model.etcd3 import document as document3
+from timing import Clock, renew_now
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -169,8 +173,8 @@ def test_a_late_worker_is_counted_and_let_in_when_the_members_meet_again(make: M
 @on_both
 def test_L_P_voluntary_re_rendezvous_does_not_wait_for_a_ttl(make: Make) -> None:
     handlers = [make(4, 4, keep_alive_ttl=60) for _ in range(4)]  # three times what a meeting may take
-    took = []
-    for _ in range(4):
+    took: list[float] = []
+    while len(took) < 4 or (len(took) < 20 and min(took[1:]) >= took[0] + 0.5):  # A wait would be in every one.
         started = time.monotonic()
         infos = meet(*handlers)
         took.append(time.monotonic() - started)
@@ -180,13 +184,13 @@ def test_L_P_voluntary_re_rendezvous_does_not_wait_for_a_ttl(make: Make) -> None
 
 @on_both
 def test_a_lost_member_is_told_to_the_others_within_its_ttl(make: Make) -> None:
-    handlers = [make(2, 2) for _ in range(2)]
+    handlers = [make(2, 2), make(2, 2, keep_alive_ttl=2)]
     meet(*handlers)
     assert handlers[0].num_nodes_waiting() == 0
     handlers[1]._rdzv_impl._driver.release()  # what a killed process does: it renews no more
-    deadline = time.monotonic() + 2 + 2
+    deadline = time.monotonic() + 8  # The default TTL and the check of a quiet watch take 10 s.
     while handlers[0].num_nodes_waiting() == 0:
-        assert time.monotonic() < deadline, "a lost member was not told within the TTL and one poll"
+        assert time.monotonic() < deadline, "a lost member was not told when its TTL had run out"
         time.sleep(0.05)
 
 
@@ -199,24 +203,25 @@ def test_L_D_closing_closes_also_before_anybody_met(make: Make) -> None:
 
 
 @on_both
-def test_shutdown_closes_for_everybody_and_frees_the_keep_alive(make: Make) -> None:
+def test_shutdown_closes_for_everybody_and_frees_the_keep_alive(make: Make, api: str) -> None:
     handlers = [make(2, 2) for _ in range(2)]
     meet(*handlers)
     [lease] = handlers[0]._rdzv_impl._driver._tickets
     assert handlers[0].shutdown() is True
-    assert handlers[1].is_closed()
+    assert wait_until(handlers[1].is_closed, 5 * (api == "v3"))  # On v3 a watch tells it.
     with pytest.raises(RendezvousClosedError):
         handlers[1].next_rendezvous()
     assert not handlers[0]._rdzv_impl._driver.client.renew(lease, time.monotonic() + 5)
 
 
 @on_both
-def test_timeout_is_kept_and_says_what_was_waited_for(make: Make, leases: Leases) -> None:
-    handler = make(2, 2, timeout=1)
+def test_timeout_is_kept_and_says_what_was_waited_for(make: Make, leases: Leases, clock: Clock) -> None:
+    handler = make(2, 2, timeout=60)
+    clock.time_out(handler, "1 of 2 nodes joined")
     started = time.monotonic()
     with pytest.raises(RendezvousTimeoutError, match=r"while waiting for nodes: 1 of 2 nodes joined"):
         handler.next_rendezvous()
-    assert time.monotonic() - started < 2.5
+    assert 60 <= time.monotonic() - started < 60 + ATTEMPT_TIMEOUT - 1
     assert leases() == [], "the worker that gave up left a keep-alive"
 
 
@@ -233,7 +238,7 @@ def test_extra_data_goes_to_all_and_L_T_its_timeout_works(make: Make) -> None:
     started = time.monotonic()
     with pytest.raises(RendezvousTimeoutError, match="nobody"):
         one.load_extra_data(version, "nobody", timeout=1)
-    assert time.monotonic() - started < 2.5
+    assert time.monotonic() - started < ATTEMPT_TIMEOUT
 
 
 @pytest.mark.parametrize(
@@ -246,7 +251,7 @@ def test_foreign_extra_data_is_a_state_error(make: Make, http: EtcdHttp, prefix:
     with pytest.raises(RendezvousStateError, match="extra data is"):
         run.store_extra_data(version, "a", "1")
     with pytest.raises(RendezvousStateError, match="extra data is"):
-        run.load_extra_data(version, "a", 1)
+        run.load_extra_data(version, "a", 20)
 
 
 def test_a_directory_in_place_of_the_extra_data_is_told_at_once(make: Make, prefix: str, http: EtcdHttp) -> None:
@@ -256,13 +261,13 @@ def test_a_directory_in_place_of_the_extra_data_is_told_at_once(make: Make, pref
         handler._rdzv_impl.store_extra_data("1", "a", "1")
 
 
-def test_the_pause_after_a_refusal_does_not_outlast_the_deadline(make: Make) -> None:
+def test_the_pause_after_a_refusal_does_not_outlast_the_deadline(make: Make, pauses: list[float]) -> None:
     driver = make()._rdzv_impl._driver
     driver._refusals = 8
-    started = time.monotonic()
+    pauses.clear()
     for _ in range(20):
-        driver._back_off(started)
-    assert time.monotonic() - started < 0.3
+        driver._back_off(time.monotonic())
+    assert pauses == [0] * 20
 
 
 @on_both
@@ -322,20 +327,27 @@ def test_L_F_a_directory_in_place_of_the_document_is_a_state_error(make: Make, h
 
 
 @on_both
-def test_an_unreachable_etcd_is_a_connection_error(create: Create, dead_ports: tuple[int, int]) -> None:
-    started = time.monotonic()
+def test_an_unreachable_etcd_is_a_connection_error(
+    create: Create, dead_ports: tuple[int, int], pauses: list[float]
+) -> None:
     with pytest.raises(RendezvousConnectionError, match="cannot be reached"):
-        create(params(f"127.0.0.1:{dead_ports[0]}", "job", 1, 1, timeout=1))
-    assert time.monotonic() - started < 3
+        create(params(f"127.0.0.1:{dead_ports[0]}", "job", 1, 1, timeout=5))
+    assert 0 < sum(pauses) <= 5
 
 
 @on_both
 def test_endpoints_that_hang_leave_time_for_the_last(
-    server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch, create: Create
+    server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch, create: Create, clock: Clock
 ) -> None:
     """Two of five members may be gone; a machine that is off refuses nothing."""
-    for module in ("core.rendezvous", "etcd_rendezvous"):
-        monkeypatch.setattr(f"rallypoint.impl.{module}.REQUEST_TIMEOUT_S", 2.0)
+    ask = ConnectionPool.ask
+
+    def without_the_wait(pool: ConnectionPool, *request: Any) -> Any:
+        if pool._address[1] != server.get_port():
+            clock.approach(request[4])
+        return ask(pool, *request)
+
+    monkeypatch.setattr(ConnectionPool, "ask", without_the_wait)
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
         silent = [f"127.0.0.1:{sock.getsockname()[1]}" for sock in (one, other)]
         endpoints = ",".join([*silent, server.get_endpoint()])
@@ -351,30 +363,38 @@ def test_endpoints_that_hang_leave_time_for_the_last(
     ],
     ids=["v2", "any-v2", "v3", "any-v3"],
 )
-def test_an_agent_may_start_before_its_etcd(own_etcd: EtcdServer, create: Create) -> None:
+def test_an_agent_may_start_before_its_etcd(
+    own_etcd: EtcdServer, create: Create, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("core.rendezvous", "etcd_rendezvous"):
+        monkeypatch.setattr(f"rallypoint.impl.{module}.REQUEST_TIMEOUT_S", 60)
     own_etcd.kill()
     with ThreadPoolExecutor(1) as pool:
         early = pool.submit(create, params(own_etcd.get_endpoint(), "job", 1, 1))
         time.sleep(0.5)
         own_etcd.start()
-        assert early.result(15).shutdown()
+        assert early.result(60).shutdown()
 
 
 @on_both
 def test_L_V_G_A_an_outage_shorter_than_the_ttl_is_survived(
     own_etcd: EtcdServer, monkeypatch: pytest.MonkeyPatch, create: Create
 ) -> None:
-    monkeypatch.setattr(etcd_run, "POLL_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(etcd3_run, "POLL_TIMEOUT_S", 0.5)
-    options = {"keep_alive_ttl": 3, "timeout": 30, "last_call_timeout": 0}
+    options = {"keep_alive_ttl": 600, "timeout": 60, "last_call_timeout": 0}
     member = create(params(own_etcd.get_endpoint(), "job", 1, 1, **options))
     assert member.next_rendezvous().rank == 0
+    [ticket] = member._rdzv_impl._driver._tickets.values()
     own_etcd.kill()
-    assert member.num_nodes_waiting() == 0, "an outage is no reason to meet again"
-    assert member.is_closed() is False
+    renewals = renew_now(ticket)
+    assert wait_until(lambda: KEEPER._held[ticket].cut_off, 20)
+    with monkeypatch.context() as patch:
+        for module in (etcd_run, etcd3_run):
+            patch.setattr(module, "POLL_TIMEOUT_S", 0.3)
+        assert member.num_nodes_waiting() == 0, "an outage is no reason to meet again"
+        assert member.is_closed() is False
     own_etcd.start()
-    time.sleep(4)  # longer than the TTL: only renewals after the outage keep the key
-    assert member.num_nodes_waiting() == 0, "the keep-alive was not renewed after the outage"
+    assert wait_until(lambda: renewals == [True], 20), "the keep-alive was not renewed after the outage"
+    assert member.membership_status().waiting == 0
     assert member.shutdown()
 
 
@@ -413,34 +433,39 @@ def _seconds(call: Callable[[], object]) -> float:
 
 def test_D_I_etcd_hangs_once_a_version_is_final(own_etcd: EtcdServer, monkeypatch: pytest.MonkeyPatch) -> None:
     handler = create_rdzv_handler(
-        params(own_etcd.get_endpoint(), "job", 1, 1, timeout=1.5, last_call_timeout=0, keep_alive_ttl=2)
+        params(own_etcd.get_endpoint(), "job", 1, 1, timeout=60, last_call_timeout=0, keep_alive_ttl=600)
     )
     made = handler._rdzv_impl.setup_kv_store
+    hung: list[float] = []
 
     def made_then_hung(version: str | int) -> EtcdStore:
         store = made(version)
         own_etcd.pause()
+        hung.append(time.monotonic())
         return store
 
     monkeypatch.setattr(handler._rdzv_impl, "setup_kv_store", made_then_hung)
     try:
-        started = time.monotonic()
         assert handler.next_rendezvous().bootstrap_store_info is not None, "the address came with the final document"
-        assert time.monotonic() - started < 1.5 + POLL_TIMEOUT_S
+        assert time.monotonic() - hung[0] < ATTEMPT_TIMEOUT
     finally:
         own_etcd.resume()
 
 
 @on_both
-def test_nothing_is_left_behind(server: EtcdServer, prefix: str, leases: Leases, create: Create) -> None:
+def test_nothing_is_left_behind(server: EtcdServer, prefix: str, leases: Leases, create: Create, clock: Clock) -> None:
     assert leases() == []  # opens its connection
     threads = set(threading.enumerate())
     sockets = _sockets()
     for end in ("shutdown", "leave", "forget", "forget in the midst"):
-        options = {"etcd_prefix": f"{prefix}/{end[-5:]}", "timeout": 0.5, "last_call_timeout": 0}
+        options = {"etcd_prefix": f"{prefix}/{end[-5:]}", "timeout": 60, "last_call_timeout": 0}
         lowest = 2 if end.endswith("midst") else 1
         handler = create(params(server.get_endpoint(), "job", lowest, 2, **options))
-        with contextlib.suppress(RendezvousTimeoutError):
+        if lowest == 2:
+            clock.time_out(handler, "1 of 2 nodes joined")
+            with pytest.raises(RendezvousTimeoutError):
+                handler.next_rendezvous()
+        else:
             handler.next_rendezvous()
             assert leases() != []
         if end == "shutdown":
@@ -449,12 +474,12 @@ def test_nothing_is_left_behind(server: EtcdServer, prefix: str, leases: Leases,
             handler._rdzv_impl.leave()
         del handler
         gc.collect()
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + 20
     while set(threading.enumerate()) - threads and time.monotonic() < deadline:
         time.sleep(0.02)
     assert set(threading.enumerate()) - threads == set()
     assert [key for key in leases() if "active_version" not in key] == []
-    assert _sockets() <= sockets
+    assert len(_sockets()) <= len(sockets)
 
 
 def test_a_half_built_handler_leaves_nothing_behind(etcd_server: EtcdServer, prefix: str) -> None:
@@ -468,12 +493,15 @@ def test_a_half_built_handler_leaves_nothing_behind(etcd_server: EtcdServer, pre
                 create_rdzv_handler(params(server.get_endpoint(), "job", 1, 1, etcd_prefix=prefix, **change))
             caught.append(error.value)  # whoever keeps the error keeps no connection
         assert "no v2 API" in str(caught[-1])
-        assert _sockets() == before
-    assert set(threading.enumerate()) == threads
-    assert _sockets() == sockets
+        assert _sockets() <= before
+    assert set(threading.enumerate()) <= threads
+    assert _sockets() <= sockets
 
 
-def _sockets() -> int:
-    return sum(
-        os.path.islink(link) and os.readlink(link).startswith("socket:") for link in Path("/proc/self/fd").iterdir()
-    )
+def _sockets() -> set[str]:
+    """The open sockets of this process. Those of earlier tests may be closed at any moment."""
+    targets = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            targets.add(os.readlink(link))
+    return {target for target in targets if target.startswith("socket:")}

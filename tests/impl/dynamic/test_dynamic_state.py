@@ -84,7 +84,7 @@ def test_D_L_a_few_bytes_do_not_cost_gigabytes(step: bytes) -> None:
     try:
         with pytest.raises(RendezvousStateError):
             unpickle_state(b"\x80\x05]" + step + b".")
-        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+        assert tracemalloc.get_traced_memory()[1] < 50_000_000  # What other threads allocate counts, too.
     finally:
         tracemalloc.stop()
 

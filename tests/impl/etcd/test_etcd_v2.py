@@ -39,7 +39,7 @@ from rallypoint.model.etcd.store import (
 )
 
 
-def soon(seconds: float = 10.0) -> float:
+def soon(seconds: float = 60.0) -> float:
     return time.monotonic() + seconds
 
 
@@ -52,13 +52,14 @@ def etcd_server() -> Iterator[EtcdServer]:
 
 @pytest.fixture
 def v2(http: EtcdHttp, prefix: str) -> EtcdV2:
+    http.attempt_timeout = 60  # A watch that misses its event lasts longer than a test waits for it.
     return EtcdV2(http, prefix)
 
 
 @pytest.fixture
 def through(proxy: FaultProxy, prefix: str) -> Iterator[EtcdV2]:
     """The same root, by way of the proxy."""
-    http = EtcdHttp(Access(((proxy.host, proxy.port),)))
+    http = EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=60)
     yield EtcdV2(http, prefix)
     http.close()
 
@@ -134,11 +135,11 @@ def test_keys_lie_below_the_root(http: EtcdHttp, etcd_server: EtcdServer, prefix
     assert v2.perform(List("/v_1"), soon()) == model.Listing(("/v_1/rank_0",))
 
 
-def test_a_ttl_is_rounded_up_and_ends(v2: EtcdV2, etcd_server: EtcdServer) -> None:
-    v2.perform(Create("/k", "v", 0.1), soon())
-    assert etcd_server.get_client().read(f"{v2.root}/k").ttl == 1
+def test_a_ttl_is_rounded_up_and_ends(v2: EtcdV2, through: EtcdV2, proxy: FaultProxy, etcd_server: EtcdServer) -> None:
+    through.perform(Create("/k", "v", 0.1), soon())
+    assert [one.form["ttl"] for one in proxy.seen()] == ["1"]
     assert v2.perform(Await("/k", "v"), soon()) == Snapshot(None, ())
-    v2.perform(Put("/k", "v", 5), soon())
+    v2.perform(Put("/k", "v", 1000), soon())
     v2.perform(Cas("/k", "v", "w"), soon())
     assert etcd_server.get_client().read(f"{v2.root}/k").ttl is None
     with pytest.raises(ValueError, match="positive"):
@@ -179,7 +180,7 @@ def test_await_wakes_up_for_each_cause(v2: EtcdV2, cause: Request, expected: Sna
         wait = pool.submit(v2.perform, Await("/k", "1", ("/v_1/rank_0", "/v_1/rank_1"), "/v_1/address"), soon())
         v2.perform(Put("/v_1/kv/noise", "x"), soon())
         v2.perform(cause, soon())
-        assert wait.result(4) == expected
+        assert wait.result(30) == expected
 
 
 def test_await_wakes_up_when_the_directory_goes(v2: EtcdV2, etcd_server: EtcdServer) -> None:
@@ -189,17 +190,17 @@ def test_await_wakes_up_when_the_directory_goes(v2: EtcdV2, etcd_server: EtcdSer
     with ThreadPoolExecutor() as pool:
         wait = pool.submit(v2.perform, Await("/k", "1", ("/v_1/rank_0",)), soon())
         client.delete(f"{v2.root}/v_1", recursive=True)
-        assert wait.result(4) == Snapshot("1", ("/v_1/rank_0",))
+        assert wait.result(30) == Snapshot("1", ("/v_1/rank_0",))
         wait = pool.submit(v2.perform, Await("/k", "1"), soon())
         client.delete(v2.root, recursive=True)
-        assert wait.result(4) == Snapshot(None, ())
+        assert wait.result(30) == Snapshot(None, ())
 
 
 def test_await_ends_at_its_deadline_with_no_reply(v2: EtcdV2) -> None:
     v2.perform(Put("/k", "1"), soon())
     before = time.monotonic()
     assert v2.perform(Await("/k", "1"), before + 0.3) is None
-    assert 0.3 <= time.monotonic() - before < 1.3
+    assert 0.3 <= time.monotonic() - before < 10
     assert v2.perform(Await("/k", "1"), time.monotonic() - 1) is None
 
 
@@ -207,28 +208,31 @@ def test_S_G_an_event_between_read_and_watch_is_not_lost(through: EtcdV2, v2: Et
     v2.perform(Put("/k", "1"), soon())
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
-        wait = pool.submit(through.perform, Await("/k", "1"), soon(30))
+        wait = pool.submit(through.perform, Await("/k", "1"), soon())
         proxy.await_seen(lambda one: "wait" in one.form)
         v2.perform(Put("/k", "2"), soon())
         v2.perform(Put("/k", "1"), soon())
         v2.perform(Put("/k", "3"), soon())
         gate.set()
-        assert wait.result(4) == Snapshot("2", ())  # the first change, by the watch alone
+        assert wait.result(30) == Snapshot("2", ())  # the first change, by the watch alone
 
 
 def test_R81_a_cleared_history_is_read_again(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
     v2.perform(Put("/k", "1"), soon())
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
-        wait = pool.submit(through.perform, Await("/k", "1"), soon(30))
+        wait = pool.submit(through.perform, Await("/k", "1"), soon())
         proxy.await_seen(lambda one: "wait" in one.form)
         v2.perform(Put("/k", "2"), soon())
         list(pool.map(lambda number: v2.perform(Put("/noise", str(number)), soon()), range(1005)))
         gate.set()
-        assert wait.result(4) == Snapshot("2", ())
+        assert wait.result(30) == Snapshot("2", ())
 
 
-def test_other_keys_do_not_make_a_waiter_read(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
+def test_other_keys_do_not_make_a_waiter_read(
+    through: EtcdV2, v2: EtcdV2, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rallypoint.impl.etcd.client.FIRST", 60)  # The lease is read again after this time.
     for request in (Put("/k", "1"), Put("/v_1/rank_0", "x")):
         v2.perform(request, soon())
     with ThreadPoolExecutor() as pool:
@@ -237,7 +241,7 @@ def test_other_keys_do_not_make_a_waiter_read(through: EtcdV2, v2: EtcdV2, proxy
         for number in range(10):
             v2.perform(Put(f"/v_1/kv/{number}", "x"), soon())
         v2.perform(Put("/k", "2"), soon())
-        assert wait.result(4) == Snapshot("2", ())
+        assert wait.result(30) == Snapshot("2", ())
     reads = [one for one in proxy.seen() if "wait" not in one.form]
     assert len(reads) == 2  # the key and the lease before; the change is told by the watch
 
@@ -250,7 +254,7 @@ def test_R82_a_watch_that_is_cut_is_followed_by_a_read(through: EtcdV2, v2: Etcd
     with ThreadPoolExecutor() as pool:
         wait = pool.submit(through.perform, Await("/k", "1"), soon())
         v2.perform(Put("/k", "2"), soon())
-        assert wait.result(4) == Snapshot("2", ())
+        assert wait.result(30) == Snapshot("2", ())
 
 
 @pytest.mark.parametrize("alive", [(), ("/v_1/rank_0",)])
@@ -261,17 +265,23 @@ def test_an_event_is_told_however_slow_the_replies_are(
     through.perform(Create("/k", "1"), soon())
     proxy.order(Fault.DELAY_REPLY, lambda one: one.method == "GET", times=1_000, seconds=1.2)
     with ThreadPoolExecutor() as pool:
-        wait = pool.submit(through.perform, Await("/k", "1", alive), soon(15))
+        wait = pool.submit(through.perform, Await("/k", "1", alive), soon())
         proxy.await_seen(lambda one: "wait" in one.form)
         v2.perform(Put("/k", "2"), soon())
         assert wait.result() == Snapshot("2", ())
 
 
-def test_R82_a_quiet_watch_is_renewed_within_the_bound_of_an_attempt(proxy: FaultProxy, v2: EtcdV2) -> None:
-    v2.perform(Put("/k", "1"), soon())
-    short = EtcdV2(EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=0.2), v2.root)
-    assert short.perform(Await("/k", "1"), soon(0.7)) is None
-    assert sum("wait" in one.form for one in proxy.seen()) >= 3
+def test_R82_a_quiet_watch_is_renewed_within_the_bound_of_an_attempt(
+    through: EtcdV2, v2: EtcdV2, proxy: FaultProxy
+) -> None:
+    through.perform(Create("/k", "1"), soon())
+    through.http.attempt_timeout = 0.2
+    with ThreadPoolExecutor() as pool:
+        wait = pool.submit(through.perform, Await("/k", "1"), soon())
+        proxy.await_seen(lambda one: one.number == 3, 9)  # With the default bound, the third would come after 10 s.
+        assert all("wait" in one.form for one in proxy.seen()[1:])
+        v2.perform(Put("/k", "2"), soon())
+        assert wait.result(30) == Snapshot("2", ())
 
 
 def test_R80_a_renewal_keeps_the_value(v2: EtcdV2) -> None:
@@ -349,16 +359,17 @@ def test_D_I_a_hung_etcd_costs_one_attempt(own_etcd: EtcdServer, request_: Reque
     before = time.monotonic()
     with pytest.raises(EtcdUnavailable) as caught:
         v2.perform(request_, soon())
-    assert 0.4 < time.monotonic() - before < 1.2
+    assert 0.4 < time.monotonic() - before < 5
+    assert v2.http.turn == 1, "the number of failed attempts"
     assert caught.value.maybe_applied
-    patient = EtcdV2(EtcdHttp.of_client(own_etcd.get_client(), attempt_timeout=5), "/r")
+    patient = EtcdV2(EtcdHttp.of_client(own_etcd.get_client(), attempt_timeout=60), "/r")
     before = time.monotonic()
     if isinstance(request_, Await):
         assert patient.perform(request_, before + 0.2) is None
     else:
         with pytest.raises(EtcdUnavailable):
             patient.perform(request_, before + 0.2)
-    assert time.monotonic() - before < 0.9
+    assert time.monotonic() - before < 10
 
 
 def test_after_the_deadline_nothing_is_sent(through: EtcdV2, proxy: FaultProxy) -> None:

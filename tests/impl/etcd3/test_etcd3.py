@@ -23,11 +23,11 @@ from rallypoint.impl.transport.etcd_http import Access, EtcdUnavailable
 from rallypoint.live.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3 import store as model
+from timing import Clock
 from torch.distributed.elastic.rendezvous import (
     RendezvousInfo,
     RendezvousParameters,
     RendezvousStateError,
-    RendezvousTimeoutError,
 )
 
 Make = Callable[..., Etcd3RendezvousHandler]
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.v3
 
 
 def soon() -> float:
-    return time.monotonic() + 5
+    return time.monotonic() + 20
 
 
 def meet(*handlers: Etcd3RendezvousHandler) -> list[RendezvousInfo]:
@@ -47,6 +47,11 @@ def leave(*handlers: Etcd3RendezvousHandler) -> None:
     """While there still is a proxy."""
     for handler in handlers:
         handler._rdzv_impl.leave()
+
+
+def set_last_call(seconds: float, *handlers: Etcd3RendezvousHandler) -> None:
+    for handler in handlers:
+        handler._rdzv_impl._last_call_timeout = seconds
 
 
 def post(server: EtcdServer, path: str, **body: Any) -> Any:
@@ -66,9 +71,10 @@ def v3(server: EtcdServer) -> Iterator[EtcdV3]:
 
 @pytest.mark.parametrize("members", [2, 8, 16])
 def test_a_meeting_takes_four_requests_for_each_member_and_questions_take_none(
-    make: Make, proxy: FaultProxy, members: int
+    make: Make, proxy: FaultProxy, members: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handlers = [make(members, members, endpoint=proxy.endpoint, keep_alive_ttl=30) for _ in range(members)]
+    monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 600)
+    handlers = [make(members, members, endpoint=proxy.endpoint) for _ in range(members)]
     before = len(proxy.seen())
     infos = meet(*handlers)
     asked = len(proxy.seen()) - before
@@ -126,13 +132,14 @@ def test_watches_that_have_gone_silent_are_found_out(
 ) -> None:
     """That of rank 0, which sees the newcomer, and that of the other, which rank 0 tells."""
     monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 1.0)
-    members = [make(2, 3, endpoint=proxy.endpoint, last_call_timeout=1) for _ in range(2)]
+    members = [make(2, 3, endpoint=proxy.endpoint) for _ in range(2)]
     meet(*members)
+    set_last_call(60, *members)
     proxy.silence()
-    newcomer = Attempt(make(2, 3, last_call_timeout=1).next_rendezvous)
-    assert wait_until(lambda: all(member.num_nodes_waiting() for member in members), 5)
+    newcomer = Attempt(make(2, 3, last_call_timeout=60).next_rendezvous)
+    assert wait_until(lambda: min(member.num_nodes_waiting() for member in members) > 0, 15)
     assert {info.world_size for info in meet(*members)} == {3}
-    assert newcomer.returned(5), newcomer.told()
+    assert newcomer.returned(20), newcomer.told()
     leave(*members)
 
 
@@ -142,6 +149,7 @@ def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
     monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 0.2)
     keys = tuple(model.Put(f"{prefix}/{number}", "", None) for number in range(100))
     v3.perform(model.Txn((), keys), soon())
+    started = time.monotonic()
     seen = v3.view(f"{prefix}/", soon())
     answers: list[Any] = []
     call = v3.http.call
@@ -151,10 +159,10 @@ def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
         return answers[-1]
 
     monkeypatch.setattr(v3.http, "call", noted)
-    end = time.monotonic() + 1
-    while time.monotonic() < end:
-        assert v3.perform(model.Await(f"{prefix}/", seen), end) is None
-    assert 1 <= len(answers) <= 5
+    while len(answers) < 3:
+        assert time.monotonic() - started < 30
+        assert v3.perform(model.Await(f"{prefix}/", seen), soon()) is None
+    assert time.monotonic() - started >= 0.2 * len(answers)
     assert {(answer.found, answer.count) for answer in answers} == {((), 100)}
     v3.perform(model.Txn((), (model.Delete(keys[0].key),)), soon())
     assert wait_until(lambda: len(v3.view(f"{prefix}/", soon())) == 99, 10)
@@ -164,20 +172,21 @@ def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
 @pytest.mark.parametrize("fault", [Fault.DELAY_REPLY, Fault.DELAY_REQUEST], ids=lambda fault: fault.name)
 def test_a_slow_etcd_is_only_slow(make: Make, proxy: FaultProxy, fault: Fault) -> None:
     """Each request takes a third of a lease's TTL."""
-    handlers = [make(2, 2, endpoint=proxy.endpoint, keep_alive_ttl=2) for _ in range(2)]
+    handlers = [make(2, 2, endpoint=proxy.endpoint, keep_alive_ttl=2, timeout=120) for _ in range(2)]
     proxy.order(fault, is_any, times=10_000, seconds=0.7)
     assert sorted(info.rank for info in meet(*handlers)) == [0, 1]
     leave(*handlers)
 
 
 def test_rank_0_is_lost_and_another_leads(make: Make) -> None:
-    handlers = [make(2, 3, last_call_timeout=0.5) for _ in range(3)]
+    handlers = [make(2, 3, last_call_timeout=60, keep_alive_ttl=2) for _ in range(3)]
     infos = meet(*handlers)
+    set_last_call(0, *handlers)
     by_rank = [handlers[[info.rank for info in infos].index(rank)] for rank in range(3)]
     by_rank[0]._rdzv_impl._driver.release()  # what a killed process does: it renews no more
-    deadline = time.monotonic() + 2 + 3
+    deadline = time.monotonic() + 8  # The default TTL and the check of a quiet watch take 10 s.
     while not all(handler.num_nodes_waiting() for handler in by_rank[1:]):
-        assert time.monotonic() < deadline, "the loss was not told within the TTL and one poll"
+        assert time.monotonic() < deadline, "the loss was not told when the TTL had run out"
         time.sleep(0.05)
     again = meet(*by_rank[1:])
     assert sorted(info.rank for info in again) == [0, 1]
@@ -186,42 +195,61 @@ def test_rank_0_is_lost_and_another_leads(make: Make) -> None:
 
 def test_a_member_that_knows_its_lease_lost_meets_again(make: Make, v3: EtcdV3) -> None:
     """As after a pause that was longer than the TTL."""
-    handler = make(1, 1)
+    handler = make(1, 1, keep_alive_ttl=2)
     handler.next_rendezvous()
     v3.perform(model.Revoke(handler._rdzv_impl._worker.lease or ""), soon())
-    assert wait_until(handler._rdzv_impl._driver.lease_lost, 5)
+    assert wait_until(handler._rdzv_impl._driver.lease_lost, 20)
     again = Attempt(handler.next_rendezvous)
-    assert again.returned(5), again.told()
+    assert again.returned(20), again.told()
     assert again.value.world_size == 1
 
 
 def test_the_others_meet_again_also_while_rank_0_asks_nothing(make: Make) -> None:
     """Its agent may wait for minutes in torch's exit barrier."""
-    handlers = [make(2, 3, last_call_timeout=0.5) for _ in range(3)]
+    handlers = [make(2, 3, last_call_timeout=60, keep_alive_ttl=2) for _ in range(3)]
     infos = meet(*handlers)
+    set_last_call(0, *handlers)
     _, lost, other = (handlers[[info.rank for info in infos].index(rank)] for rank in range(3))
     leave(lost)
-    assert wait_until(lambda: other.num_nodes_waiting() > 0, 5)
+    assert wait_until(lambda: other.num_nodes_waiting() > 0, 20)
     assert {info.world_size for info in meet(other, lost)} == {2}
 
 
-def test_a_last_call_is_a_whole_one_also_after_one_that_came_to_nothing(make: Make) -> None:
+def test_a_last_call_is_a_whole_one_also_after_one_that_came_to_nothing(make: Make, clock: Clock) -> None:
     """min were in, one gave up: the time that has passed since is not taken from who comes later."""
-    first, short, third, fourth = (make(2, 3, last_call_timeout=1.5, timeout=end) for end in (20, 0.7, 20, 20))
-    with ThreadPoolExecutor(3) as pool:
-        infos = [pool.submit(first.next_rendezvous)]
-        with pytest.raises(RendezvousTimeoutError):
-            short.next_rendezvous()
-        time.sleep(1)
-        infos.append(pool.submit(third.next_rendezvous))
-        time.sleep(0.4)
-        infos.append(pool.submit(fourth.next_rendezvous))
-        assert [info.result(15).world_size for info in infos] == [3, 3, 3]
+    first, short, third, fourth = (make(2, 3, last_call_timeout=100, timeout=1000) for _ in range(4))
+    run, counts = first._rdzv_impl, [0]
+    on_step = run._on_step
+
+    def count(worker: Any) -> None:
+        on_step(worker)
+        if worker.pc == "gather" and (joined := run._driver._count_joined(worker)) != counts[-1]:
+            counts.append(joined)
+            if counts == [0, 1, 2, 1]:
+                clock.skip(200)
+
+    run._on_step = count
+    attempts = [Attempt(first.next_rendezvous)]
+    assert wait_until(lambda: counts == [0, 1], 20), counts
+
+    def give_up(worker: Any) -> None:
+        if worker.pc == "wait":
+            assert wait_until(lambda: counts == [0, 1, 2], 20), counts
+            raise KeyboardInterrupt
+
+    short._rdzv_impl._on_step = give_up
+    with pytest.raises(KeyboardInterrupt):
+        short.next_rendezvous()
+    for handler, seen in ((third, [0, 1, 2, 1]), (fourth, [0, 1, 2, 1, 2])):
+        assert wait_until(lambda: counts == seen, 20), counts  # noqa: B023  (called at once)
+        attempts.append(Attempt(handler.next_rendezvous))
+    assert all(attempt.returned(20) for attempt in attempts), [attempt.told() for attempt in attempts]
+    assert [attempt.value.world_size for attempt in attempts] == [3, 3, 3]
 
 
 def test_a_lost_lease_begins_the_attempt_anew(make: Make, v3: EtcdV3) -> None:
     """Of the leader, while it waits for others: it registers again, and is found."""
-    first, second = make(2, 2), make(2, 2)
+    first, second = make(2, 2, keep_alive_ttl=2), make(2, 2)
     with ThreadPoolExecutor(2) as pool:
         waiting = pool.submit(first.next_rendezvous)
         while (lease := first._rdzv_impl._worker.lease) is None:
@@ -237,7 +265,7 @@ def test_tokens_are_renewed(own_etcd: EtcdServer) -> None:
     post(own_etcd, "auth/role/add", name="root")
     post(own_etcd, "auth/user/grant", user="root", role="root")
     post(own_etcd, "auth/enable")
-    options = {"username": "root", "password": "secret", "keep_alive_ttl": 5, "last_call_timeout": 0}
+    options = {"username": "root", "password": "secret", "keep_alive_ttl": 60, "last_call_timeout": 0}
     parameters = RendezvousParameters("x", own_etcd.get_endpoint(), "job", 1, 1, "127.0.0.1", **options)
     member = etcd_rendezvous.create_etcd3_handler(parameters)
     member.next_rendezvous()
@@ -301,7 +329,7 @@ def test_who_waits_for_a_lease_waits_as_long_as_etcd_keeps_it() -> None:
     with EtcdServer(enable_v2=False, extra_args=["--heartbeat-interval=300", "--election-timeout=3000"]) as server:
 
         def create(highest: int) -> Etcd3RendezvousHandler:
-            options = {"timeout": 20, "last_call_timeout": 0, "keep_alive_ttl": 1}
+            options = {"timeout": 60, "last_call_timeout": 0, "keep_alive_ttl": 1}
             endpoint = server.get_endpoint()
             return create_etcd3_handler(
                 RendezvousParameters("etcd", endpoint, "job", 1, highest, "127.0.0.1", **options)

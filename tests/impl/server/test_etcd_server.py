@@ -77,7 +77,7 @@ def run_creator(ending: str) -> tuple[int, str]:
     ``run`` returns when the pipe is closed, so it also shows that nobody keeps the creator's output open.
     """
     done = subprocess.run(
-        [sys.executable, "-c", CREATOR + ending], capture_output=True, text=True, timeout=30, check=False
+        [sys.executable, "-c", CREATOR + ending], capture_output=True, text=True, timeout=120, check=False
     )
     pid, directory = done.stdout.split()[:2]
     return int(pid), directory
@@ -269,7 +269,7 @@ with EtcdServer() as server:
     except Exception as error:
         print(type(error).__name__, error)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout.startswith("UnusableError python-etcd is missing"), done.stderr
 
 
@@ -293,7 +293,7 @@ def test_E_J_stop_is_bounded_for_an_etcd_that_ignores_signals(tmp_path: Path, mo
     before = time.monotonic()
     with pytest.raises(EtcdStartTimeout):
         server.start(timeout=0.5)
-    assert time.monotonic() - before < 5
+    assert time.monotonic() - before < 30  # Without the SIGKILL it would never end.
 
 
 def test_E_J_stop_etcd_is_bounded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -343,7 +343,7 @@ def children() -> list[str]:
 
 
 def test_R77_a_taken_port_is_tried_again_with_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    before = len(children())
+    before = set(children())
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -354,7 +354,7 @@ def test_R77_a_taken_port_is_tried_again_with_another(monkeypatch: pytest.Monkey
         server.start()
         try:
             assert server.get_port() != taken.getsockname()[1]
-            assert len(children()) == before + 1  # the reaper of the failed attempt has gone, and its etcd with it
+            assert len(set(children()) - before) == 1  # the reaper of the failed attempt has gone, and its etcd with it
         finally:
             server.stop()
 

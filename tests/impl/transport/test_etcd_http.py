@@ -97,10 +97,11 @@ def test_ctrl_c_while_a_reply_is_parsed_is_no_outage(
 
 def test_a_cluster_that_loses_its_leader_answers_again() -> None:
     with EtcdCluster() as cluster:
-        v2 = EtcdV2(EtcdHttp(Access(cluster.endpoints), attempt_timeout=1), "/r")
+        v2 = EtcdV2(EtcdHttp(Access(cluster.endpoints)), "/r")
         assert v2.perform(Create("/k", "0"), soon()) == Done("0")
+        v2.http.attempt_timeout = 1
         cluster.kill(cluster.leader())
-        value, end = 0, soon(20)
+        value, end = 0, soon(60)
         while value < 3:
             assert time.monotonic() < end
             try:
@@ -198,11 +199,13 @@ def test_connections_that_have_gone_silent_cost_one_attempt() -> None:
             connection.sendall(b"HTTP/1.1 200 x\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
 
         serving = [pool.submit(serve) for _ in range(4)]
-        http = EtcdHttp(Access((listener.getsockname(),)), attempt_timeout=0.5)
+        http = EtcdHttp(Access((listener.getsockname(),)))
         for asked in [pool.submit(http.call, "GET", "/k", {}, soon()) for _ in range(3)]:
             assert isinstance(asked.result(5), Answer)
+        http.attempt_timeout = 0.5
         with pytest.raises(EtcdUnavailable, match="cannot be reached"):
             http.call("GET", "/k", {}, soon())
+        http.attempt_timeout = 10
         assert isinstance(http.call("GET", "/k", {}, soon()), Answer)
         for served in serving:
             served.result(5)

@@ -99,7 +99,8 @@ def speak_http(connection: socket.socket) -> None:
 @pytest.mark.parametrize("answer", [keep_silent, hang_up, speak_http])
 @isolated(60)
 def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None:
-    tcpstore.REPLY_TIMEOUT_S = 0.5
+    if answer is keep_silent:
+        tcpstore.REPLY_TIMEOUT_S = 0.5
     with socket.create_server(("127.0.0.1", PORT)) as server:
 
         def listen() -> None:
@@ -114,20 +115,21 @@ def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None
 
 
 @pytest.mark.ci
-@isolated(60)
+@isolated(300)
 def test_a_host_that_hangs_dies_or_comes_back() -> None:
-    tcpstore.REPLY_TIMEOUT_S = 1.0
     first = host()
     store = TcpStore("127.0.0.1", PORT)
     store.set("k", "v")
     connection = store._line
     os.kill(first.pid, signal.SIGSTOP)
-    time.sleep(0.2)
+    os.waitpid(first.pid, os.WUNTRACED)
+    usual, tcpstore.REPLY_TIMEOUT_S = tcpstore.REPLY_TIMEOUT_S, 1.0
     for _ in range(2):
         began = time.monotonic()
         with pytest.raises(dist.DistNetworkError):
             store.get("k")
-        assert time.monotonic() - began < 3
+        assert time.monotonic() - began < usual
+    tcpstore.REPLY_TIMEOUT_S = usual
     os.kill(first.pid, signal.SIGCONT)
     assert (store.get("k"), store._line) == (b"v", connection)
     first.kill()

@@ -1,0 +1,55 @@
+"""Ways to let time pass without waiting for it, so that a busy machine changes no result."""
+
+from __future__ import annotations
+
+import threading
+from time import monotonic
+from types import SimpleNamespace
+from typing import Any
+
+from rallypoint.impl.core.leases import KEEPER
+
+MOMENT_S = 0.2
+
+
+class Clock(threading.local):
+    """A monotonic clock that each thread can put forward for itself alone."""
+
+    ahead = 0.0
+
+    def monotonic(self) -> float:
+        return monotonic() + self.ahead
+
+    def skip(self, seconds: float) -> None:
+        self.ahead += max(0.0, seconds)
+
+    def approach(self, deadline: float) -> None:
+        """Leave only a moment until the deadline."""
+        self.skip(deadline - MOMENT_S - self.monotonic())
+
+    def time_out(self, handler: Any, reason: str) -> None:
+        """Let the handler's timeout come close as soon as it waits for this reason."""
+        run = handler._rdzv_impl
+        on_step = run._on_step
+
+        def skipping(worker: Any) -> None:
+            on_step(worker)
+            if reason in run._waited_for:
+                self.approach(run._deadline)
+
+        run._on_step = skipping
+
+
+def renew_now(ticket: int) -> list[bool]:
+    """Make the next renewal of a lease due. The returned list gets etcd's answers to all renewals from now on."""
+    held, answers = KEEPER._held[ticket], []
+    renew = held.client.renew
+
+    def noted(*request: Any) -> bool:
+        answers.append(renew(*request))
+        return answers[-1]
+
+    with KEEPER._condition:
+        held.client, held.due = SimpleNamespace(renew=noted), 0
+        KEEPER._condition.notify()
+    return answers
