@@ -25,7 +25,8 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from rallypoint.impl.etcd_server import BINARY_VARIABLE, EtcdServer, find_etcd
+from quiet_etcd import quiet_etcd
+from rallypoint.impl.etcd_server import BINARY_VARIABLE, find_etcd
 from rallypoint.impl.etcd_v2 import EtcdV2
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node
 from rallypoint.model.etcd import store as model
@@ -195,7 +196,7 @@ def machine(request: pytest.FixtureRequest) -> Iterator[type[EtcdMachine]]:
             patch.setenv(BINARY_VARIABLE, named)
         version = find_etcd().version
         assert version.startswith(request.param)
-        with EtcdServer() as server:
+        with quiet_etcd() as server:
             http = EtcdHttp.of_client(server.get_client())
             http.call("PUT", f"{ROOT}/kept", {"value": ""}, time.monotonic() + PATIENCE)
             yield type("OneEtcd", (EtcdMachine,), {"http": http, "version": version, "performed": {}})

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from quiet_etcd import quiet_etcd
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.impl.transport.etcd_http import (
@@ -46,7 +47,7 @@ def soon(seconds: float = 60.0) -> float:
 @pytest.fixture(scope="module")
 def etcd_server() -> Iterator[EtcdServer]:
     """One for this module alone: a key that others left behind would move its index as it runs out."""
-    with EtcdServer() as server:
+    with quiet_etcd() as server:
         yield server
 
 
