@@ -31,9 +31,9 @@ from rallypoint.model.etcd import document as docs
 from torch.distributed.elastic.rendezvous import RendezvousParameters, RendezvousTimeoutError
 
 LEAST, MOST = 2, 3  # workers
-BOUND = 8.0  # seconds for anything that workers are asked to do
-TTL = 1  # seconds
-STILL = 1.6  # seconds: longer than the TTL
+BOUND = 15.0  # seconds for anything that workers are asked to do
+TTL = 3  # seconds: a lease outlives a pause of 1 s at any moment
+STILL = TTL + 1.5  # seconds: etcd looks for expired keys twice a second
 LAST_CALL = 1  # seconds
 
 
@@ -105,7 +105,7 @@ class Scene:
             gate.hand_to(HeldRequest.release)
             self._await("set_closed", other)
 
-    def _worker(self, run: str = "job", timeout: int = 20, endpoint: str = "") -> EtcdRendezvousHandler:
+    def _worker(self, run: str = "job", timeout: int = 40, endpoint: str = "") -> EtcdRendezvousHandler:
         parameters = RendezvousParameters(
             backend="rallypoint-etcd",
             endpoint=endpoint or self._endpoint,
@@ -114,11 +114,11 @@ class Scene:
             max_nodes=MOST,
             local_addr="127.0.0.1",
             timeout=timeout,
-            last_call_timeout=LAST_CALL,
+            last_call_timeout=BOUND,
             keep_alive_ttl=TTL,
-            setup_ttl=2,
-            joinable_ttl=2,
-            frozen_ttl=2,
+            setup_ttl=TTL + 1,
+            joinable_ttl=TTL + 1,
+            frozen_ttl=TTL + 1,
         )
         self._handlers.append(etcd_rendezvous.create_rdzv_handler(parameters))
         return self._handlers[-1]
@@ -133,6 +133,8 @@ class Scene:
 
     def _meet(self, *handlers: EtcdRendezvousHandler, begun: tuple[Future[Any], ...] = ()) -> None:
         started = time.monotonic()
+        for handler in handlers:  # A full group ends the last call, so a slow node is not left out.
+            handler._rdzv_impl._last_call_timeout = LAST_CALL if len(handlers) + len(begun) < MOST else BOUND
         futures = [*(self._threads.submit(handler.next_rendezvous) for handler in handlers), *begun]
         latest = max((met.version for _, met in self._returned), default=-1)
         for number, future in enumerate(futures):

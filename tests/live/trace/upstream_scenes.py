@@ -18,7 +18,7 @@ from rallypoint.model.etcd.rules import Rules, upstream
 from wiretap import Called, Tap, history
 
 PATIENCE = 40.0  # seconds; PyTorch's class sleeps for a second after most failures
-TTLS: dict[str, Any] = {"setup_ttl": 4, "joinable_ttl": 4, "frozen_ttl": 3, "keep_alive_ttl": 2}  # seconds
+TTLS: dict[str, Any] = {"setup_ttl": 6, "joinable_ttl": 6, "frozen_ttl": 6, "keep_alive_ttl": 6}  # seconds
 
 
 class UpstreamWorker:
@@ -93,6 +93,8 @@ def three_meet_again(server: EtcdServer, prefix: str) -> tuple[Rules, list[Histo
     bounds = (2, 3)
     with workers(server, 3, prefix, bounds) as team:
         _all_meet([worker.meet() for worker in team[:2]])
+        for worker in team:  # A full group ends the last call, so a slow worker is not left out.
+            worker.handler._rdzv_impl._last_call_timeout = PATIENCE
         late = team[2].meet()
         if not wait_until(lambda: all(worker.handler.num_nodes_waiting() > 0 for worker in team[:2]), PATIENCE):
             raise TimeoutError("the members did not see the third worker")
