@@ -6,11 +6,18 @@
 (*                                                                         *)
 (* A watch may tell late what has happened, so a worker may wake to any    *)
 (* earlier state of the store.  Writes and their answers are exact.        *)
+(*                                                                         *)
+(* Etcd gives no revision when it says that a lease is gone.  Such an      *)
+(* event, and what its worker does next, stands at its last possible       *)
+(* position.  If it has an earliest one, it may be explained from there    *)
+(* on, once the previous event of its worker is.                           *)
 (***************************************************************************)
 EXTENDS Rendezvous3Variants, Recorded
 
 VARIABLES
-    past        \* what a watch can have told until now
+    past,       \* what a watch can have told until now
+    ready,      \* positions of the events that have an earliest one and are the next of their workers
+    copies      \* by slot, how often the write that the worker wants was lost while late held it already
 
 \* The keys as a reply shows them: of the closed mark, what it says.
 Shown(s) ==
@@ -65,7 +72,7 @@ Suspects(e) ==
     LET Leader == IF store.doc = NoDoc THEN {} ELSE {store.doc.leader}
     IN  store.leases \cap
         CASE e.kind \in {"write", "ask"} ->
-                 {e.ask.by} \cup Leader \cup {MarkBy(store)} \cup
+                 {IF e.ask.what = "close" THEN Closing(e.ask.by) ELSE e.ask.by} \cup Leader \cup {MarkBy(store)} \cup
                  IF e.ask.what = "drop" THEN Elements(store.doc.members) ELSE {}
           [] e.kind = "await" ->
                  (IF e.all THEN Elements(store.workers) \ Elements(e.view.workers) ELSE {})
@@ -108,21 +115,60 @@ Broken ==
     \cup Unless((store.closed # None /\ store.closed[2] = Untold) \/ OneLiveVersion, "OneLiveVersion")
     \cup Unless(VersionNeverReused, "VersionNeverReused") \cup Unless(ClosedIsFinal, "ClosedIsFinal")
 
+WrongAfter(e) == Unless(e.after \in {"", w'[e.slot].pc}, "state after it") \cup Broken'
+
+Note(k, e) ==
+    /\ ready' = (ready \ {k}) \cup e.frees
+    /\ copies' = [copies EXCEPT ![e.slot] = CASE e.kind = "lost" /\ e.ask \in late -> @ + 1
+                                              [] e.kind \in {"lost", "sent", "ask"} -> @
+                                              [] OTHER -> 0]
+
 Explain ==
     LET e == Event
     IN  /\ Right(w, Wrong(e))
         /\ Move(e)
-        /\ Right(w, Unless(e.after \in {"", w'[e.slot].pc}, "state after it") \cup Broken')
+        /\ Right(w, WrongAfter(e))
+        /\ Note(pos, e)
         /\ Explained
 
-Hide ==
-    /\ \/ /\ Wrong(Event) # {}
-          /\ \E lease \in Suspects(Event) :
-                Ends(lease) /\ IF Held(lease) THEN Pay("lost_leases") ELSE UNCHANGED left
-       \/ Arrive /\ store' # store
-    /\ UNCHANGED <<trace, pos>>
+Ahead == {k \in ready : Events[Here[k]].earliest <= pos /\ pos < k}
 
-Started(k) == trace = k /\ pos = 1 /\ Init /\ past = Tellable(store)
+ExplainAhead ==
+    \E k \in Ahead :
+        LET e == Events[Here[k]]
+        IN  /\ Wrong(e) = {}
+            /\ Move(e)
+            /\ WrongAfter(e) = {}
+            /\ Note(k, e)
+            /\ UNCHANGED <<trace, pos>>
+
+WasExplainedAhead == Event.earliest # 0 /\ pos \notin ready
+
+\* A trace counts only those writes of the document that somebody has seen.  If the document is gone and nobody has seen
+\* its last write, the next write gets that number.
+Uncount ==
+    /\ store.doc = NoDoc /\ store.rev > Event.counted
+    /\ store' = [store EXCEPT !.rev = @ - 1]
+    /\ UNCHANGED <<late, w, left, hist>>
+
+Hide ==
+    /\ \/ \E e \in {Events[Here[k]] : k \in {pos} \cup Ahead} :
+             /\ Wrong(e) # {}
+             /\ \E lease \in Suspects(e) :
+                   Ends(lease) /\ IF Held(lease) THEN Pay("lost_leases") ELSE UNCHANGED left
+       \/ Arrive /\ store' # store
+       \/ Uncount
+    /\ UNCHANGED <<trace, pos, ready, copies>>
+
+\* Each copy of a write can arrive, and late is a set: the next copy enters it when one has left.
+Repeaters == {i \in Slots : copies[i] > 0 /\ Want(w[i]) \notin late}
+
+Repeat ==
+    /\ late' = late \cup {Want(w[i]) : i \in Repeaters}
+    /\ copies' = [i \in Slots |-> IF i \in Repeaters THEN copies[i] - 1 ELSE copies[i]]
+    /\ UNCHANGED <<store, w, left, hist, trace, pos, ready>>
+
+Started(k) == trace = k /\ pos = 1 /\ Init /\ past = Tellable(store) /\ ready = {} /\ copies = [i \in Slots |-> 0]
 
 \* Late writes can arrive in many orders.  These meet again if what cannot matter any more is forgotten.
 Spent == {r \in late : IF r.what \in {"join", "revoke"} THEN r.by \notin store.leases ELSE r.rev \in 1 .. (store.doc.modified - 1)}
@@ -130,6 +176,11 @@ Awaited == {<<e.all, e.view>> : e \in {Events[Here[k]] : k \in pos .. Len(Here)}
 
 TraceNext ==
     /\ pos <= Len(Here)
-    /\ IF Spent = {} THEN Explain \/ Hide ELSE late' = late \ Spent /\ UNCHANGED <<store, w, left, hist, trace, pos>>
-    /\ past' = (IF late = {} THEN past ELSE past \cap Awaited) \cup Tellable(store')
+    /\ IF Spent # {} THEN late' = late \ Spent /\ UNCHANGED <<store, w, left, hist, trace, pos, ready, copies>>
+       ELSE IF Repeaters # {} THEN Repeat
+       ELSE IF WasExplainedAhead THEN UNCHANGED <<vars, ready, copies>> /\ Explained
+       ELSE Explain \/ ExplainAhead \/ Hide
+    /\ past' = Tellable(store') \cup
+               IF store'.rev < store.rev THEN {told \in past : told[2].doc.modified # store.rev}
+               ELSE IF late = {} THEN past ELSE past \cap Awaited
 =============================================================================

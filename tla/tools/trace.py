@@ -33,6 +33,7 @@ class Item:
     whose reply did not come. Else a request that was answered, as the protocol's specification tells them apart.
     ``after``: the line of the worker's table that it was at then, "" if that was not recorded. ``index``: etcd's.
     ``by``: the id of its worker. ``worker``: as an attempt starts. ``address``: what next_rendezvous returned.
+    ``earliest``: if its place is not known, the first one that it can have; it stands at the last one.
     """
 
     slot: int
@@ -46,6 +47,7 @@ class Item:
     by: str = ""
     worker: Any = None
     address: str = ""
+    earliest: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

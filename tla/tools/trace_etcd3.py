@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import accumulate
 from typing import Any
 
 from rallypoint.model.errors import BrokenDocumentError
@@ -106,8 +107,23 @@ class _Translation:
         )
         return _request(self.rules, Txn(compare, tuple(map(self._write, request.then))))
 
-    def event(self, item: Item) -> Mapping[str, str]:
+    def events(self) -> list[Mapping[str, str]]:
+        """Each item names the position of the next one in its slot, if that may be explained ahead of its turn."""
+        events, frees = [], dict[int, frozenset[int]]()
+        reached = list(accumulate((item.index for item in self._items), max, initial=0))
+        for position, item in reversed(list(enumerate(self._items, 1))):
+            is_step = item.kind not in ("ask", "sent")
+            freed = frees.get(item.slot, frozenset()) if is_step else frozenset()
+            events.append(self._event(item, freed, reached[position - 1]))
+            if is_step:
+                frees[item.slot] = frozenset(() if item.earliest is None else (position,))
+        return events[::-1]
+
+    def _event(self, item: Item, frees: frozenset[int], reached: int) -> Mapping[str, str]:
         values = {
+            "earliest": 0 if item.earliest is None else item.earliest + 1,
+            "frees": frees,
+            "counted": self._revision(reached),
             "ask": self._asked(item.request),
             "all": isinstance(item.request, Await) and item.request.prefix == machine.everything(self.rules),
             "held": getattr(item.reply, "held", False),
@@ -120,9 +136,9 @@ class _Translation:
 
 ETCD3 = Specification(
     "Rendezvous3",
-    "store, late, w, left, hist, trace, pos, past",
+    "store, late, w, left, hist, trace, pos, past, ready, copies",
     generous(Budget),
     lambda trace: {**bounds(trace), "Others": frozenset(trace.others)},
-    lambda trace, _: map(_Translation(trace).event, trace.items),
+    lambda trace, _: _Translation(trace).events(),
     replaced,
 )

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 from rallypoint.live.record import MEET, History, Record
-from rallypoint.tla.tools.trace import Specification
+from rallypoint.tla.tools.trace import Item, Specification
 
 Where: TypeAlias = "tuple[int, int]"
 """A worker's slot, and the number of its record."""
@@ -108,6 +108,7 @@ class Protocol(ABC):
     at which a worker may stand; then types. ``closing``: where an
     attempt to close can start. ``elapsed``: the kind of an item that tells TLC that time has passed, "" if it finds out
     by itself. ``tells_late``: a read may show what was there before. ``others``: workers may have other bounds.
+    ``unordered``: some replies have no index, so TLC has to find their place (see ``timeline.py``).
     """
 
     format: int
@@ -123,6 +124,7 @@ class Protocol(ABC):
     elapsed = ""
     tells_late = False
     others = False
+    unordered = False
 
     def judged_by(self, rules: Any, whose: str) -> Any:
         """The rules of a run, or "hardened", or "upstream": PyTorch's, for a protocol that has them."""
@@ -164,6 +166,14 @@ class Protocol(ABC):
     def is_placed(self, record: Record) -> bool:
         """Etcd's index is known: from the reply, or from who saw the reply that was lost."""
         return record.reply is not None or record.index > 0
+
+    def proves_expiry(self, item: Item) -> bool:
+        """The item tells that a lease was gone, but not since when."""
+        return False
+
+    def may_be_needed_early(self, item: Item) -> bool:
+        """The latest place of this item, which has no index, may be too late to explain the run."""
+        return False
 
     @abstractmethod
     def address(self, worker: Any, request: Any) -> str:

@@ -33,6 +33,7 @@ from rallypoint.model.etcd3.system import Budget, Config, History, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.spec.etcd3 import INVARIANTS
+from rallypoint.tla.tools.trace import Item
 from rallypoint.tla.tools.trace_etcd3 import ETCD3
 
 
@@ -176,6 +177,7 @@ class Etcd3(Protocol):
     elapsed = "time"
     tells_late = True
     others = True
+    unordered = True
 
     def events(self, rules: Rules, worker: Worker, cut: bool) -> Iterator[tuple[str, Worker]]:
         yield from super().events(rules, worker, cut)
@@ -184,6 +186,16 @@ class Etcd3(Protocol):
     def is_placed(self, record: Record) -> bool:
         """A refused lease has no index."""
         return record.index > 0
+
+    def proves_expiry(self, item: Item) -> bool:
+        if item.kind == self.elapsed:
+            return item.after == "grant"
+        return isinstance(item.request, Txn | Revoke) and item.reply is not None and not item.index
+
+    def may_be_needed_early(self, item: Item) -> bool:
+        """Others may have seen a lost write. A write without an else branch names its lease only while its compares
+        hold."""
+        return item.kind == "lost" or (item.kind == "write" and item.reply == NoLease() and not item.request.otherwise)
 
     def address(self, worker: Worker, request: Request) -> str:
         if worker.pc == "finalise" and not worker.address and isinstance(request, Txn):

@@ -31,6 +31,7 @@ class Record:
     ``number`` counts the records of one worker, ``kind`` says on whose behalf it was. ``after``: where the machine
     is then, None if it was not asked. ``by``: the id of its attempt, "" for the last one that began.
     ``action``: of its machine. ``turn``: among the records with its index, where the record alone does not tell.
+    ``overlap``: how many items other threads added to the history while the request was under way.
     """
 
     number: int
@@ -42,6 +43,7 @@ class Record:
     by: str = ""
     action: str = ""
     turn: int = 0
+    overlap: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -171,7 +171,7 @@ class _Reading:
                 self._add(line, Attempt(self._records, worker))
             case "request":
                 event["request"] = self._decoded(self._protocol.request, event["request"])
-                self.asked[event["number"]] = line, event
+                self.asked[event["number"]] = line, {**event, "items before": len(self.source.history)}
             case "reply":
                 if event["to"] not in self.asked:
                     raise ValueError(f"a reply to request {event['to']}, which does not wait for one")
@@ -225,7 +225,7 @@ class _Reading:
         record = Record(
             self._records, asked["kind"], asked["request"], reply, index, None, asked["by"], asked["action"]
         )
-        self._add(line, record)
+        self._add(line, replace(record, overlap=len(self.source.history) - asked["items before"]))
         self._records += 1
 
     def _add(self, line: int, item: Any) -> None:

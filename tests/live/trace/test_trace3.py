@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from rallypoint.cli.main import main
 from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.impl.etcd3.client import EtcdV3
+from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
@@ -31,7 +31,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 pytestmark = pytest.mark.v3
 
-TTL = 2
+LONG = 60  # seconds: no lease, last call or timeout of this length ends, however slow the machine is
 LANES = ("node 0", "node 1", "node 2")
 
 
@@ -40,29 +40,36 @@ def recorded(etcd3_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory)
     return play(etcd3_server, tmp_path_factory.mktemp("traces3"), "traced")
 
 
-def play(etcd3_server: EtcdServer, place: Path, run_id: str, last_call: float = 0.2) -> Path:
+def play(etcd3_server: EtcdServer, place: Path, run_id: str) -> Path:
     """Two workers meet; a third is let in; one is lost, and the others meet again; the run is closed."""
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(3) as pool:
         patch.setenv(TRACE_VARIABLE, str(place))
         where = etcd3_server.get_endpoint()
-        options: dict[str, Any] = {"last_call_timeout": last_call, "timeout": 30, "keep_alive_ttl": TTL}
+        options: dict[str, Any] = {"last_call_timeout": LONG, "timeout": LONG, "keep_alive_ttl": LONG}
         handlers = [
             create_etcd3_handler(RendezvousParameters("rallypoint-etcd3", where, run_id, 2, 3, **options))
             for _ in range(3)
         ]
-        first = list(pool.map(lambda handler: handler.next_rendezvous(), handlers[:2]))
-        assert sorted(info.rank for info in first) == [0, 1]
+
+        def meet(members: list[Any], last_call: float) -> list[Any]:
+            for member in members:
+                member._rdzv_impl._last_call_timeout = last_call
+            return list(pool.map(lambda member: member.next_rendezvous(), members))
+
+        assert sorted(info.rank for info in meet(handlers[:2], 0.2)) == [0, 1]
         late = pool.submit(handlers[2].next_rendezvous)
         while 0 in [handler.num_nodes_waiting() for handler in handlers[:2]]:  # rank 0 tells when it is asked
             time.sleep(0.01)
-        again = [*pool.map(lambda handler: handler.next_rendezvous(), handlers[:2]), late.result()]
+        again = [*meet(handlers[:2], LONG), late.result()]
         assert sorted(info.rank for info in again) == [0, 1, 2]
         lost = next(handler for handler, info in zip(handlers, again, strict=True) if info.rank == 2)
-        lost._rdzv_impl._driver.release()  # its lease runs out, as after a crash
+        lost._rdzv_impl._driver.release()
+        lease = {"ID": lease_id(lost._rdzv_impl._worker.id)}
+        lost._rdzv_impl._http.call("/lease/revoke", lease, time.monotonic() + LONG)  # No trace shows this expiry.
         handlers.remove(lost)
         while 0 in [handler.num_nodes_waiting() for handler in handlers]:
             time.sleep(0.05)
-        assert {info.world_size for info in pool.map(lambda handler: handler.next_rendezvous(), handlers)} == {2}
+        assert {info.world_size for info in meet(handlers, 0.2)} == {2}
         assert [handler.shutdown() for handler in (*handlers, lost)] == [True] * 3
     return place
 
@@ -86,7 +93,7 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("grants_too", [False, True])
 def test_it_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server, tmp_path, monkeypatch) -> None:
-    """A repeated revoke gets no revision. So TLC can only order a run in which the next grant keeps its reply."""
+    """A repeated revoke or grant gets no revision, so TLC has to find its place."""
     perform, sent = EtcdV3.perform, set()
 
     def lossy(self, request, deadline):
@@ -97,10 +104,9 @@ def test_it_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server
         raise EtcdUnavailable("the reply was lost", maybe_applied=True)
 
     monkeypatch.setattr(EtcdV3, "perform", lossy)
-    run = run_of(play(etcd3_server, tmp_path, f"lossy-{grants_too}", 3))
+    run = run_of(play(etcd3_server, tmp_path, f"lossy-{grants_too}"))
     assert replay(run.rules, run.histories).lost > 10
-    if not grants_too:
-        assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
+    assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
 
 
 def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
@@ -135,11 +141,11 @@ def tampered(place: Path, change: Callable[[dict[str, Any]], bool]) -> None:
 
 
 def refused_join(line: dict[str, Any]) -> bool:
-    """Etcd says that a version was there when it was not, or the other way round."""
+    """Etcd says that no version was there when one was."""
     reply = line.get("reply")
-    if not reply or not reply["view"] or reply["is"] != "Done" or "joinable" not in str(reply["view"]):
+    if not reply or reply["is"] != "Done" or reply["held"] or "joinable" not in str(reply["view"]):
         return False
-    reply["held"] = not reply["held"]
+    reply["held"] = True
     return True
 
 

@@ -1,0 +1,138 @@
+"""TLC finds the place of what etcd's v3 API gives no revision, and only where it can have been."""
+
+from dataclasses import replace
+
+import pytest
+from etcd3_walks import Simulation, walk
+from rallypoint.live.record import ASK, Attempt, Record
+from rallypoint.live.timeline import timeline
+from rallypoint.live.trace_judge import judge_by_tlc
+from rallypoint.model.etcd3 import store as etcd
+from rallypoint.model.etcd3 import worker as machine
+
+pytestmark = pytest.mark.ci
+
+
+def gathering():
+    """Node 0 waits for five nodes. It sees node 1 after the last reply with a revision that node 1 has got."""
+    job = Simulation(4, 5, 5)
+    job.step(0, 0, 0, 1, 1, 2, 2, 0)
+    return job
+
+
+def rejoin(is_revoked=True):
+    """Node 1 loses the replies to its revoke, its grant and its join, and node 0 sees that join."""
+    job = gathering()
+    job.move(1, machine.deadline(job.rules, job.workers[1]))
+    before = job.store
+    job.lose(1)
+    job.step(1)
+    job.store = job.store if is_revoked else before
+    job.rejoin(1)
+    job.lose(1)
+    job.step(1)
+    job.lose(1)
+    job.step(0, 1)
+    return job
+
+
+def join_seen_before_it_was_sent():
+    """Before its revoke, node 1 gets a reply that is younger than what node 0 has seen."""
+    job = rejoin()
+    last_seen = job.histories[0][-1].index
+    job.histories[1].insert(3, Record(2, ASK, etcd.Grant("other", 1), etcd.Done(), last_seen + 1))
+    return job
+
+
+def farewell(is_revoked=True):
+    """Node 1 repeats its last revoke. If that ends nothing, node 0 sees its key after its next reply."""
+    job = gathering()
+    before, revoke = job.store, etcd.Revoke(job.workers[1].lease)
+    job.ask(1, revoke, lost=True)
+    job.ask(1, revoke)
+    if not is_revoked:
+        job.store = before
+        job.ask(1, etcd.Txn((etcd.Modified("/job/run/version", 0),), (etcd.Delete("/job/run/version"),)))
+    job.step(3, 3, 0)
+    return job
+
+
+def refused_confirmation():
+    """Node 1 is refused after node 0 has seen its key, and before node 0 thaws the round."""
+    job = Simulation(3, 2, 2)
+    job.step(0, 0, 1, 1, 0, 0, 1, 2, 2, 0)
+    job.expire(1)
+    job.step(1, 0, 0, 1)
+    return job
+
+
+def join_that_arrives_twice():
+    """The first copy registers node 1, and the second opens the next version."""
+    job = Simulation(3, 4, 4)
+    job.step(0, 0, 1)
+    job.lose(1)
+    job.step(0)
+    job.expire(0)
+    job.lose(1)
+    job.step(2, 2)
+    return job
+
+
+def version_that_nobody_sees():
+    """Only the order of the keys shows that node 0 had opened a version when the lost join of node 1 arrived."""
+    job = Simulation(3, 4, 4)
+    job.step(0, 1, 2)
+    job.lose(0)
+    job.lose(1)
+    job.expire(0)
+    job.step(2, 2)
+    return job
+
+
+def upkeep_that_fails_late():
+    """Another thread of node 0 learns only after the node's revoke that its write has got no reply."""
+    job = Simulation(2, 1, 2)
+    job.step(0, 0, 0)
+    job.move(0, machine.last_call_over(job.workers[0]))
+    job.step(0, 0, 0, 0, 1, 1)
+    job.ask(0, job.upkeep(0), lost=True)
+    lost = job.histories[0].pop()
+    job.step(1)
+    job.rejoin(0)
+    job.step(0)
+    job.histories[0].append(replace(lost, overlap=2))
+    return job
+
+
+def refused_close():
+    """The lease of the closed mark expires before the mark is written."""
+    job = Simulation(1, 1, 1)
+    job.workers[0] = machine.start_closing(job.workers[0])
+    job.histories[0] = [Attempt(0, job.workers[0])]
+    job.step(0, 0)
+    job.store = etcd.expire(job.store, *job.store.leases)
+    job.step(0, 0, 0)
+    return job
+
+
+def refusals(runs):
+    judgements = judge_by_tlc([timeline(*run) for run in runs.values()])
+    return {name: it.rejection.guard if it.rejection else it.verdict for name, it in zip(runs, judgements, strict=True)}
+
+
+def test_right_runs_hold_and_wrong_ones_are_refused():
+    plays = [rejoin, farewell, refused_confirmation, refused_close]
+    plays += [join_that_arrives_twice, version_that_nobody_sees, upkeep_that_fails_late]
+    right = {play.__name__: play().run for play in plays}
+    wrong = {
+        "the old key is seen beside the new one": rejoin(is_revoked=False).run,
+        "the key is seen after the next reply": farewell(is_revoked=False).run,
+        "the join is seen before it was sent": join_seen_before_it_was_sent().run,
+    }
+    assert refusals(right | wrong) == dict.fromkeys(right, "holds") | dict.fromkeys(wrong, "view")
+
+
+def test_random_runs_with_many_lost_replies_hold():
+    runs = {seed: walk(seed) for seed in range(25)}
+    assert refusals(runs) == dict.fromkeys(runs, "holds")
+    assert sum(item.earliest is not None for run in runs.values() for item in timeline(*run).trace.items) > 50
