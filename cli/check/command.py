@@ -165,18 +165,23 @@ def _check_all(live: Mapping[str, Part], torchrun: Part, timeout_s: float, conso
     completed = run_as_completed(run_part, parts.values(), timeout_s, at_once)
     with spinners(console) as progress, closing(completed):
         task = progress.add_task(f"checking {len(parts)} more parts")
-        try:
-            for index, result in completed:
-                if not isinstance(result, Checked):
-                    raise UnusableError(*result)
-                found[names[index]] = result
-                console.print(f"checked: {names[index]}")
-                left = ", ".join(it for it in names if it not in found)
-                progress.update(task, description=f"still to check: {left}")
-        except NoResultError as error:
-            what = f"{HARNESS_FAILED}: the part {names[error.index]!r} gave no result"
-            raise UnusableError(what, error.where, error.todo) from error
+        for index, result in completed:
+            name = names[index]
+            if isinstance(result, tuple):
+                raise UnusableError(*result)
+            found[name] = result if isinstance(result, Checked) else _failed_part(name, result)
+            console.print(f"{'checked' if isinstance(result, Checked) else HARNESS_FAILED}: {name}")
+            left = ", ".join(it for it in names if it not in found)
+            progress.update(task, description=f"still to check: {left}")
     return join([found[name] for name in ("model", *names)])
+
+
+def _failed_part(name: str, error: NoResultError) -> Checked:
+    """Return the row that stands in for all rows of a part. A part's name begins with the kind of its rows."""
+    kind, *words = name.split()
+    subject = _subject_of_backend(words[-1]) if kind == "live" else ""
+    detail = f"its process gave no result ({error.where}); {error.todo}"
+    return Checked([Row(kind, f"the part {name!r}", "", HARNESS_FAILED, detail=detail, subject=subject)])
 
 
 def _proofs() -> dict[str, Part]:

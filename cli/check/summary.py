@@ -26,11 +26,16 @@ def summary_table(rows: Sequence[Row]) -> Table:
     cells = [
         (
             subject,
-            *(_cell([r.verdict for r in rows if r.subject == subject and r.part in of]) for of in COLUMNS.values()),
+            *(_cell([r.verdict for r in rows if _concerns(r, subject) and r.part in of]) for of in COLUMNS.values()),
         )
         for subject in (MEETING, *(protocol.title for protocol in MODELLED))
     ]
     return table("rallypoint check", ("", *COLUMNS), cells)
+
+
+def _concerns(row: Row, subject: str) -> bool:
+    """A part that has died without naming a subject leaves its whole column in doubt."""
+    return row.subject == subject or (not row.subject and row.verdict == HARNESS_FAILED)
 
 
 def _cell(verdicts: Sequence[str]) -> Text:

@@ -68,6 +68,12 @@ def test_a_share_that_stands_still_is_told_and_interrupted(tmp_path: Path) -> No
     assert not any(map(_lives, _begun(tmp_path)))
 
 
+def test_the_others_go_on_after_a_share_that_stands_still(tmp_path: Path) -> None:
+    results = dict(shares.run_as_completed(eval, [_endless(tmp_path)] * 2, 1.0, 1))
+    assert [type(results[index]) for index in (0, 1)] == [shares.NoResultError] * 2
+    assert not any(map(_lives, _begun(tmp_path)))
+
+
 def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) -> None:
     until_another_has_begun = f"import os, time\nwhile not os.listdir('{tmp_path}'): time.sleep(0.02)"
     results = run_in_processes(exec, [until_another_has_begun, *[_endless(tmp_path)] * 5])

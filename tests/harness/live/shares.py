@@ -33,11 +33,10 @@ AGAIN = 6.0  # seconds until it is interrupted once more: what is raised while P
 
 
 class NoResultError(UnusableError):
-    """The process of the share with this ``index`` has died, or stands still."""
+    """The process of a share has died, or stands still."""
 
-    def __init__(self, index: int, what: str, where: str) -> None:
+    def __init__(self, what: str, where: str) -> None:
         super().__init__(what, where, "see its output, and run it again")
-        self.index = index
 
 
 def run_in_processes(
@@ -51,6 +50,8 @@ def run_in_processes(
     following = 0
     with contextlib.closing(run_as_completed(play, shares, seconds, AT_ONCE)) as completed:
         for number, result in completed:
+            if isinstance(result, NoResultError):
+                raise result
             results[number] = result
             while following in results:
                 yield results.pop(following)
@@ -59,12 +60,16 @@ def run_in_processes(
 
 def run_as_completed(
     play: Callable[[Share], Result], shares: Iterable[Share], seconds: float, at_once: int
-) -> Generator[tuple[int, Result], None, None]:
-    """As ``run_in_processes``, but yield each result with the index of its share as soon as it is there."""
+) -> Generator[tuple[int, Result | NoResultError], None, None]:
+    """Yield each result with the index of its share as soon as it is there.
+
+    A share without a result yields the error that ``run_in_processes`` would raise, and the others go on.
+    """
     shares = list(shares)
     left = deque(enumerate(shares))
     until: dict[int, float] = {}  # by number
     running: dict[Any, tuple[int, subprocess.Popen[bytes]]] = {}  # by their output
+    overdue: list[subprocess.Popen[bytes]] = []
     try:
         while left or running:
             while left and len(running) < at_once:
@@ -72,20 +77,24 @@ def run_as_completed(
                 process = _begin(play, share)
                 running[process.stdout] = number, process
                 until[number] = time.monotonic() + seconds
-            oldest, _ = next(iter(running.values()))
+            first, (oldest, process) = next(iter(running.items()))
             ended = wait(list(running), max(0.0, until[oldest] - time.monotonic()))
             if not ended:
                 where = f"share {shares[oldest]!r:.60}: no result after {seconds:g} s"
-                raise NoResultError(oldest, "a share of the run stands still", where)
+                overdue.append(process)
+                del running[first]
+                process.stdin.close()  # type: ignore[union-attr]
+                yield oldest, NoResultError("a share of the run stands still", where)
             for output in ended:
                 number, process = running[output]
-                result = _result(number, process)
+                result = _result(process)
                 del running[output]
                 yield number, result
     finally:
-        for _, process in running.values():
+        unfinished = [*overdue, *(process for _, process in running.values())]
+        for process in unfinished:
             process.stdin.close()  # type: ignore[union-attr]
-        for _, process in running.values():
+        for process in unfinished:
             try:
                 process.wait(CLEARING + 2 * AGAIN)
             except subprocess.TimeoutExpired:  # it stands still
@@ -108,14 +117,14 @@ def _begin(play: Callable[[Share], Result], share: Share) -> subprocess.Popen[by
     return process
 
 
-def _result(index: int, process: subprocess.Popen[bytes]) -> Any:
+def _result(process: subprocess.Popen[bytes]) -> Any:
     with process:
         assert process.stdout is not None
         data = process.stdout.read()
     if process.returncode or not data:
         code = process.returncode
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        raise NoResultError(index, "a process that ran a share of the run has died", how)
+        return NoResultError("a process that ran a share of the run has died", how)
     return pickle.loads(data)
 
 
