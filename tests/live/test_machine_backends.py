@@ -8,6 +8,7 @@ import pytest
 from rallypoint.live.machine import player
 from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.etcd import Etcd
 from rallypoint.live.machine.run import in_session, replay_script
 from rallypoint.live.machine.script import UPSTREAM, Script, loads
 
@@ -76,6 +77,8 @@ def test_planted_faults_are_found(backend: str) -> None:
 @pytest.mark.parametrize("backend", [ETCD, *(pytest.param(it, marks=pytest.mark.slow) for it in (ETCD3, C10D))])
 def test_a_job_has_not_healed_until_all_are_in_and_renew(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(player, "HEALING", 6.0)
+    monkeypatch.setitem(Etcd.options, "keep_alive_ttl", 4)  # A node that stalls for a second keeps its lease.
+    monkeypatch.setattr(Etcd, "ttl", 4)
     scripts = {
         "never_renewed": script(backend, 1, 1, "start ours", fault="never_renewed"),
         "never_told": script(backend, 1, 2, "start ours, run, start ours", fault="never_told", last_call=1),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import socket
 from collections import Counter
@@ -16,6 +17,7 @@ from rallypoint.cli.main import main
 from rallypoint.live.machine import player
 from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.etcd import Etcd
 from rallypoint.live.machine.find import BREAKING, LEAST, find_pytorch_defects
 from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.run import in_session
@@ -49,6 +51,19 @@ def session() -> Iterator[Session]:
 @pytest.fixture
 def play(session: Session) -> Play:
     return lambda one: played(session, one)
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A step of these scripts is carried out to its end, however long a request takes."""
+    monkeypatch.setattr(player, "PAUSE", math.inf)
+
+
+@pytest.fixture
+def steady(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Our nodes keep their leases if they stall for a second."""
+    monkeypatch.setitem(Etcd.options, "keep_alive_ttl", 3)
+    monkeypatch.setattr(Etcd, "ttl", 3)
 
 
 MEET = "start K, advance 0 end"
@@ -121,7 +136,9 @@ FAULTY = {
 
 
 @pytest.mark.parametrize("fault", FAULTY)
-def test_a_fault_planted_in_ours_is_found(play: Play, fault: str) -> None:
+def test_a_fault_planted_in_ours_is_found(play: Play, fault: str, request: pytest.FixtureRequest) -> None:
+    if fault == "never_left":  # It shows only in a lease that stays.
+        request.getfixturevalue("steady")
     name, size, steps = FAULTY[fault]
     finding, _ = play(script(size, steps.replace("K", OURS), fault=fault))
     assert finding is not None
@@ -178,6 +195,7 @@ def test_every_kind_of_fault_in_one_mixed_run(play: Play) -> None:
     assert counts["groups"] >= 2
 
 
+@pytest.mark.usefixtures("steady")
 def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play: Play) -> None:
     steps = f"{MEET}, start K, advance 1 end, shutdown 0, advance 1 end, reuse, start K, advance 2 end"
     finding, counts = play(script((1, 1), steps.replace("K", OURS)))
