@@ -151,11 +151,14 @@ Uncount ==
     /\ store' = [store EXCEPT !.rev = @ - 1]
     /\ UNCHANGED <<late, w, left, hist>>
 
+\* The invariants ask only whether a lease was lost.  A count would keep states apart that are otherwise equal.
+NoteLostLease == left' = [left EXCEPT !.lost_leases = LostLeases - 1]
+
 Hide ==
     /\ \/ \E e \in {Events[Here[k]] : k \in {pos} \cup Ahead} :
              /\ Wrong(e) # {}
              /\ \E lease \in Suspects(e) :
-                   Ends(lease) /\ IF Held(lease) THEN Pay("lost_leases") ELSE UNCHANGED left
+                   Ends(lease) /\ IF Held(lease) THEN NoteLostLease ELSE UNCHANGED left
        \/ Arrive /\ store' # store
        \/ Uncount
     /\ UNCHANGED <<trace, pos, ready, copies>>
