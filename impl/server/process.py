@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import shutil
 import socket
 import subprocess
@@ -14,6 +13,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import IO
 
@@ -59,7 +59,7 @@ class SupervisedProcess:
         with contextlib.ExitStack() as reserved:
             self._reaper = subprocess.Popen(
                 [*head, "tail" if keep_tail else "inherit", *command],
-                bufsize=0,  # what is not read yet is in the pipe, where select sees it
+                bufsize=0,  # what is not read yet is in the pipe, where ``wait`` sees it
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL if keep_tail else stderr,
@@ -130,7 +130,7 @@ class SupervisedProcess:
 
     def _read_report(self, seconds: float) -> bool:
         """Take the reaper's next report, which it writes at once. False: there is none in time."""
-        if self._reports.closed or not select.select([self._reports], [], [], max(0.0, seconds))[0]:
+        if self._reports.closed or not wait([self._reports], max(0.0, seconds)):
             return False
         line = self._reports.readline()
         if not line.endswith(b"\n"):

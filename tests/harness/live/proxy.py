@@ -8,13 +8,13 @@ Each connection has one thread; ``close`` ends them all.
 from __future__ import annotations
 
 import contextlib
-import select
 import socket
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from multiprocessing.connection import wait
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -281,7 +281,7 @@ class FaultProxy:
 
     def _pass_on(self, exchange: Exchange, server: socket.socket, client: socket.socket) -> None:
         """A reply without an end."""
-        while client not in select.select([client, server], [], [])[0] and (data := server.recv(1 << 16)):
+        while client not in wait([client, server]) and (data := server.recv(1 << 16)):
             self._update(exchange, 200, data)
             if client not in self._silent:
                 client.sendall(data)
@@ -343,7 +343,7 @@ class _Reader:
 
     def _fill(self) -> None:
         partner = self._partner
-        if partner is not None and partner in select.select([self.sock, partner], [], [])[0] and is_gone(partner):
+        if partner is not None and partner in wait([self.sock, partner]) and is_gone(partner):
             raise ConnectionError
         data = self.sock.recv(1 << 16)
         if not data:

@@ -5,9 +5,9 @@ A request is shown as one to etcd is: a PUT if it writes, with "value" and "prev
 
 from __future__ import annotations
 
-import select
 import socket
 import struct
+from multiprocessing.connection import wait
 
 from rallypoint.live.proxy import Exchange, FaultProxy, _Reader
 
@@ -20,7 +20,7 @@ ECHO = b"\xfe\xed\xfa\xcb"
 class StoreProxy(FaultProxy):
     def _request(self, reader: _Reader, server: socket.socket | None) -> tuple[bytes, Exchange]:
         """The end of a wait comes whenever it does."""
-        while server is not None and not reader.buffer and server in select.select([reader.sock, server], [], [])[0]:
+        while server is not None and not reader.buffer and server in wait([reader.sock, server]):
             reader.sock.sendall(_Reader(server).some())
         data, texts = reader.exactly(1), []
         query, fields = data[0], list(FIELDS[data[0]])
