@@ -198,7 +198,7 @@ class ProtocolDriver(Generic[R, W]):
     def _perform(self, worker: W, until: float) -> Any:
         """Perform the node's next request. Return None if no reply came in time."""
         try:
-            reply = self.client.perform(self.machine.want(self.rules, worker), until)
+            reply = self._send_next_request(worker, until)
         except Unavailable as error:
             if not self.cut_off:
                 logger.warning("%s, while %s; trying again", error, self.reason(worker))
@@ -207,6 +207,9 @@ class ProtocolDriver(Generic[R, W]):
             return None
         self.cut_off = ""
         return reply
+
+    def _send_next_request(self, worker: W, until: float) -> Any:
+        return self.client.perform(self.machine.want(self.rules, worker), until)
 
     def _enter_state(self, worker: W, on_step: Callable[[W], None]) -> W:
         self._hold_leases(self.machine.leases(self.rules, worker))

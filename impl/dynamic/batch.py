@@ -33,9 +33,13 @@ class Batcher:
         self._store = store
         self._prefix = f"{RUN_KEYS}{run_id}/batch"
         self._rules = rules
+        self._place: tuple[str, int] | None = None
 
     def submit(self, worker: Worker, deadline: float) -> None:
-        """Return when the node has nothing left to ask for in this stage, or at the deadline. Raises Unavailable."""
+        """Return when the node has nothing left to ask for in this stage, or at the deadline.
+
+        Raises Unavailable. The next call then keeps the node's place on the list, because the store may only be slow.
+        """
         if not batch.may_batch(worker) or self._client.has_legacy_nodes:
             return
         stage = batch.stage(self._rules, worker)
@@ -43,18 +47,26 @@ class Batcher:
         with unavailable_on_error():
             worker = machine.step(self._rules, worker, self._client.recent_view())
             while self._is_pending(worker, stage) and time.monotonic() < deadline:
-                assert worker.seen is not None
-                mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
-                if self._store.append_and_count(names, f"{mark}{worker.id}\n", count) == 1:
+                if (place := self._enlist(worker, names, count)) == 1:
                     self._collect(worker, count, deadline)
                     listed = self._store.read_and_delete(names, count)
                     if self._write(worker, stage, listed.decode(errors="replace").split("\n"), deadline):
                         self._clear_list(names, listed)
-                    return
-                patience = batch.window(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
-                worker = self._wait_for_writer(worker, stage, min(deadline, time.monotonic() + patience))
+                    break
+                worker = self._wait_for_writer(worker, count, place, deadline)
                 if self._is_pending(worker, stage):  # The writer may have died.
+                    self._place = None
                     self._store.delete_key(count)
+        self._place = None
+
+    def _enlist(self, worker: Worker, names: str, count: str) -> int:
+        """Put this node on the list, and return its place from 1 on. That is 0 if the store's reply was lost."""
+        assert worker.seen is not None
+        if self._place is None or self._place[0] != names:
+            self._place = names, 0
+            mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
+            self._place = names, self._store.append_and_count(names, f"{mark}{worker.id}\n", count)
+        return self._place[1]
 
     def _is_pending(self, worker: Worker, stage: str) -> bool:
         return batch.may_batch(worker) and batch.stage(self._rules, worker) == stage
@@ -77,7 +89,7 @@ class Batcher:
         """Return whether the list is done with. It is not if another writer has served this node, but not all."""
         marked = (line.removeprefix(NEWCOMER) for line in listed if line.startswith(NEWCOMER))
         newcomers = {worker.id, *filter(is_follower_name, marked)}
-        view: object = self._client.current_view()
+        view: object = self._client.read_view()  # A write that is refused for old heartbeats would wake all nodes.
         while isinstance(view, View) and not self._client.has_legacy_nodes:
             now, worker = view.document, machine.step(self._rules, worker, view)
             if worker.seen is None or batch.stage(self._rules, worker) != stage:
@@ -93,9 +105,18 @@ class Batcher:
         if not self._store.compare_set(names, listed, b"") and (later := self._store.read_and_delete(names, names)):
             self._store.append(names, later)
 
-    def _wait_for_writer(self, worker: Worker, stage: str, deadline: float) -> Worker:
-        while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), deadline)):
-            worker = machine.step(self._rules, worker, view)
-        if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
-            worker = machine.step(self._rules, worker, self._client.current_view())
-        return worker
+    def _wait_for_writer(self, worker: Worker, count: str, size: int, deadline: float) -> Worker:
+        """Wait until this node is served, or until its batch, which had this ``size``, is overdue."""
+        stage, listed_at = batch.stage(self._rules, worker), time.monotonic()
+        while True:
+            patience = batch.longest_quiet(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
+            until = min(deadline, time.monotonic() + patience)
+            while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), until)):
+                worker = machine.step(self._rules, worker, view)
+            if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
+                worker = machine.step(self._rules, worker, self._client.current_view())
+            if not self._is_pending(worker, stage) or until == deadline:
+                return worker
+            before, size = size, self._count(count)
+            if batch.is_overdue(self._rules, time.monotonic() - listed_at, has_changed=size != before):
+                return worker

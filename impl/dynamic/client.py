@@ -19,9 +19,10 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple, Protocol
 
 from rallypoint.impl.dynamic import wire
+from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic import store as requests
-from rallypoint.model.dynamic.document import NOTHING, Document, inside, is_plain, members
+from rallypoint.model.dynamic.document import Document, inside, is_plain, members
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
@@ -99,14 +100,13 @@ class StateClient:
         self._period = min(MAX_POLL_INTERVAL_S, ttl / 6)
         self._last_call = last_call
         self._lock = threading.RLock()
-        self._text: bytes | None = None
-        self._state, self._document = _RendezvousState(), NOTHING
+        self._state = SharedState(None)
         self._token: Any = None
         self._beats: dict[str, Heartbeat] = {}
         self._written: deque[tuple[int, str]] = deque(maxlen=MAX_REMEMBERED_KEYS)
         self._refusals = 0
         self._unanswered: tuple[dict[str, str], int] | None = None
-        self._expired: set[str] = set()
+        self._expired: dict[str, datetime] = {}
         self.looked = self._read_at = 0.0
         self.has_withdrawn = False
         self.renewal_interval = ttl / 3
@@ -115,7 +115,16 @@ class StateClient:
     @property
     def last_index(self) -> int:
         """The index of the view that the calling thread got last, or 0 if there was no state."""
-        return wire.index_of(getattr(self._shown, "state", self._state))
+        return getattr(self._shown, "index", self._state.index)
+
+    @property
+    def _document(self) -> Document:
+        return self._state.document
+
+    @property
+    def _watches_heartbeats(self) -> bool:
+        """Does this node judge by the heartbeats in the state who is lost?"""
+        return True
 
     def perform(self, request: Request, deadline: float) -> Reply | None:
         """Return the reply, or None if none came in time. Raises Unavailable and RendezvousStateError."""
@@ -166,14 +175,14 @@ class StateClient:
     def renew(self, _: Any, deadline: float) -> bool:
         """Send a heartbeat if one is due, and return whether the state still names this node."""
         self.recent_view()
-        return self.node in self._beats
+        return self.node in self._state.names
 
     def expire(self, node: str) -> None:
         """Count this node as lost, until it is removed or the state has another heartbeat of it."""
         with self._lock:
             self.read_view()
-            if node in self._beats:
-                self._expired.add(node)
+            if node in self._state.names:
+                self._expired[node] = self._state.heartbeats[node]
 
     def delete_keys_before(self, round_number: int) -> None:
         """Delete the keys that this node has written for earlier rounds. Nothing depends on the success."""
@@ -190,7 +199,7 @@ class StateClient:
         life = now = self.last_index // INDEXES_PER_STATE
         if self._unanswered == (values, life):
             found = self._backend.get_state()
-            now = wire.index_of(wire.load_state(found[0] if found else None)) // INDEXES_PER_STATE
+            now = SharedState(found[0] if found else None).index // INDEXES_PER_STATE
         self._unanswered = values, life
         if now == life:
             self._store.multi_set(list(values), list(values.values()))
@@ -214,12 +223,13 @@ class StateClient:
             self._remember_state(self._backend.get_state())
 
     def _view(self) -> View:
-        self._shown.state = self._state
+        self._shown.index = self._state.index
         return View(self._document, tuple(sorted(self._lost_nodes() - {self.node})))
 
     def _lost_nodes(self) -> set[str]:
         since = time.monotonic() - min(self._ttl, self._plain_ttl)
-        return self._expired | {name for name, beat in self._beats.items() if beat.new < since and self._is_lost(name)}
+        silent = (name for name, beat in self._beats.items() if beat.new < since and self._is_lost(name))
+        return {*self._expired, *silent}
 
     def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
         view, pauses = self.read_view() if seen is None else self.recent_view(), 0
@@ -272,7 +282,7 @@ class StateClient:
         with self._lock:
             while self._document == request.seen:
                 was_current = time.monotonic() - self._read_at < self._period
-                if self._write(wire.state_of(request.document, self._state, self.node, self._last_call)):
+                if self._write(wire.state_of(request.document, self._state.parsed, self.node, self._last_call)):
                     if self._wake_up_key(request.document) != (bell := self._wake_up_key(request.seen)):
                         self._store.set(bell, "1")
                         self._written.append((request.seen.round, bell))
@@ -286,7 +296,7 @@ class StateClient:
         mine, began = self._beats.get(self.node), time.monotonic()
         if mine is None or self.has_withdrawn or began - mine.new < self._ttl / 3 * min(2, self._heartbeat_scale()):
             return False
-        while self.node in self._beats and not self._write(wire.with_heartbeat(self._state, self.node)):
+        while self.node in self._state.names and not self._write(wire.with_heartbeat(self._state.parsed, self.node)):
             if time.monotonic() - began > self._period:
                 break
         return True
@@ -306,7 +316,7 @@ class StateClient:
             self._remember_state(found[:2])
             return False
         self._refusals += 1
-        crowd = max(*wire.bounds_of(state) or (1,), len(self._beats))
+        crowd = max(*wire.bounds_of(state) or (1,), len(self._state.names))
         if not self._document.complete and self.node not in inside(self._document):
             crowd = max(1, crowd - len(self._document.participants))  # those who are in race no more
         time.sleep(random.uniform(0, min(self._period, WRITE_SLOT_S * crowd * self._refusals)))
@@ -320,18 +330,25 @@ class StateClient:
         """Take over what the store has returned. ``state`` is its parsed form, if that is known."""
         (text, token), now = found or (None, None), time.monotonic()
         known = self._beats if now - self._read_at < self._ttl / 2 else {}  # while nobody looked, nobody was lost
-        if text != self._text or not known:
-            self._state = state or (self._state if text == self._text else wire.load_state(text))
-            self._document, beats = wire.document_of(self._state), {}
-            for node, written in self._state.last_heartbeats.items():
-                before = known.get(name := wire.name_of(node))
+        has_changed = text != self._state.text
+        if has_changed:
+            self._take_over(SharedState(text, state, self._state))
+        if not self._watches_heartbeats:
+            self._beats = {}
+        elif has_changed or not known:
+            beats = {}
+            for name, written in self._state.heartbeats.items():
+                before = known.get(name)
                 beats[name] = (
                     before if before and before.written == written else Heartbeat(written, now, before is not None)
                 )
-            self._expired = {name for name in self._expired if beats.get(name) is self._beats[name]}
             self._beats = beats
-        self._text, self._token = text, token
+        self._token = token
         self.looked = self._read_at = now
+
+    def _take_over(self, state: SharedState) -> None:
+        self._expired = {name: beat for name, beat in self._expired.items() if state.heartbeats.get(name) == beat}
+        self._state = state
 
 
 @contextmanager

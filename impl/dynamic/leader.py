@@ -17,6 +17,7 @@ from typing import Any
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.client import StateClient, StoreLocation
 from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.dynamic.shared_state import SharedState, dump_with_summary
 from rallypoint.impl.transport.bell import Bell
 from rallypoint.model.dynamic import heartbeats
 from rallypoint.model.dynamic.document import Document
@@ -79,11 +80,15 @@ class LeaderClient(StateClient):
 
     @property
     def has_legacy_nodes(self) -> bool:
-        return bool(wire.legacy_nodes(self._state))
+        return bool(self._state.legacy_nodes)
 
     @property
     def _follows(self) -> bool:
         return self._may_follow and not self.has_withdrawn
+
+    @property
+    def _watches_heartbeats(self) -> bool:
+        return not self._follows
 
     def _has_news(self, timeout: float = 0.0) -> bool:
         return self._is_behind or self._bell.has_rung(timeout)
@@ -99,7 +104,7 @@ class LeaderClient(StateClient):
         super()._read_state()
         self._must_read = self._is_behind = False
         now = time.monotonic()
-        self._paused_until = now + heartbeats.read_pause(len(self._beats), now - began, self._ttl)
+        self._paused_until = now + heartbeats.read_pause(len(self._state.names), now - began, self._ttl)
         self._tick_if_due()
 
     def _swap(self, request: Swap, deadline: float) -> View | None:
@@ -109,27 +114,21 @@ class LeaderClient(StateClient):
             return super()._swap(request, deadline)
 
     def _set_state(self, state: _RendezvousState) -> tuple[bytes, Any, bool] | None:
-        is_change = wire.index_of(state) != wire.index_of(self._state)
-        return self._backend.set_state(wire.dump_state(state), self._token, self._bell.key if is_change else None)
+        is_change = wire.index_of(state) != self._state.index
+        return self._backend.set_state(dump_with_summary(state), self._token, self._bell.key if is_change else None)
 
-    def _remember_state(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
+    def _take_over(self, state: SharedState) -> None:
         before = self._document
-        super()._remember_state(found, state)
-        if self._document != before:
-            self._digest = zlib.crc32(repr(self._document).encode())
-            self._may_follow = heartbeats.follows_leader(self.node, self._document, wire.legacy_nodes(self._state))
-            self._departed = (self._departed | self._heard.keys()) - self._beats.keys()
-            self._heard = {name: beat for name, beat in self._heard.items() if name in self._beats}
-            self._silent = self._silent.intersection(self._beats)
-
-    def _send_heartbeat_if_due(self) -> bool:
-        return not self._follows and super()._send_heartbeat_if_due()
-
-    def _may_be_dead(self, name: str) -> bool:
-        return not self._follows and super()._may_be_dead(name)
+        super()._take_over(state)
+        if state.document != before:
+            self._digest = zlib.crc32(repr(state.document).encode())
+            self._may_follow = heartbeats.follows_leader(self.node, state.document, state.legacy_nodes)
+            self._departed = (self._departed | self._heard.keys()) - state.names
+            self._heard = {name: beat for name, beat in self._heard.items() if name in state.names}
+            self._silent &= state.names
 
     def _lost_nodes(self) -> set[str]:
-        return (self._expired if self._follows else super()._lost_nodes()) | self._silent
+        return super()._lost_nodes() | self._silent
 
     def _next_view(self, document: Document, pauses: int, deadline: float) -> View:
         if self._has_news(self._time_to_next_poll(deadline)):
@@ -145,7 +144,7 @@ class LeaderClient(StateClient):
     def _tick_if_due(self) -> None:
         """Send a heartbeat, look at the leader's lease, and lead if that is this node's turn."""
         now = time.monotonic()
-        if self.node not in self._beats or self.has_withdrawn:
+        if self.node not in self._state.names or self.has_withdrawn:
             self._heard, self._silent = {}, frozenset()
             return
         if now < self._tick_due:
@@ -163,7 +162,7 @@ class LeaderClient(StateClient):
             self.node, self._document, lease, unchanged_ticks, is_current=not self._has_news()
         )
         if tries and self._take_lease(text):
-            if lease.holder not in self._beats and wire.is_follower_name(lease.holder):
+            if lease.holder not in self._state.names and wire.is_follower_name(lease.holder):
                 self._departed.add(lease.holder)
             if not self._heard:
                 # The first leader finds a state that has just been written, and a copy would make all read it again.
@@ -188,8 +187,8 @@ class LeaderClient(StateClient):
             self._copy_heartbeats(began)
 
     def _read_heartbeats(self) -> None:
-        legacy = wire.legacy_nodes(self._state)
-        keys = {name: heartbeat_key(name) for name in self._beats if name not in legacy}
+        written = self._state.heartbeats
+        keys = {name: heartbeat_key(name) for name in written if name not in self._state.legacy_nodes}
         self._keys.delete_keys(map(heartbeat_key, self._departed))
         self._departed.clear()
         self._keys.add_to_each((key for name, key in keys.items() if name not in self._heard), 0)
@@ -199,7 +198,7 @@ class LeaderClient(StateClient):
         unseen = heartbeats.earliest_unseen(now, self._in_contact_since, self._ttl)
         for name, value in zip(keys, values, strict=True):
             before = self._heard.get(name)
-            age = wall - max(_seconds_of(value), self._beats[name].written.timestamp() if before is None else 0)
+            age = wall - max(_seconds_of(value), written[name].timestamp() if before is None else 0)
             heard[name] = heartbeats.hear(before, value, age, now, unseen if before is None else self._ticked_at)
         self._heard, self._silent = heard, heartbeats.silent(heard, began, self._ttl) - {self.node}
 
@@ -212,7 +211,7 @@ class LeaderClient(StateClient):
             if beat.at > self._copied_at - self._tick
         }
         self._must_read = True
-        while self.node in self._beats and not self._write(wire.with_heartbeats(self._state, times)):
+        while self.node in self._state.names and not self._write(wire.with_heartbeats(self._state.parsed, times)):
             if time.monotonic() - began > self._tick:  # Another leader may have written newer ones by now.
                 break
         else:

@@ -88,11 +88,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
                 worker = worker if reply is None else machine.step(self.rules, worker, reply)
         self.client.has_withdrawn = True
 
-    def _perform(self, worker: Worker, until: float) -> Any:
+    def _send_next_request(self, worker: Worker, until: float) -> Any:
         if self.batcher is not None:
-            with contextlib.suppress(Unavailable):  # The node's own request then tells of the outage.
-                self.batcher.submit(worker, until)
-        return super()._perform(worker, until)
+            self.batcher.submit(worker, until)
+        return super()._send_next_request(worker, until)
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if worker.pc == "publish" and not worker.address:
@@ -139,6 +138,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self._address = local_addr or socket.gethostname()
         self._request_timeout = close_timeout
         self._round_stores: list[RoundStore] = []
+        self._last_status: tuple[Worker, View, MembershipStatus] | None = None
         self._create_identity()
 
     def _create_identity(self) -> None:
@@ -235,14 +235,21 @@ class DynamicRendezvous(Rendezvous[Worker]):
         driver = self._driver
         with self._translated_errors():
             view = driver.evict_expired_nodes()
-            driver.worker = machine.notice(self.rules, driver.worker, view)
-            status = machine.membership_status(self.rules, driver.worker, view)
+            status = self._status_in(view)
             if self.trace is not None:
                 told = Told(status.waiting, view)
                 self.trace.record_poll(
                     Poll(driver.worker.version, bool(driver.worker.then)), told, driver.client.last_index
                 )
             return status
+
+    def _status_in(self, view: View) -> MembershipStatus:
+        """The answer is kept, because it takes a look at every member, and agents ask many times a second."""
+        driver, last = self._driver, self._last_status
+        if last is None or last[:2] != (driver.worker, view):
+            driver.worker = worker = machine.notice(self.rules, driver.worker, view)
+            last = self._last_status = worker, view, machine.membership_status(self.rules, worker, view)
+        return last[2]
 
     def is_closed(self) -> bool:
         with self._translated_errors():

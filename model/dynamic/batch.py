@@ -5,7 +5,7 @@ May live here: who may wait for a batch, what it writes, and when it is written.
 Nodes that have decided to enter or leave in the same ``stage`` put their names on a list. The first of them takes the
 list and writes the batch, by the usual compare-and-set. Each of them then goes on as after a refused write of its own.
 A newcomer that gives up while it is on the list is named all the same, until it is found silent. If it was to
-write the batch, the next nodes on that list first wait for it, for less than a TTL and a ``window``.
+write the batch, the next nodes on that list first wait for it, until it ``is_overdue``.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from rallypoint.model.dynamic.worker import Rules, Worker
 
 MIN_NODES = 17  # Fewer nodes are through before a batch would be full.
 QUIET_S_PER_NODE = 0.0005
-WINDOW_S_PER_NODE = 0.008
-MAX_WINDOW_S = 8.0
+MAX_QUIET_FACTOR = 4
+WINDOW_S_PER_NODE = 0.02
+MAX_WINDOW_S = 20.0
 
 
 def may_batch(worker: Worker) -> bool:
@@ -81,7 +82,23 @@ def window(rules: Rules) -> float:
     return min(MAX_WINDOW_S, WINDOW_S_PER_NODE * rules.max_workers)
 
 
+def longest_quiet(rules: Rules) -> float:
+    """Return for how many seconds at most a batch waits for its next node."""
+    return min(window(rules), MAX_QUIET_FACTOR * QUIET_S_PER_NODE * rules.max_workers)
+
+
 def is_due(rules: Rules, now: Document, count: int, open_for: float, quiet_for: float) -> bool:
-    """A batch of ``count`` nodes is written when it ends or fills the round, or when no more nodes come."""
-    enough = len(now.participants) if now.complete else rules.max_workers - len(now.participants)
-    return count >= enough or open_for >= window(rules) or quiet_for >= QUIET_S_PER_NODE * rules.max_workers
+    """A batch of ``count`` nodes is written when it ends or fills the round, or when no more nodes come.
+
+    Every batch makes all nodes read the state. So a batch that has filled slowly waits longer for its last nodes.
+    """
+    room = rules.max_workers - len(now.participants)
+    standbys = len(now.spares) if room > 0 else 0  # They all ask to be let in, on the same list.
+    enough = len(now.participants) + standbys if now.complete else room
+    quiet = min(longest_quiet(rules), max(QUIET_S_PER_NODE * rules.max_workers, open_for / 2))
+    return count >= enough or open_for >= window(rules) or quiet_for >= quiet
+
+
+def is_overdue(rules: Rules, waited_for: float, *, has_changed: bool) -> bool:
+    """Is a node to take over from the writer? It asks less often than a batch can stay open without growing."""
+    return not has_changed or waited_for >= window(rules)

@@ -61,7 +61,7 @@ def test_only_plain_entries_and_departures_wait_for_a_batch(pc, lost, may):
 
 @pytest.mark.parametrize(
     ("count", "open_for", "quiet_for", "due"),
-    [(999, 7, 0.1, False), (1000, 0, 0, True), (5, 8, 0, True), (5, 1, 1, True)],
+    [(999, 19, 0.1, False), (1000, 0, 0, True), (5, 20, 0, True), (5, 0.5, 0.5, True), (5, 0.5, 0.4, False)],
 )
 def test_a_batch_is_due_when_it_is_full_or_old_or_has_stopped_growing(count, open_for, quiet_for, due):
     assert batch.is_due(Rules(1000, 1000), Document(), count, open_for, quiet_for) == due

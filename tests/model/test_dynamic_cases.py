@@ -151,8 +151,26 @@ def test_a_batch_is_due_with_the_node_that_empties_or_fills_the_round(complete: 
     assert [batch.is_due(RULES, now, count, 0, 0) for count in (enough - 1, enough)] == [False, True]
 
 
+@pytest.mark.parametrize(("high", "enough"), [(2, 2), (3, 4)])
+def test_a_batch_counts_on_the_standbys_once_their_round_has_room(high: int, enough: int) -> None:
+    now = round_of("ab")._replace(spares=("c", "d"))
+    assert [batch.is_due(Rules(2, high), now, count, 0, 0) for count in (enough - 1, enough)] == [False, True]
+
+
 def test_a_batch_is_due_as_soon_as_it_has_been_quiet_for_long_enough() -> None:
     assert batch.is_due(RULES, Document(), 1, 0, batch.QUIET_S_PER_NODE * RULES.max_workers)
+
+
+def test_a_batch_that_has_filled_slowly_is_quiet_for_half_as_long_up_to_a_limit() -> None:
+    rules = Rules(1000, 1000)
+    times = (3, 1.49), (3, 1.5), (10, 1.99), (10, 2)
+    assert [batch.is_due(rules, Document(), 1, *pair) for pair in times] == [False, True, False, True]
+
+
+def test_a_writer_is_overdue_when_its_list_stands_still_or_its_window_is_over() -> None:
+    window = batch.window(RULES)
+    assert batch.is_overdue(RULES, 0, has_changed=False)
+    assert [batch.is_overdue(RULES, waited, has_changed=True) for waited in (window / 2, window)] == [False, True]
 
 
 def test_a_lease_stands_for_all_of_its_ticks() -> None:

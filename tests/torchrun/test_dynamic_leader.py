@@ -27,6 +27,7 @@ from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import LeaderLease
 from rallypoint.model.dynamic.store import Swap
 from rallypoint.model.job.codec import encode
+from torch.distributed import DistNetworkError
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"
@@ -180,6 +181,54 @@ def test_the_nodes_that_take_over_from_a_slow_writer_write_its_whole_batch_at_on
             assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
         assert changes_of_state(run) == 1
         assert [key for key in TcpStore("127.0.0.1", PORT).list_keys() if "/batch/" in key] == []
+
+
+@isolated(200)
+def test_nodes_take_over_from_a_dead_writer_long_before_its_window_ends():
+    size = batch.MIN_NODES
+    batch.WINDOW_S_PER_NODE = batch.MAX_WINDOW_S = 10 * LONG
+    with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
+        nodes = [run.make(nodes=(size, size), join_timeout=LONG) for _ in range(size)]
+        batcher = nodes[0].rendezvous._driver.batcher
+        TcpStore("127.0.0.1", PORT).add(f"{batcher._prefix}/0-open-{size}-{size}/count", 1)
+        assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
+
+
+@pytest.mark.parametrize("late", ["_collect", "_wait_for_writer"])
+@isolated(200)
+def test_a_late_reply_neither_lists_a_node_twice_nor_lets_it_write_by_itself(late):
+    size, proceed, failed = batch.MIN_NODES, getattr(Batcher, late), set()
+    batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = batch.MAX_WINDOW_S = LONG
+
+    def fails_once(batcher, *rest):
+        if batcher not in failed:
+            failed.add(batcher)
+            raise DistNetworkError("the store has not answered")
+        return proceed(batcher, *rest)
+
+    append = mock.patch.object(TcpStore, "append_and_count", autospec=True, side_effect=TcpStore.append_and_count)
+    with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
+        nodes = [run.make(nodes=(size, size), keep_alive_max_attempt=LONG) for _ in range(size)]
+        with mock.patch.object(Batcher, late, fails_once), append as listed:
+            assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
+        assert failed
+        assert (listed.call_count, changes_of_state(run)) == (size, 1)
+
+
+@isolated(100)
+def test_a_follower_parses_no_pickle_unless_its_writer_knows_no_summaries():
+    with stage(C10D) as run:
+        nodes = [run.make(keep_alive_max_attempt=LONG) for _ in range(2)]
+        meet(*nodes)
+        leader = client_of(leader_among(nodes))
+        (follower,) = {client_of(node) for node in nodes} - {leader}
+        with leader._lock, follower._lock:  # Their keepers would read and write, too.
+            follower._tick_due, before = math.inf, leader.read_view().document
+            after = leader.perform(Swap(before, before._replace(round=7)), math.inf).document
+            assert follower.read_view().document == after != before
+            assert follower._state._parsed is None
+            earlier_release(run).set_closed()
+            assert follower.read_view().document == after._replace(closed=True)
 
 
 @isolated(100)
