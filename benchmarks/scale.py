@@ -27,7 +27,8 @@ POLL_INTERVAL_S = 1.0
 START_TIMEOUT_S = 90
 TIMEOUT_S = 30
 CLIENT_NICENESS = 5  # On a cluster, the store does not queue for a core behind its clients.
-STAGES = ("ready", "joined", "called back", "joined again", "failed")
+SETTLE_S_PER_NODE = 0.01
+STAGES = ("ready", "joined", "found the standby", "called back", "joined again", "failed")
 
 
 class Nodes:
@@ -71,9 +72,10 @@ class Nodes:
         self.values["noticed_s"] = self._wait_for("called back", others, event)
 
     def replace_node(self) -> None:
-        """Kill a node while a standby waits, and wait for the next round."""
+        """Kill a node while a standby waits, and wait for the next round. This needs rallypoint's handlers."""
         self._start([self._size])
-        time.sleep(POLL_INTERVAL_S + random.random())
+        self._wait_for("found the standby", [0], time.monotonic())
+        time.sleep(SETTLE_S_PER_NODE * self._size + random.random())  # The other nodes hear of it, too.
         others, event = self._lose_node(signal.SIGKILL)
         members = [*others, self._size]
         recovered = self._wait_for("joined again", members, event)
@@ -135,6 +137,9 @@ class Nodes:
             self._ranks[number], self._times[stage][number] = info.rank, time.monotonic()
             time.sleep(POLL_INTERVAL_S * random.random())
             while not handler.num_nodes_waiting():
+                is_looking = number == 0 and self._times["ready"][-1] and not self._times["found the standby"][0]
+                if is_looking and len(handler.rendezvous.living_nodes()) > self._size:
+                    self._times["found the standby"][0] = time.monotonic()
                 time.sleep(POLL_INTERVAL_S)
             self._times["called back"][number] = self._times["called back"][number] or time.monotonic()
             while not self._rejoin:
