@@ -21,6 +21,8 @@ from rallypoint.live.replay import RejectedError, replay
 from rallypoint.live.verdicts import HOLDS
 from rallypoint.model.etcd import store as etcd
 
+pytestmark = pytest.mark.ci
+
 SOME_JOB = Script(2, 3, (*arrival(0, 0, ""), *arrival(1, 3, ""), *arrival(2, 8, "grouped 1")), last_call=1)
 
 
@@ -32,7 +34,6 @@ def played() -> RecordedRun:
     return run
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in backends()])
 def test_random_jobs_hold(backend: str) -> None:
     result = run_machine(
@@ -43,7 +44,6 @@ def test_random_jobs_hold(backend: str) -> None:
     assert result.counts["events validated"] >= 100
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
 def test_random_jobs_with_upstream_among_them_hold(backend: str) -> None:
     result = run_machine(Profile(8, 20, {"processes": 10, "groups": 2}), JobSpace(backend, KINDS), seed=1)
@@ -151,7 +151,6 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
 # --- the harness itself -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
 def test_the_nursery_has_one_thread_and_leaves_no_process() -> None:
     job = {"kind": OURS, "fault": None, "environment": {}}  # it waits for its first order
     with closing(ForkServer()) as nursery:

@@ -28,6 +28,8 @@ from rallypoint.live.nursery import ForkServer
 from rallypoint.live.record import Record
 from rallypoint.live.replay import RejectedError, replay
 
+pytestmark = pytest.mark.ci
+
 Play = Callable[[Script], "tuple[Finding | None, Counter[str]]"]
 
 
@@ -82,7 +84,6 @@ DEFECTS = {
 QUICK = ("L-L", "L-J", "L-K", "L-M", "L-W", "L-A")
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("defect", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("L-B", "L-E"))])
 def test_upstream_shows_it_and_ours_does_not(play: Play, defect: str) -> None:
     size, steps = DEFECTS[defect]
@@ -94,7 +95,6 @@ def test_upstream_shows_it_and_ours_does_not(play: Play, defect: str) -> None:
     assert counts["groups"] >= 1  # it has healed
 
 
-@pytest.mark.ci
 def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -> None:
     play(script((1, 2), f"{MEET}, lose_reply 0 1, start K, kill 0".replace("K", OURS)))
     run = session.runs[-1]
@@ -113,7 +113,6 @@ def test_the_same_script_is_the_same_failure_each_time(play: Play) -> None:
     assert found[0] == found[1] == found[2]
 
 
-@pytest.mark.ci
 def test_a_script_is_played_again_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     size, steps = DEFECTS["L-L"]
     file, report = tmp_path / "script.json", tmp_path / "report.json"
@@ -160,7 +159,6 @@ def test_a_job_that_does_not_heal_is_found(play: Play, monkeypatch: pytest.Monke
     assert finding.judge == "EventuallyFinal"
 
 
-@pytest.mark.ci
 def test_tlc_judges_what_was_played(session: Session, play: Play) -> None:
     one = script((2, 2), BOTH.replace("K", OURS))
     assert play(one)[0] is None
@@ -185,7 +183,6 @@ EVERYTHING = (
 )
 
 
-@pytest.mark.ci
 def test_every_kind_of_fault_in_one_mixed_run(play: Play) -> None:
     finding, counts = play(script((1, 3), EVERYTHING))
     assert finding is None, finding
@@ -222,7 +219,6 @@ def test_L_A_ours_uses_no_number_again_after_upstream_has_set_the_counter_back(p
     assert finding is None, finding
 
 
-@pytest.mark.ci
 def test_who_closes_a_run_and_meets_again_is_the_same_worker_to_the_judges(session: Session, play: Play) -> None:
     finding, _ = play(script((1, 1), f"{MEET}, close 0, meet 0, advance 0 end".replace("K", OURS)))
     assert finding is None, finding

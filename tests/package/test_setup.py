@@ -124,6 +124,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     return zipfile.ZipFile(next(out.glob("*.whl")))
 
 
+@pytest.mark.ci
 def test_the_wheel_has_every_package_its_types_and_its_data(wheel: zipfile.ZipFile) -> None:
     shipped = set(wheel.namelist())
     assert {f"rallypoint/{package}/py.typed" for package in PACKAGES} <= shipped

@@ -19,6 +19,8 @@ from rallypoint.tla.tools import manifest, tlc
 from rallypoint.tla.tools.twin_etcd import _document
 from rallypoint.tla.tools.values import canonical, show
 
+pytestmark = pytest.mark.ci
+
 LOWEST, HIGHEST = 1, 2
 BY_HAND = r"""
 ---- MODULE ByHand ----

@@ -24,6 +24,8 @@ from rallypoint.tla.tools.prover.spaces import pick
 from rallypoint.tla.tools.prover.syntax import Module
 from rallypoint.tla.tools.prover.terms import ZERO, negate
 
+pytestmark = pytest.mark.ci
+
 ATTEMPTS = [Attempt(300_000, {"mbqi": False}), Attempt(300_000)]
 HEAD = "EXTENDS Integers, Sequences, FiniteSets, ProofTypes\n"
 VARIABLES = {
@@ -200,7 +202,7 @@ def compare(module: Module, count: int, limit: int | None) -> tuple[list[str], i
 
 @pytest.mark.parametrize(
     ("count", "number"),
-    [pytest.param(100, 0, marks=pytest.mark.ci), *(pytest.param(400, n, marks=pytest.mark.slow) for n in (1, 2))],
+    [(100, 0), *(pytest.param(400, n, marks=pytest.mark.slow) for n in (1, 2))],
 )
 def test_the_translation_admits_what_TLC_evaluates(tmp_path: Path, count: int, number: int) -> None:
     """For any size and for a small instance. A translation that says nothing would pass, so most must be proved."""
@@ -224,7 +226,6 @@ LAWS = [
 ]
 
 
-@pytest.mark.ci
 def test_the_laws_of_sums_and_numberings_admit_what_TLC_evaluates(tmp_path: Path) -> None:
     """Generated sets are seldom subsets of each other, and only then do these laws say something."""
     pairs = [("{}", "{2}"), ("{1}", "{1, 2}"), ("{1, 2}", "{1, 2}"), ("{1, 3}", "{0, 1, 2, 3}"), ("{2, 3}", "{1, 3}")]

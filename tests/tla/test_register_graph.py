@@ -18,6 +18,8 @@ from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import run_all, state_graph
 from rallypoint.tla.tools.twin import model_graph
 
+pytestmark = pytest.mark.ci
+
 CONFIGS = {config.name: config for config in load_manifest() if config.module == register_twin.MODULE}
 HOLDING = [config for config in CONFIGS.values() if config.expected.verdict == "holds"]
 VIOLATED = [config for config in CONFIGS.values() if config.expected.verdict == "violated"]
@@ -41,7 +43,7 @@ def tlc_graph(name: str) -> tuple[TlcResult, Graph]:
 
 @pytest.mark.parametrize(
     "config",
-    [HOLDING[0], *(pytest.param(config, marks=pytest.mark.ci) for config in HOLDING[1:])],
+    HOLDING,
     ids=lambda config: config.name,
 )
 def test_tlc_and_the_model_have_the_same_graph(config: Config) -> None:
@@ -61,7 +63,6 @@ def test_a_planted_difference_is_found() -> None:
     assert "c[" in difference.splitlines()[0]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "configs",
     [

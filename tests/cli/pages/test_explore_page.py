@@ -22,6 +22,8 @@ from rallypoint.cli.main import main
 from rallypoint.tla.tools.manifest import load_manifest, select
 from selenium.webdriver.common.by import By
 
+pytestmark = pytest.mark.ci
+
 CONFIG = "lost-reply-upstream"
 
 
@@ -66,7 +68,6 @@ def press(browser: Browser, label: str, steps: int) -> None:
     settled(browser, steps)
 
 
-@pytest.mark.ci
 def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Server) -> None:
     (entry,) = select(load_manifest(), [CONFIG])
     browser.look(1280)

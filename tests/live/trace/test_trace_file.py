@@ -25,6 +25,8 @@ from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import Rules, active
 from rallypoint.model.etcd.worker import Worker
 
+pytestmark = pytest.mark.ci
+
 FORMAT = Path(__file__).parents[3] / "spec" / "TRACE_FORMAT.md"
 
 
@@ -51,7 +53,6 @@ def test_traces_of_the_first_release_open_whole() -> None:
         assert sorted(item.rank for one in run.histories for item in one if isinstance(item, Met)) == [0, 0, 1, 1]
 
 
-@pytest.mark.ci
 def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["trace", str(STORED), "--json", str(tmp_path / "report.json")]) == 0
     last = capsys.readouterr().out.splitlines()[-1]

@@ -34,6 +34,8 @@ from rallypoint.tla.tools.trace_etcd import ETCD
 from rich.console import Console
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
+pytestmark = pytest.mark.ci
+
 CHEAP = ("never_renewed", "told_for_nothing", "rank_always_zero", "world_too_large")
 
 
@@ -47,7 +49,6 @@ def test_there_are_mutants_enough() -> None:
     assert len(FAULTS) >= 10
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("name", TRACE_MUTANTS)
 def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: dict[str, MutantResult]) -> None:
     kill = killed[name]
@@ -56,7 +57,6 @@ def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: d
     assert kill.tlc
 
 
-@pytest.mark.ci
 def test_random_runs_of_the_model_are_accepted() -> None:
     validated = validate(traces(80, 30, seed=7), ETCD)
     assert validated.failure == ""
@@ -64,7 +64,6 @@ def test_random_runs_of_the_model_are_accepted() -> None:
     assert validated.states > 1_500
 
 
-@pytest.mark.ci
 def test_who_has_left_may_still_look() -> None:
     [one] = traces(1, 10, seed=7)
     look = Item(7, "look", etcd.Get(active(one.rules)), etcd.Failed(etcd.NOT_FOUND))
@@ -83,7 +82,6 @@ def test_a_thousand_runs_in_one_jvm(capsys: pytest.CaptureFixture[str]) -> None:
     assert validated.refusals == (None,) * 1_000
 
 
-@pytest.mark.ci
 def test_faults_of_the_implementation_are_refused(etcd_server: EtcdServer, tmp_path: Path) -> None:
     found, _ = kills.implementation_kills(etcd_server, tmp_path, CHEAP)
     assert [kill.name for kill in found if not kill.killed] == []
@@ -97,7 +95,6 @@ def test_the_kill_table() -> None:
     assert re.search(r"^(\d+) of \1 mutants killed$", out.getvalue(), re.M)
 
 
-@pytest.mark.ci
 def test_the_command_tells_a_rejected_run_from_one_that_holds(
     folder: Path, job: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -205,7 +202,6 @@ def test_a_run_in_which_nothing_happened_is_no_pass(job: Run) -> None:
     assert validate([], ETCD).failure == "no trace to validate"
 
 
-@pytest.mark.ci
 def test_a_run_of_many_workers(etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
     endpoint, options = etcd_server.get_endpoint(), {"timeout": 60, "etcd_prefix": f"/{tmp_path.name}"}
