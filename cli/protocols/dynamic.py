@@ -263,17 +263,17 @@ def report_of(key: str, text: str, ttl: float) -> Report:
     """Of a state as it is written. Living nodes remove the lost ones themselves, and their clocks may be apart: so the
     nodes count as lost here only if no heartbeat at all is younger than ``ttl`` seconds."""
     try:
-        from rallypoint.impl.dynamic import wire
+        from rallypoint.impl.dynamic.shared_state import SharedState
         from torch.distributed.elastic.rendezvous import RendezvousStateError
     except ImportError as error:
         raise _no_torch(error) from error
     try:
-        state = wire.load_state(None if text == NO_STATE else b64decode(text, validate=True))
-        ages = {wire.name_of(node): time.time() - beat.timestamp() for node, beat in state.last_heartbeats.items()}
-        ends = f", at {clock(int(state.deadline.timestamp()))}" if state.deadline else ""
+        state = SharedState(None if text == NO_STATE else b64decode(text, validate=True))
+        ages = {name: time.time() - beat.timestamp() for name, beat in state.heartbeats.items()}
+        ends = f", at {clock(int(deadline.timestamp()))}" if (deadline := state.parsed.deadline) else ""
     except (RendezvousStateError, ValueError, OverflowError) as error:
         return Report(key, key, "broken", text, text, doubts=(str(error),), broken=str(error))
-    now = wire.document_of(state)
+    now = state.document
     low, high = now.bounds or (0, 0)
     alive = any(age < ttl for age in ages.values())
     roles = {node: f"member {rank}" if now.complete else "participant" for node, rank in now.participants}

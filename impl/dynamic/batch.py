@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import random
 import time
+from dataclasses import dataclass
 
 from rallypoint.impl.dynamic.client import unavailable_on_error
 from rallypoint.impl.dynamic.leader import RUN_KEYS, LeaderClient
@@ -25,6 +26,17 @@ POLL_INTERVAL_S = 0.005
 NEWCOMER = "+"
 
 
+@dataclass
+class _Entry:
+    """A node's entry on a list. It looks at the list's ``count`` again at ``check_at``, in monotonic seconds."""
+
+    list_key: str
+    listed_at: float
+    check_at: float
+    count: int = 0
+    is_writer: bool = False
+
+
 class Batcher:
     """Gets one node's entries and departures written together with those of others."""
 
@@ -33,7 +45,7 @@ class Batcher:
         self._store = store
         self._prefix = f"{RUN_KEYS}{run_id}/batch"
         self._rules = rules
-        self._place: tuple[str, int] | None = None
+        self._entry: _Entry | None = None
 
     def submit(self, worker: Worker, deadline: float) -> None:
         """Return when the node has nothing left to ask for in this stage, or at the deadline.
@@ -47,26 +59,36 @@ class Batcher:
         with unavailable_on_error():
             worker = machine.step(self._rules, worker, self._client.recent_view())
             while self._is_pending(worker, stage) and time.monotonic() < deadline:
-                if (place := self._enlist(worker, names, count)) == 1:
+                if (entry := self._enlist(worker, names, count)).is_writer:
                     self._collect(worker, count, deadline)
                     listed = self._store.read_and_delete(names, count)
-                    if self._write(worker, stage, listed.decode(errors="replace").split("\n"), deadline):
+                    if self._write(worker, stage, _lines(listed), deadline):
                         self._clear_list(names, listed)
                     break
-                worker = self._wait_for_writer(worker, count, place, deadline)
+                worker = self._wait_for_writer(worker, entry, count, deadline)
                 if self._is_pending(worker, stage):  # The writer may have died.
-                    self._place = None
+                    self._entry = None
                     self._store.delete_key(count)
-        self._place = None
+        self._entry = None
 
-    def _enlist(self, worker: Worker, names: str, count: str) -> int:
-        """Put this node on the list, and return its place from 1 on. That is 0 if the store's reply was lost."""
+    def _enlist(self, worker: Worker, names: str, count: str) -> _Entry:
+        """Put this node on the list, unless an earlier call has, and the store has not been lost since."""
         assert worker.seen is not None
-        if self._place is None or self._place[0] != names:
-            self._place = names, 0
-            mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
-            self._place = names, self._store.append_and_count(names, f"{mark}{worker.id}\n", count)
-        return self._place[1]
+        if (entry := self._entry) is not None and entry.list_key == names:
+            (text,) = self._store.read_many([names])
+            listed = [line.removeprefix(NEWCOMER) for line in _lines(text or b"")]
+            if worker.id in listed:
+                entry.is_writer |= listed[0] == worker.id
+                return entry
+        now = time.monotonic()
+        entry = self._entry = _Entry(names, listed_at=now, check_at=now + self._patience())
+        mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
+        entry.count = self._store.append_and_count(names, f"{mark}{worker.id}\n", count)
+        entry.is_writer = entry.count == 1
+        return entry
+
+    def _patience(self) -> float:
+        return batch.longest_quiet(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
 
     def _is_pending(self, worker: Worker, stage: str) -> bool:
         return batch.may_batch(worker) and batch.stage(self._rules, worker) == stage
@@ -105,18 +127,22 @@ class Batcher:
         if not self._store.compare_set(names, listed, b"") and (later := self._store.read_and_delete(names, names)):
             self._store.append(names, later)
 
-    def _wait_for_writer(self, worker: Worker, count: str, size: int, deadline: float) -> Worker:
-        """Wait until this node is served, or until its batch, which had this ``size``, is overdue."""
-        stage, listed_at = batch.stage(self._rules, worker), time.monotonic()
+    def _wait_for_writer(self, worker: Worker, entry: _Entry, count: str, deadline: float) -> Worker:
+        """Wait until this node is served, or until its batch is overdue."""
+        stage = batch.stage(self._rules, worker)
         while True:
-            patience = batch.longest_quiet(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
-            until = min(deadline, time.monotonic() + patience)
+            until = min(deadline, entry.check_at)
             while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), until)):
                 worker = machine.step(self._rules, worker, view)
             if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
                 worker = machine.step(self._rules, worker, self._client.current_view())
             if not self._is_pending(worker, stage) or until == deadline:
                 return worker
-            before, size = size, self._count(count)
-            if batch.is_overdue(self._rules, time.monotonic() - listed_at, has_changed=size != before):
+            before, entry.count, now = entry.count, self._count(count), time.monotonic()
+            if batch.is_overdue(self._rules, now - entry.listed_at, has_changed=entry.count != before):
                 return worker
+            entry.check_at = now + self._patience()
+
+
+def _lines(listed: bytes) -> list[str]:
+    return listed.decode(errors="replace").split("\n")

@@ -233,7 +233,7 @@ class StateClient:
 
     def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
         view, pauses = self.read_view() if seen is None else self.recent_view(), 0
-        while view == seen or (seen is None and any(map(self._may_be_dead, self._beats))):
+        while view == seen or (seen is None and self._may_name_dead_nodes()):
             if time.monotonic() >= deadline:
                 return None
             view = self._next_view(view.document, pauses := pauses + 1, deadline)
@@ -270,6 +270,10 @@ class StateClient:
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_plain(name) else self._ttl
         return name != self.node and time.monotonic() - self._beats[name].new > limit * self._heartbeat_scale()
+
+    def _may_name_dead_nodes(self) -> bool:
+        with self._lock:
+            return any(map(self._may_be_dead, self._beats))
 
     def _may_be_dead(self, name: str) -> bool:
         """Is its heartbeat old by our clock, with none since? Then it is dead, or the clocks are apart."""

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
-from rallypoint.impl.dynamic.wire import load_state
+from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
 from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
@@ -86,7 +86,7 @@ class TcpStoreBackend:
         """Wait while the store holds a closed run. That is the previous job, whose host is about to exit."""
         deadline = time.monotonic() + seconds
         with contextlib.suppress(DistNetworkError):
-            while time.monotonic() < deadline and (found := self.get_state()) and load_state(found[0]).closed:
+            while time.monotonic() < deadline and (found := self.get_state()) and SharedState(found[0]).document.closed:
                 time.sleep(RETRY_PAUSE_S)
 
     def serve_if_host(self) -> None:

@@ -130,7 +130,7 @@ class SupervisedProcess:
 
     def _read_report(self, seconds: float) -> bool:
         """Take the reaper's next report, which it writes at once. False: there is none in time."""
-        if self._reports.closed or not wait([self._reports], max(0.0, seconds)):
+        if self._reports.closed or not wait([self._reports.fileno()], max(0.0, seconds)):
             return False
         line = self._reports.readline()
         if not line.endswith(b"\n"):

@@ -183,14 +183,25 @@ def test_the_nodes_that_take_over_from_a_slow_writer_write_its_whole_batch_at_on
         assert [key for key in TcpStore("127.0.0.1", PORT).list_keys() if "/batch/" in key] == []
 
 
+@pytest.mark.parametrize("waits_fail", [False, True])
 @isolated(200)
-def test_nodes_take_over_from_a_dead_writer_long_before_its_window_ends():
+def test_nodes_take_over_from_a_dead_writer_long_before_its_window_ends(waits_fail):
     size = batch.MIN_NODES
     batch.WINDOW_S_PER_NODE = batch.MAX_WINDOW_S = 10 * LONG
+    wait = Batcher._wait_for_writer
+
+    def fails_unless_a_check_is_due(batcher, worker, entry, *rest):
+        if time.monotonic() < entry.check_at:
+            raise DistNetworkError("the store has not answered")
+        return wait(batcher, worker, entry, *rest)
+
+    if waits_fail:
+        Batcher._wait_for_writer = fails_unless_a_check_is_due
     with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
         nodes = [run.make(nodes=(size, size), join_timeout=LONG) for _ in range(size)]
         batcher = nodes[0].rendezvous._driver.batcher
-        TcpStore("127.0.0.1", PORT).add(f"{batcher._prefix}/0-open-{size}-{size}/count", 1)
+        keys = f"{batcher._prefix}/0-open-{size}-{size}"
+        TcpStore("127.0.0.1", PORT).append_and_count(f"{keys}/names", "dead\n", f"{keys}/count")
         assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
 
 
@@ -213,6 +224,27 @@ def test_a_late_reply_neither_lists_a_node_twice_nor_lets_it_write_by_itself(lat
             assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
         assert failed
         assert (listed.call_count, changes_of_state(run)) == (size, 1)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+@isolated(200)
+def test_nodes_whose_entry_fails_find_out_whether_they_are_on_the_list(is_listed):
+    size, append, failed = batch.MIN_NODES, TcpStore.append_and_count, set()
+    batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = batch.MAX_WINDOW_S = 10 * LONG
+
+    def fails_once(store, *request):
+        if store in failed:
+            return append(store, *request)
+        failed.add(store)
+        if is_listed:
+            append(store, *request)
+        raise DistNetworkError("the store has not answered")
+
+    with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
+        nodes = [run.make(nodes=(size, size), keep_alive_max_attempt=LONG, join_timeout=LONG) for _ in range(size)]
+        with mock.patch.object(TcpStore, "append_and_count", fails_once):
+            assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
+        assert changes_of_state(run) == 1
 
 
 @isolated(100)

@@ -4,10 +4,12 @@ import json
 import pickle
 import tracemalloc
 import zlib
+from base64 import b64encode
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rallypoint.cli.protocols.dynamic import report_of
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.shared_state import END_OF_SUMMARY, SharedState, dump_with_summary
 from rallypoint.model.dynamic.document import Document
@@ -93,6 +95,7 @@ def test_some_states_get_no_summary(document):
 def test_a_damaged_summary_is_a_state_error(summary):
     with pytest.raises(RendezvousStateError, match="its summary cannot be read"):
         SharedState(with_summary(summary))
+    assert "its summary cannot be read" in report_of("job", b64encode(with_summary(summary)).decode(), 9).broken
 
 
 def test_a_summary_that_contradicts_its_pickle_is_a_state_error():
