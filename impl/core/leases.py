@@ -114,8 +114,9 @@ class LeaseKeeper:
         if held.lost:
             logger.warning("lease of %s is lost: etcd says that it is gone", lease[0])
             return math.inf
+        began = time.monotonic()
         try:
-            alive = held.client.renew(lease, time.monotonic() + max(0.5, lease.ttl / 2))
+            alive = held.client.renew(lease, began + max(0.5, lease.ttl / 2))
         except (Unavailable, UnusableError) as error:
             if not held.cut_off and ticket in self._held:
                 logger.warning("lease of %s not renewed, trying again: %s", lease[0], error)
@@ -129,7 +130,7 @@ class LeaseKeeper:
         if not alive:
             held.lost = True
             return RENEWAL_RETRY_S
-        return lease.ttl / 3
+        return began + lease.ttl / 3 - time.monotonic()  # The TTL may have run since long before a late reply.
 
 
 KEEPER = LeaseKeeper()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 
 import pytest
 from rallypoint.defects.stage import wait_until
@@ -48,3 +49,15 @@ def test_a_lease_that_is_given_up_is_not_told_to_be_lost(
     assert keeper.lost(lost)
     assert "given-up is lost" not in caplog.text
     keeper.release(lost)
+
+
+def test_a_late_reply_does_not_put_off_the_next_renewal(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+
+    def renew_slowly(lease: Lease, deadline: float) -> bool:
+        now[0] += 3
+        return True
+
+    monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    held = leases._HeldLease(SimpleNamespace(renew=renew_slowly), Lease("/slow", 12), due=0)
+    assert LeaseKeeper()._renew(0, held) == 1
