@@ -91,7 +91,11 @@ class Nodes:
 
     def _check_nobody_is_called_back(self) -> None:
         if any(self._times["called back"]) or any(self._times["failed"]):
-            raise NotReachedError("healthy nodes restart", self.values)
+            self._give_up("healthy nodes restart")
+
+    def _give_up(self, problem: str) -> NoReturn:
+        print(self._log.read_text(errors="replace")[-1000:], flush=True)
+        raise NotReachedError(problem, self.values)
 
     def _check_ranks(self, members: Sequence[int]) -> None:
         if sorted(self._ranks[number] for number in members) != list(range(self._size)):
@@ -102,8 +106,7 @@ class Nodes:
         times, timeout = self._times[stage], START_TIMEOUT_S if stage == "ready" else self._timeout
         while not all(times[number] for number in numbers):
             if any(self._times["failed"]):
-                print(self._log.read_text(errors="replace")[-1000:], flush=True)
-                raise NotReachedError("a node fails", self.values)
+                self._give_up("a node fails")
             if time.monotonic() > since + timeout:
                 raise NotReachedError(f"not in {timeout:g} s", self.values)
             time.sleep(0.05)
