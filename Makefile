@@ -33,7 +33,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
 	@echo 'make test    the quick tests   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=1 all'
-	@echo 'make lint    ruff, and mypy --strict on the package as it is installed'
+	@echo 'make lint    ruff, and mypy --strict on the package'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
 	@echo 'make setup   only the set-up that the others do when it is due'
@@ -60,9 +60,7 @@ $(ARCHIVE): | setup
 lint: setup
 	$(BIN)/python -m ruff check .
 	$(BIN)/python -m ruff format --check .
-	@rm -rf build
-	@$(PIP) -q --no-deps --target build/typecheck .
-	MYPYPATH=build/typecheck $(BIN)/python -m mypy --strict -p rallypoint
+	$(BIN)/python -m mypy --strict -p rallypoint
 
 # Not in CI: an environment of its own for each version, in .matrix (see docs/verification/pytorch.md).
 matrix: setup

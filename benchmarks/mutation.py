@@ -12,19 +12,20 @@ import time
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
-sys.path[:0] = [str(TESTS / "model"), str(TESTS / "mutation")]
+sys.path[:0] = [str(TESTS / "model"), str(TESTS / "support"), str(TESTS / "mutation")]
 
 from hypothesis import settings  # noqa: E402
 from layers import Judge  # noqa: E402
 from matrix import Record, record, store, stored, summary  # noqa: E402
 from mutate import Mutant, describe  # noqa: E402
-from rallypoint.cli.check.mutants import MATRIX  # noqa: E402
-from rallypoint.cli.shared.console import wide_console  # noqa: E402
 from reference import reference  # noqa: E402
 from results import surroundings  # noqa: E402
 from subjects import SUBJECTS, Subject  # noqa: E402
 from survivors import REASONS  # noqa: E402
 from tla_mutants import TlaMutant, judge_tla  # noqa: E402
+
+from rallypoint.cli.check.mutants import MATRIX  # noqa: E402
+from rallypoint.cli.shared.console import wide_console  # noqa: E402
 
 
 def main() -> int:

@@ -19,9 +19,10 @@ from pathlib import Path
 
 from launchers import Launcher
 from machine import heap_kb, idle_traffic, process_tree
-from rallypoint.live.jobs.cluster import Cluster
-from rallypoint.live.torchrun_agents import wait_until
 from results import NotReachedError, Values
+
+from rallypoint.live.jobs.cluster import Cluster
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 TRAINING = Path(__file__).resolve().parents[1] / "examples" / "train.py"
 START_TIMEOUT_S = 90

@@ -27,7 +27,6 @@ import scale
 import simulation
 from launchers import C10D, C10D_TUNED, C10D_UNSHARED, FT, OUR_C10D, OUR_ETCD3, OURS, STATIC, Launcher
 from machine import CpuLoad
-from rallypoint.live.network import isolated, why_unavailable
 from results import (
     ALONE,
     OWN_CORE,
@@ -41,6 +40,8 @@ from results import (
     Values,
     surroundings,
 )
+
+from rallypoint.live.processes.network import isolated, why_unavailable
 
 PARTS: dict[str, Callable[[Launcher, int], Values]] = {
     "failure": recovery.fail_worker,

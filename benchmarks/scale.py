@@ -19,9 +19,10 @@ from typing import NoReturn
 
 from launchers import OURS, Launcher
 from machine import idle_traffic
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.torchrun_agents import ENDPOINT
 from results import NotReachedError, Values
+
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.torchrun_agents import ENDPOINT
 
 POLL_INTERVAL_S = 1.0
 START_TIMEOUT_S = 90

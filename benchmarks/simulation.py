@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 from launchers import OUR_ETCD3, Launcher
 from machine import cpu_seconds
+from results import Values
+
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.etcd3 import store, worker
-from results import Values
 
 HEADER_BYTES = 400  # What a request and its reply hold besides keys and values.
 POLL_INTERVAL_S = 1.0  # A member of a large job looks this often whether its round is over.

@@ -23,11 +23,12 @@ os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
 
 import etcd
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.etcd_store import EtcdStore
 from rich.console import Console
 from rich.table import Table
 from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as UpstreamStore
+
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.etcd_store import EtcdStore
 
 PREFIX = "/store"
 HEADERS = 1000  # bytes of a reply that are not the value, at most

@@ -25,7 +25,7 @@ from rallypoint.impl.etcd import rendezvous as etcd_run
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.trace_walks import traces
+from rallypoint.live.traces.generated import traces
 from rallypoint.model.etcd import store as etcd
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD

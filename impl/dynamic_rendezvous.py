@@ -9,6 +9,10 @@ import time
 from datetime import timedelta
 from functools import partial
 
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT
+from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
+
 from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import NO_ID, Options, parse_options
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
@@ -20,9 +24,6 @@ from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.rendezvous import STORE_LINGER_S, DynamicRendezvous
 from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
 from rallypoint.model.dynamic.worker import Rules
-from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT
-from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
 HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS = (
     3,

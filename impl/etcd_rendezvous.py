@@ -14,6 +14,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from typing import Any, TypeVar
 
+from torch.distributed.elastic.rendezvous import (
+    RendezvousParameters,
+)
+
 from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
@@ -24,9 +28,6 @@ from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rend
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_access import access_to, check_password, is_v2_unprotected
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from torch.distributed.elastic.rendezvous import (
-    RendezvousParameters,
-)
 
 __all__ = [
     "OPTIONS",

@@ -16,6 +16,13 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from torch.distributed.elastic.rendezvous.api import (
+    RendezvousConnectionError,
+    RendezvousParameters,
+    RendezvousStateError,
+)
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
+
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd.exactly_once import HistoryLostError, is_absent, retry_until_answered, write_once
 from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
@@ -34,12 +41,6 @@ from rallypoint.impl.transport.etcd_http import (
 )
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND
-from torch.distributed.elastic.rendezvous.api import (
-    RendezvousConnectionError,
-    RendezvousParameters,
-    RendezvousStateError,
-)
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 
 if TYPE_CHECKING:
     import etcd

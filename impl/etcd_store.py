@@ -17,6 +17,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import Store
+
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd.exactly_once import HistoryLostError
@@ -26,7 +28,6 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.impl.transport.etcd_keyspace import Slot
 from rallypoint.model.errors import UnusableError
-from torch.distributed.distributed_c10d import Store
 
 if TYPE_CHECKING:
     import etcd

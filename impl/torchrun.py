@@ -12,8 +12,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
-    from rallypoint.impl.core.handler import AnyHandler
     from torch.distributed.elastic.rendezvous.api import RendezvousHandler, RendezvousParameters
+
+    from rallypoint.impl.core.handler import AnyHandler
 
     Creator: TypeAlias = Callable[[RendezvousParameters], RendezvousHandler]
 
@@ -81,9 +82,10 @@ def rallypoint_etcd_v2() -> Creator:
 
 def _explaining_errors(create: Creator) -> Creator:
     def create_or_explain(params: RendezvousParameters) -> RendezvousHandler:
+        from torch.distributed.elastic.rendezvous import RendezvousError
+
         from rallypoint.impl.agent.story import without_traceback
         from rallypoint.model.errors import UnusableError
-        from torch.distributed.elastic.rendezvous import RendezvousError
 
         with without_traceback(ValueError, UnusableError, RendezvousError):
             return create(params)

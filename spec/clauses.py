@@ -19,7 +19,7 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.tables import read, typed
 
 CLAUSES = Path(__file__).with_name("clauses.toml")
-ROOT = Path(rallypoint.model.__path__[0]).parent
+ROOT = Path(rallypoint.model.__path__[0]).resolve().parent
 """The folder that holds ``model/``, ``impl/`` and, in a checkout, ``tests/``."""
 
 

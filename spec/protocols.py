@@ -14,8 +14,6 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from rallypoint.cli.protocols import ModelText
-    from rallypoint.cli.protocols import Protocol as RunText
     from rallypoint.model.explorer import Check
     from rallypoint.model.relation import Event, Move
     from rallypoint.spec.liveness import Liveness
@@ -55,58 +53,51 @@ class Twin(typing.Protocol[_Config, _State_contra]):
 
 @dataclass(frozen=True)
 class Parts(Generic[_Config, _State]):
-    """The parts of one model. ``runs`` describes live runs, and is None for a model that is not a rendezvous."""
+    """The parts of one model. Those that describe it in words are in ``cli/protocols/registry.py``."""
 
     system: System[_Config, _State]
     properties: Properties
     twin: Twin[_Config, _State]
-    text: ModelText
-    runs: RunText | None
 
 
 def _load_etcd() -> Parts[Any, Any]:
-    from rallypoint.cli.protocols import etcd as text
     from rallypoint.model.etcd import system
     from rallypoint.spec import etcd
     from rallypoint.tla.tools import twin_etcd
 
-    return Parts[system.Config, system.State](system, etcd, twin_etcd, text, text)
+    return Parts[system.Config, system.State](system, etcd, twin_etcd)
 
 
 def _load_etcd3() -> Parts[Any, Any]:
-    from rallypoint.cli.protocols import etcd3 as text
     from rallypoint.model.etcd3 import system
     from rallypoint.spec import etcd3
     from rallypoint.tla.tools import twin_etcd3
 
-    return Parts[system.Config, system.State](system, etcd3, twin_etcd3, text, text)
+    return Parts[system.Config, system.State](system, etcd3, twin_etcd3)
 
 
 def _load_dynamic() -> Parts[Any, Any]:
-    from rallypoint.cli.protocols import dynamic as text
     from rallypoint.model.dynamic import system
     from rallypoint.spec import dynamic
     from rallypoint.tla.tools import twin_dynamic
 
-    return Parts[system.Config, system.State](system, dynamic, twin_dynamic, text, text)
+    return Parts[system.Config, system.State](system, dynamic, twin_dynamic)
 
 
 def _load_register() -> Parts[Any, Any]:
-    from rallypoint.cli.protocols import register as text
     from rallypoint.model.register import system
     from rallypoint.spec import register
     from rallypoint.tla.tools import twin_register
 
-    return Parts[system.Config, system.State](system, register, twin_register, text, None)
+    return Parts[system.Config, system.State](system, register, twin_register)
 
 
 def _load_job() -> Parts[Any, Any]:
-    from rallypoint.cli.protocols import job as text
     from rallypoint.model.job import system
     from rallypoint.spec import job
     from rallypoint.tla.tools import twin_job
 
-    return Parts[system.Config, system.State](system, job, twin_job, text, None)
+    return Parts[system.Config, system.State](system, job, twin_job)
 
 
 @dataclass(frozen=True)
@@ -125,18 +116,6 @@ class Protocol:
     @property
     def twin(self) -> Twin[Any, Any]:
         return self.load().twin
-
-    @property
-    def shown(self) -> ModelText:
-        """Describes the model's requests and states in words."""
-        return self.load().text
-
-    @property
-    def runs(self) -> RunText:
-        """Finds and describes live runs. Only the ``PROTOCOLS`` have them."""
-        runs = self.load().runs
-        assert runs is not None
-        return runs
 
     def part(self, place: str) -> ModuleType:
         """Import the module at a place such as "model.{}.system". This is for programs of earlier releases."""

@@ -31,9 +31,9 @@ os.environ.pop("COLUMNS", None)  # pytest-xdist's processes have one: what is pr
 
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls, find_free_port
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.imports import lasting_objects
-from rallypoint.live.network import NoNetworkError
-from rallypoint.live.proxy import FaultProxy
+from rallypoint.live.processes.imports import lasting_objects
+from rallypoint.live.processes.network import NoNetworkError
+from rallypoint.live.proxies.proxy import FaultProxy
 
 pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic", "job")))
 
@@ -42,15 +42,15 @@ TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "c
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
 left_out: Counter[str] = Counter()  # by folder
 LONGEST_FILES = """
-    model/test_contracts impl/agent/test_recovery live/test_live torchrun/test_dynamic_handler live/test_walks
-    tla/test_side_by_side cli/test_cli impl/agent/test_job_end live/test_machine_backends tla/test_proofs
-    defects/test_defects live/test_whole_jobs live/trace/test_trace_judges tla/test_job_graph live/test_machine_live
-    mutation/test_mutation hosts/test_hosts model/test_dynamic tla/test_prover_expressions examples/test_training
-    tla/test_rendezvous_graph live/trace/test_trace_dynamic docs/test_docs torchrun/test_dynamic_mishaps
-    npu/test_emulation cli/test_replay tla/test_register_graph tla/test_meeting npu/test_workers model/test_worker
-    tla/test_dynamic_graph torchrun/test_access differential/test_etcd_model torchrun/test_ends tla/test_tlc_command
-    model/test_worker3 cli/pages/test_report impl/core/test_handler impl/server/test_etcd_server interop/test_mixed
-    cli/test_explore
+    model/test_contracts impl/agent/test_recovery stateful/test_live torchrun/test_dynamic_handler live/test_walks
+    tla/test_side_by_side cli/test_cli impl/agent/test_job_end stateful/test_machine_backends tla/test_proofs
+    defects/test_defects stateful/test_whole_jobs live/trace/test_trace_judges tla/test_job_graph
+    stateful/test_machine_live mutation/test_mutation hosts/test_hosts model/test_dynamic tla/test_prover_expressions
+    examples/test_training tla/test_rendezvous_graph live/trace/test_trace_dynamic docs/test_docs
+    torchrun/test_dynamic_mishaps npu/test_emulation cli/test_replay tla/test_register_graph tla/test_meeting
+    npu/test_workers model/test_worker tla/test_dynamic_graph torchrun/test_access differential/test_etcd_model
+    torchrun/test_ends tla/test_tlc_command model/test_worker3 cli/pages/test_report impl/core/test_handler
+    impl/server/test_etcd_server interop/test_mixed cli/test_explore
 """
 """The processes of pytest-xdist start with these, in this order, so that none of them is left to run alone."""
 PLACES = {f"tests/{name}.py": place for place, name in enumerate(LONGEST_FILES.split())}

@@ -8,12 +8,13 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+
 from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job import planning
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 POLL_INTERVAL_S = 0.05
 DOUBT_TIMEOUT_S = 2.0

@@ -17,16 +17,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.health import UnhealthyNodeError
-from rallypoint.impl.agent.launch import describe_launch
-from rallypoint.impl.agent.processes import WorkerProcesses
-from rallypoint.impl.agent.supervisor import NodeSpec, Supervisor
-from rallypoint.impl.core.handler import AnyHandler, Handler
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.node import DEPART, EXIT, RESTART, WAIT
-from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import RUNNING
 from torch.distributed import DistError
 from torch.distributed.elastic.agent.server.api import RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
@@ -40,6 +30,17 @@ from torch.distributed.elastic.rendezvous import (
 )
 from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
+
+from rallypoint.impl.agent import story
+from rallypoint.impl.agent.health import UnhealthyNodeError
+from rallypoint.impl.agent.launch import describe_launch
+from rallypoint.impl.agent.processes import WorkerProcesses
+from rallypoint.impl.agent.supervisor import NodeSpec, Supervisor
+from rallypoint.impl.core.handler import AnyHandler, Handler
+from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.node import DEPART, EXIT, RESTART, WAIT
+from rallypoint.model.job.ranks import Ranks
+from rallypoint.model.job.record import RUNNING
 
 logger = logging.getLogger(__name__)
 

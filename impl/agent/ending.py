@@ -6,6 +6,13 @@ import logging
 import time
 from contextlib import suppress
 
+from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousStateError,
+)
+
 from rallypoint.impl.agent import story
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
@@ -14,12 +21,6 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.identity import Launch, has_finished_and_left
 from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, Record
 from rallypoint.model.job.rules import Rules
-from torch.distributed.elastic.rendezvous import (
-    RendezvousClosedError,
-    RendezvousConnectionError,
-    RendezvousError,
-    RendezvousStateError,
-)
 
 POLL_INTERVAL_S = 0.5
 LATE_READER_S = 3.0

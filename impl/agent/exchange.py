@@ -17,6 +17,9 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
+from torch.distributed import DistStoreError
+from torch.distributed.elastic.rendezvous import RendezvousInfo
+
 from rallypoint.impl.agent.record import JobStore, decode_stored
 from rallypoint.impl.agent.story import OTHER_COMMAND, describe_changes
 from rallypoint.model.job.codec import encode
@@ -26,8 +29,6 @@ from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, Member, Record
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
-from torch.distributed import DistStoreError
-from torch.distributed.elastic.rendezvous import RendezvousInfo
 
 OFFER_TIMEOUT = timedelta(seconds=10)
 _KEYS = "rallypoint/job"

@@ -7,10 +7,11 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.model.job.identity import Launch, is_later_slurm_launch
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 
 def describe_launch(role: str, entrypoint: object, args: Iterable[object]) -> Launch:

@@ -12,13 +12,14 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from torch.distributed import DistError
+from torch.distributed.distributed_c10d import Store
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.record import Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
-from torch.distributed import DistError
-from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 _T = TypeVar("_T")
 _NEVER_STORED = b"?"

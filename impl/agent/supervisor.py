@@ -16,6 +16,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from torch.distributed import DistError, DistStoreError
+from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousInfo,
+    RendezvousStateError,
+    RendezvousTimeoutError,
+)
+
 from rallypoint.impl.agent import story
 from rallypoint.impl.agent.admission import Admission
 from rallypoint.impl.agent.ending import JobEnding
@@ -33,15 +43,6 @@ from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import WITHDRAWN, Member, Record
 from rallypoint.model.job.rules import Rules
-from torch.distributed import DistError, DistStoreError
-from torch.distributed.elastic.rendezvous import (
-    RendezvousClosedError,
-    RendezvousConnectionError,
-    RendezvousError,
-    RendezvousInfo,
-    RendezvousStateError,
-    RendezvousTimeoutError,
-)
 
 ADDRESS_TIMEOUT_S = 3.0
 OWN_ADDRESS_TIMEOUT_S = 10.0  # The name in --local-addr may appear a moment after its node.

@@ -6,9 +6,10 @@ import contextlib
 import weakref
 from collections.abc import Callable
 
-from rallypoint.model.job import FAILED, NODE_FAILED, SUCCEEDED
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousError
+
+from rallypoint.model.job import FAILED, NODE_FAILED, SUCCEEDED
 
 
 class JobSucceededError(RendezvousClosedError):

@@ -9,11 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Generic, TypeAlias, TypeVar
 
-from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_proved_by
-from rallypoint.impl.core.options import DEFAULTS, Options
-from rallypoint.impl.core.outage import OutageTolerance
-from rallypoint.impl.core.rendezvous import AnyRendezvous, JoinPolicy
-from rallypoint.model.job import MembershipStatus
 from torch.distributed.elastic.events import construct_and_record_rdzv_event
 from torch.distributed.elastic.events.api import NodeState
 from torch.distributed.elastic.rendezvous import (
@@ -23,6 +18,12 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousInfo,
     RendezvousParameters,
 )
+
+from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_proved_by
+from rallypoint.impl.core.options import DEFAULTS, Options
+from rallypoint.impl.core.outage import OutageTolerance
+from rallypoint.impl.core.rendezvous import AnyRendezvous, JoinPolicy
+from rallypoint.model.job import MembershipStatus
 
 logger = logging.getLogger(__name__)
 

@@ -13,6 +13,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Generic, Protocol, TypeAlias
 
+from torch.distributed.distributed_c10d import Store
+from torch.distributed.elastic.rendezvous import (
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousStateError,
+    RendezvousStoreInfo,
+    RendezvousTimeoutError,
+)
+
 from rallypoint.impl.core import errors
 from rallypoint.impl.core.driver import ProtocolDriver, W
 from rallypoint.impl.core.options import ANY_PORT, check_run_id, parse_duration, parse_duration_or_zero
@@ -22,14 +31,6 @@ from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableEr
 from rallypoint.model.job import MembershipStatus
 from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.text import list_names, printable
-from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import (
-    RendezvousConnectionError,
-    RendezvousError,
-    RendezvousStateError,
-    RendezvousStoreInfo,
-    RendezvousTimeoutError,
-)
 
 logger = logging.getLogger(__name__)
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 
+from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
+
 from rallypoint.impl.core.addresses import own_address
 from rallypoint.impl.core.options import ANY_PORT
 from rallypoint.model.errors import UnusableError
-from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 
 
 class WorkerStore:

@@ -18,6 +18,11 @@ from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple, Protocol
 
+from torch.distributed import DistError, DistStoreError
+from torch.distributed.distributed_c10d import Store
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
+
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
@@ -26,10 +31,6 @@ from rallypoint.model.dynamic.document import Document, inside, is_plain, member
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
-from torch.distributed import DistError, DistStoreError
-from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
 MAX_POLL_INTERVAL_S = 1.0  # seconds between two looks
 WRITE_SLOT_S = 0.004  # seconds that one node takes to read the state and write it

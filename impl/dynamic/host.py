@@ -8,13 +8,14 @@ import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
 
+from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
+from torch.distributed.elastic.rendezvous import RendezvousStateError
+
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
-from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
-from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
 FILES_PER_NODE = 8  # A node has four connections to the store, and its workers have theirs to the node with rank 0.

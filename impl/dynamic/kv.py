@@ -8,11 +8,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
+from torch.distributed import DistError, DistNetworkError, DistStoreError
+from torch.distributed.distributed_c10d import PrefixStore, Store
+
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
 from rallypoint.impl.transport.tcpstore import TcpStore
-from torch.distributed import DistError, DistNetworkError, DistStoreError
-from torch.distributed.distributed_c10d import PrefixStore, Store
 
 ABORT_CHECK_INTERVAL_S = 0.5
 

@@ -14,6 +14,9 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
+from torch.distributed import DistNetworkError
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
+
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.client import StateClient, StoreLocation
 from rallypoint.impl.dynamic.host import TcpStoreBackend
@@ -25,8 +28,6 @@ from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
 from rallypoint.model.dynamic.store import Swap, View
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.job.codec import decode, encode
-from torch.distributed import DistNetworkError
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
 HEARTBEAT_KEYS = "rp/"  # It is short, because the leader sends it for every node in every tick.
 RUN_KEYS = "rallypoint/"

@@ -13,6 +13,14 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from torch.distributed.distributed_c10d import Store
+from torch.distributed.elastic.rendezvous import (
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousTimeoutError,
+)
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
+
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
@@ -31,13 +39,6 @@ from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import MembershipStatus
-from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import (
-    RendezvousConnectionError,
-    RendezvousError,
-    RendezvousTimeoutError,
-)
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 
 logger = logging.getLogger(__name__)
 

@@ -15,11 +15,12 @@ from datetime import datetime
 from functools import cached_property
 from itertools import compress
 
+from torch.distributed.elastic.rendezvous import RendezvousStateError
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
+
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.safe_pickle import MAX_STATE_BYTES
 from rallypoint.model.dynamic.document import Document
-from torch.distributed.elastic.rendezvous import RendezvousStateError
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
 END_OF_SUMMARY = b"rallypoint/1"  # A pickle ends with a full stop.
 LENGTH_BYTES = 4

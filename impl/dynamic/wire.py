@@ -14,11 +14,12 @@ import time
 from copy import copy
 from datetime import datetime, timedelta, timezone
 
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+
 from rallypoint.impl.dynamic.safe_pickle import unpickle_state
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic.document import NOTHING, PLAIN, Document
 from rallypoint.model.job import FAILED, SUCCEEDED
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
 FIRST_RALLYPOINT_ID = 1_000_000
 FIRST_FOLLOWER_ID = 1 << 49  # From here on, a node has a key for its heartbeat, and rings when it changes the document.

@@ -10,10 +10,11 @@ import json
 from functools import partial
 from typing import Any
 
+from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
+
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.model.etcd import store as etcd
-from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
 
 
 def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, deadline: float) -> None:

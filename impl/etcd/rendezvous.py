@@ -14,6 +14,13 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
+from torch.distributed.elastic.rendezvous import (
+    RendezvousConnectionError,
+    RendezvousStateError,
+    RendezvousStoreInfo,
+    RendezvousTimeoutError,
+)
+
 from rallypoint.impl.core import errors, trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
 from rallypoint.impl.core.errors import SupersededError
@@ -34,12 +41,6 @@ from rallypoint.model.etcd import store as requests
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
-from torch.distributed.elastic.rendezvous import (
-    RendezvousConnectionError,
-    RendezvousStateError,
-    RendezvousStoreInfo,
-    RendezvousTimeoutError,
-)
 
 if TYPE_CHECKING:
     import etcd

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from torch.distributed.elastic.rendezvous import RendezvousStoreInfo
+
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import WITHDRAWAL_GRACE_S, ProtocolDriver
 from rallypoint.impl.core.identity import encode_members, host_of, new_identity
@@ -31,7 +33,6 @@ from rallypoint.model.etcd3 import store as requests
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
-from torch.distributed.elastic.rendezvous import RendezvousStoreInfo
 
 STORE_TTL_S = 600.0  # seconds that a store outlives the last of its writers
 

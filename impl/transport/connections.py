@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
+
 from rallypoint.impl.core.addresses import connect
 
 MAX_IDLE_CONNECTIONS = 4  # connections that are kept for the next requests

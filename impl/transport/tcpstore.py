@@ -21,10 +21,11 @@ from datetime import timedelta
 from enum import IntEnum
 from typing import TypeAlias, TypeVar
 
-from rallypoint.impl.core.addresses import connect
-from rallypoint.model.errors import UnusableError
 from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import Store
+
+from rallypoint.impl.core.addresses import connect
+from rallypoint.model.errors import UnusableError
 
 Text: TypeAlias = str | bytes
 _T = TypeVar("_T")

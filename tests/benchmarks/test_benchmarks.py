@@ -13,7 +13,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from rallypoint.live.network import isolated
+
+from rallypoint.live.processes.network import isolated
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))

@@ -6,6 +6,7 @@ import signal
 from functools import partial
 
 import pytest
+
 from rallypoint.cli.check import command as check
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.main import main

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import pytest
+
 from rallypoint.cli.check import formal
 
 pytest.importorskip("z3", reason="not checked: z3-solver is not installed")

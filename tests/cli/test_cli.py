@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from rallypoint.cli.main import SUB_COMMANDS
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 

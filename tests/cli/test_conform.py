@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from rallypoint.cli.conform import command as conform
 from rallypoint.cli.conform.child import OURS, PACKAGE, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
@@ -29,8 +30,8 @@ from rallypoint.cli.doctor import patches
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.facts import facts
 from rallypoint.defects.stage import wait_until
-from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 
 OLD_SERVER = """
 import unittest

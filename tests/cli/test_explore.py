@@ -8,6 +8,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.etcd import INVARIANTS

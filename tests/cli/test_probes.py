@@ -14,11 +14,12 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
+
 from rallypoint.cli.doctor import probes, servers
 from rallypoint.cli.doctor.command import absent_features
 from rallypoint.cli.doctor.conditions import Condition, Finding, Probe, Verdict, examine, run
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.torchrun_agents import wait_until
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 
 def healthy() -> Finding:

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+
 from rallypoint.cli.main import main
 
 # As release fe4b8a2 has printed them.

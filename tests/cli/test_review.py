@@ -9,16 +9,17 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from torch.distributed.elastic.rendezvous.etcd_rendezvous import EtcdRendezvousHandler
+from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRendezvousBackend
+from torch.distributed.elastic.rendezvous.etcd_server import EtcdServer
+from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore
+
 from rallypoint.cli import review
 from rallypoint.cli.main import main
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import clauses
 from rallypoint.tla.tools.manifest import load_manifest, select
-from torch.distributed.elastic.rendezvous.etcd_rendezvous import EtcdRendezvousHandler
-from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRendezvousBackend
-from torch.distributed.elastic.rendezvous.etcd_server import EtcdServer
-from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore
 
 RESULTS = """<testsuites><testsuite>
 <testcase classname="tests.impl.core.test_handler" name="test_nothing_is_left_behind[one]"/>

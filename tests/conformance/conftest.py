@@ -7,8 +7,9 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from sides import OURS, UPSTREAM, Side, side_of
+
+from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 
 
 @pytest.fixture(scope="session", params=[UPSTREAM, OURS])

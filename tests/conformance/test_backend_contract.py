@@ -9,9 +9,10 @@ from base64 import b64encode
 from typing import Any
 
 import pytest
-from rallypoint.impl.etcd_server import EtcdServer
 from sides import OURS, Side, documented
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters, RendezvousStateError
+
+from rallypoint.impl.etcd_server import EtcdServer
 
 PROMPT = 20.0  # seconds for a thread that has nothing left to wait for
 

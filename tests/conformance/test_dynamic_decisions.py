@@ -10,6 +10,13 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import pytest
+from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
+    RendezvousGracefulExitError,
+    RendezvousTimeoutError,
+)
+from torch.distributed.elastic.rendezvous import dynamic_rendezvous as theirs
+
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import pytorch
 from rallypoint.model.dynamic import worker as ours
@@ -18,12 +25,6 @@ from rallypoint.model.dynamic.store import Swap, View, views
 from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.worker import Worker
 from rallypoint.model.explorer import Explorer
-from torch.distributed.elastic.rendezvous import (
-    RendezvousClosedError,
-    RendezvousGracefulExitError,
-    RendezvousTimeoutError,
-)
-from torch.distributed.elastic.rendezvous import dynamic_rendezvous as theirs
 
 SPACES = [
     Config(ours.Rules(low, high), nodes, budget, theirs=tuple(range(nodes)))

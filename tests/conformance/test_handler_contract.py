@@ -6,9 +6,10 @@ import uuid
 from typing import Any
 
 import pytest
-from rallypoint.impl.etcd_server import EtcdServer
 from sides import Side, documented
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
+
+from rallypoint.impl.etcd_server import EtcdServer
 
 # Upstream's lease thread ends with an exception on every etcd 3.5 (L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

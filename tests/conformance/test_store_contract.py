@@ -8,8 +8,9 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from rallypoint.impl.etcd_server import EtcdServer
 from sides import Side, documented
+
+from rallypoint.impl.etcd_server import EtcdServer
 
 PROMPT = 20.0  # seconds for a thread that has nothing left to wait for
 SHORT = timedelta(seconds=1)

@@ -10,6 +10,7 @@ from multiprocessing import Pipe
 from pathlib import Path
 
 import pytest
+
 from rallypoint.cli import defects
 from rallypoint.cli.main import main
 from rallypoint.defects import runner as runners
@@ -17,7 +18,7 @@ from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
-from rallypoint.live import network
+from rallypoint.live.processes import network
 
 QUICK, SLOW = 2, 6  # seconds
 

@@ -15,13 +15,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from linearizable import BOUND, Call, Result, is_linearizable
+from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError
+
 from rallypoint.impl import etcd_rendezvous_backend
 from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
-from rallypoint.live.proxy import Fault, FaultProxy, is_any, is_write
-from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 CALLS = 8  # per client
 TIMEOUT = 1  # seconds for one call of the backend

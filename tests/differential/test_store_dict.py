@@ -13,12 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+
 from rallypoint.impl.etcd import kv as etcd_kv
 from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Refusal
-from rallypoint.live.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 # "ab?" has a slash in its base64; \xff\xff\xff is nothing but slashes.
 KEYS = st.sampled_from([b"a", b"b", b"ab?", b"ab?/c", b"\xff\xff\xff", b""])

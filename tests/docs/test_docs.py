@@ -22,16 +22,17 @@ import click
 import pytest
 import yaml
 from markdown_it import MarkdownIt
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
 from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.impl.etcd_options import settings_of
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
-from rallypoint.live.network import isolated
+from rallypoint.live.processes.network import isolated
 from rallypoint.spec.picture import mermaid
 from rallypoint.tla.tools.manifest import load_manifest
-from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(sys.executable).parent

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+
 from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.defects.scenarios import DEFECTS
 

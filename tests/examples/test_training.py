@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import wait_until
 from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
+
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -6,11 +6,12 @@ import socket
 import time
 
 import pytest
-from rallypoint.impl.transport import tcpstore
-from rallypoint.live.jobs.cluster import BACKENDS, C10D
-from rallypoint.live.network import isolated
 from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
 from whole_jobs import Job
+
+from rallypoint.impl.transport import tcpstore
+from rallypoint.live.jobs.cluster import BACKENDS, C10D
+from rallypoint.live.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 

@@ -9,14 +9,16 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import EtcdHttp
 from timing import Clock
 
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+
 if TYPE_CHECKING:
+    from torch.distributed.elastic.rendezvous import RendezvousParameters
+
     from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, EtcdRendezvousHandler
     from rallypoint.impl.etcd_store import EtcdStore
-    from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 
 @pytest.fixture

@@ -12,11 +12,6 @@ from typing import Any
 import etcd
 import pytest
 import torch.distributed as dist
-from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend, create_backend
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxy import Fault, FaultProxy, is_any, is_write
 from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
@@ -25,6 +20,12 @@ from torch.distributed.elastic.rendezvous import (
 )
 from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRendezvousBackend as UpstreamBackend
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend, create_backend
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 
 @pytest.fixture

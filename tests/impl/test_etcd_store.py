@@ -16,9 +16,13 @@ from typing import Any
 
 import etcd
 import pytest
-import rallypoint.impl.etcd_store
 import torch.distributed as dist
 from forks import in_fork
+from torch.distributed import DistStoreError
+from torch.distributed.distributed_c10d import PrefixStore
+from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as UpstreamStore
+
+import rallypoint.impl.etcd_store
 from rallypoint.impl.etcd.exactly_once import OutOfTimeError
 from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd3.kv import KeyValue3
@@ -27,10 +31,7 @@ from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
 from rallypoint.impl.transport import etcd_keyspace
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, EtcdHttp
-from rallypoint.live.proxy import Exchange, Fault, FaultProxy, is_write
-from torch.distributed import DistStoreError
-from torch.distributed.distributed_c10d import PrefixStore
-from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as UpstreamStore
+from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, is_write
 
 # The wire
 

@@ -10,14 +10,15 @@ from typing import Any, TypeAlias
 
 import etcd
 import pytest
+from torch.distributed import DistStoreError
+
 from rallypoint.impl.etcd import exactly_once
 from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
-from rallypoint.live.proxy import Fault, FaultProxy, is_write
-from torch.distributed import DistStoreError
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
 
 Connect: TypeAlias = Callable[[str, int], Any]
 

@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
 from rallypoint.impl.core.options import NO_ID, resolve_run_id
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, options_table, settings_of
@@ -20,8 +23,6 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.torchrun import with_own_id
 from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.model.etcd.worker import Rules
-from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 SECRET = "correct-horse"
 

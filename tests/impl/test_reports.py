@@ -16,13 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.defects.scenarios import DEFECTS
-from rallypoint.defects.stage import OURS, Attempt, Side, Stage
-from rallypoint.impl.etcd_options import TTLS
-from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxy import Fault, FaultProxy
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousHandler,
@@ -30,6 +23,14 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
 )
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+from rallypoint.defects.scenarios import DEFECTS
+from rallypoint.defects.stage import OURS, Attempt, Side, Stage
+from rallypoint.impl.etcd_options import TTLS
+from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.live.proxies.proxy import Fault, FaultProxy
 
 Make = Callable[..., EtcdRendezvousHandler]
 

@@ -16,13 +16,14 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import TCPStore
+from torch.distributed import DistStoreError
+from torch.distributed.distributed_c10d import PrefixStore
+
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access
-from torch._C._distributed_c10d import TCPStore
-from torch.distributed import DistStoreError
-from torch.distributed.distributed_c10d import PrefixStore
 
 Store: TypeAlias = Any  # EtcdStore or TCPStore; torch's stubs know a part of the interface only
 SHORT = timedelta(milliseconds=300)

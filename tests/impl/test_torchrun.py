@@ -13,14 +13,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.torchrun import BACKEND_OPTIONS, with_known_options
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.rendezvous import (
     RendezvousHandler,
     RendezvousParameters,
 )
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.torchrun import BACKEND_OPTIONS, with_known_options
 
 
 def parameters(endpoint: str, run_id: str = "run", **options: Any) -> RendezvousParameters:

@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side, wait_until
-from rallypoint.impl.etcd_server import EtcdServer
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousError
 from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs
+
+from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side, wait_until
+from rallypoint.impl.etcd_server import EtcdServer
 
 # Upstream's thread for the run's directory dies at once on etcd 3.5 (defect L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -9,15 +9,16 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
+from torch.distributed.elastic.rendezvous import etcd_rendezvous as upstream_rendezvous
+
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, EtcdUnavailable
-from rallypoint.live.gate import Gate, HeldRequest, is_watch
 from rallypoint.live.machine.etcd import step_of
-from rallypoint.live.proxy import Exchange, FaultProxy
+from rallypoint.live.proxies.gate import Gate, HeldRequest, is_watch
+from rallypoint.live.proxies.proxy import Exchange, FaultProxy
 from rallypoint.model.errors import UnusableError
-from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
-from torch.distributed.elastic.rendezvous import etcd_rendezvous as upstream_rendezvous
 
 # PyTorch's renewal of the run's directory dies in a thread of its own: etcd 3.5 refuses it (L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

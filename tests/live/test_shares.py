@@ -9,9 +9,10 @@ import time
 from pathlib import Path
 
 import pytest
+
 from rallypoint.defects.stage import wait_until
-from rallypoint.live import shares
-from rallypoint.live.shares import run_in_processes
+from rallypoint.live.processes import parallel as shares
+from rallypoint.live.processes.parallel import run_in_processes
 from rallypoint.model.errors import UnusableError
 
 SLEEP = "__import__('time').sleep(100)"
@@ -86,7 +87,7 @@ def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) ->
 
 
 def test_if_the_reader_is_killed_no_share_goes_on(tmp_path: Path) -> None:
-    code = f"from rallypoint.live.shares import played; list(played(eval, [{_endless(tmp_path)!r}]))"
+    code = f"from rallypoint.live.processes.parallel import played; list(played(eval, [{_endless(tmp_path)!r}]))"
     with subprocess.Popen([sys.executable, "-c", code]) as reader:
         assert wait_until(lambda: len(_begun(tmp_path)) == 1, 60)
         reader.kill()

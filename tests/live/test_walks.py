@@ -12,14 +12,16 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from rallypoint.cli.main import main
 from rallypoint.impl.etcd_v2 import EtcdV2
+
+from rallypoint.cli.main import main
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
-from rallypoint.live import faults, walks
-from rallypoint.live.paths import UNPLAYABLE
-from rallypoint.live.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.live.walks_wire import Numbers
+from rallypoint.live.model_walks import walks
+from rallypoint.live.model_walks.paths import UNPLAYABLE
+from rallypoint.live.model_walks.wire import Numbers
+from rallypoint.live.mutants import faults
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.walks import Graph, Transition, covering
 
 CONFIGS = walks.configurations()
@@ -117,7 +119,7 @@ PLANTS = {
 
 @pytest.mark.parametrize("plant", PLANTS)
 def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rallypoint.live.walks_seat.BOUND", 2.0)
+    monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.BOUND", 2.0)
     fault: Callable[[], AbstractContextManager[Any]]
     fault, where = PLANTS[plant]
     with fault():
@@ -129,7 +131,7 @@ def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPa
 
 
 def test_a_worker_that_does_not_notice_time_is_a_difference(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rallypoint.live.walks_seat.IMPL", "no such module")  # so it has the machine's clock
+    monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.IMPL", "no such module")  # the real clock
     result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 30)
     assert result.verdict == VIOLATED
     assert "to notice that time has passed (OthersStay)" in str(result.failure)

@@ -15,6 +15,7 @@ from typing import Any
 from broken_texts import BROKEN
 from contract import Contract
 from hypothesis import strategies as st
+
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import Document

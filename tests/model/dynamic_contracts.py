@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contract import Contract, Plant, after, instead
 from hypothesis import strategies as st
+
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic.document import Document

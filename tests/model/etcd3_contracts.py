@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from contract import Contract, Plant, after, instead
 from hypothesis import strategies as st
+
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contract import Contract
 from hypothesis import strategies as st
+
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.store import Done, Failed, Listing, Node, Reply, Request, Snapshot, Store
 

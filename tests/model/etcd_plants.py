@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from contract import Faulty, Plant, after, instead
+
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contract import Contract, Plant, after, instead
 from hypothesis import strategies as st
+
 from rallypoint.model.job import FAILED, SUCCEEDED, codec, identity, node, planning, ranks
 from rallypoint.model.job import record as records
 from rallypoint.model.job.identity import Launch

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from broken_texts import BROKEN
+
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system

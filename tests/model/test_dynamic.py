@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import pytest
+
 from rallypoint.cli.explore.page import Walker
 from rallypoint.cli.shared import spaces
 from rallypoint.model.dynamic import agent, pytorch, system, variants

@@ -3,6 +3,7 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine

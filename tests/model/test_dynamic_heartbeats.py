@@ -3,6 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from rallypoint.model.dynamic import heartbeats
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease

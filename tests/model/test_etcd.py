@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.store import Done, Failed, Listing, Reply, Request, Snapshot, Store
 

@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import pairwise
 
 import pytest
+
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config, State

@@ -6,6 +6,7 @@ The examples also judge mutants, so they use no fixtures.
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from rallypoint.model.job import node, planning, system
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.identity import Launch, merge_launches, why_another_job

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 
 import pytest
+from rallypoint.model.rules import HARDENING, Rules, upstream, without
+
 from rallypoint.model.etcd import variants, worker
 from rallypoint.model.etcd3 import variants as variants3
 from rallypoint.model.etcd3.rules import SWITCHES
-from rallypoint.model.rules import HARDENING, Rules, upstream, without
 from rallypoint.spec.clauses import ROOT
 from rallypoint.tla.tools import twin_etcd, twin_etcd3
 from rallypoint.tla.tools.manifest import load_manifest

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
+
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import HARDENING, Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.model.etcd3 import system as system3

@@ -33,14 +33,15 @@ import pytest
 from contracts import CONTRACTS
 from hypothesis import is_hypothesis_test
 from mutate import Mutant, file_of, plant
+from reference import Reference
+from running import drawn_arguments
+from subjects import Subject
+
 from rallypoint.model.explorer import Explorer
 from rallypoint.model.relation import fair_steps, relation, steps
 from rallypoint.spec import liveness
 from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools.twin import TTLS_RUN_OUT, model_graph, numbered
-from reference import Reference
-from running import drawn_arguments
-from subjects import Subject
 
 QUICK_LAYERS = ("graph", "contracts", "tests")
 LAYERS = (*QUICK_LAYERS, "counts", "invariants", "hypothesis")

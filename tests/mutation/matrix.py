@@ -9,10 +9,11 @@ from typing import Any
 
 from layers import LAYERS, Outcome
 from mutate import Mutant
-from rallypoint.cli.check.mutants import SOURCES, fingerprint, load
 from rich.table import Table
 from survivors import REASONS
 from tla_mutants import TlaMutant
+
+from rallypoint.cli.check.mutants import SOURCES, fingerprint, load
 
 Record = dict[str, Any]
 

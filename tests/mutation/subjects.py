@@ -8,12 +8,13 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from mutate import Mutant, candidates
+from tla_mutants import TLA_MUTANTS, TlaMutant
+
 from rallypoint.cli.check.mutants import SOURCES
 from rallypoint.model.etcd.rules import HARDENING
 from rallypoint.spec.clauses import ROOT
 from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools import manifest, twin_etcd
-from tla_mutants import TLA_MUTANTS, TlaMutant
 
 Constants = Mapping[str, manifest.Constant]
 

@@ -20,10 +20,11 @@ sys.path.insert(0, str(ROOT / "tests" / "model"))
 from layers import LAYERS, Judge  # noqa: E402
 from matrix import record, store, stored  # noqa: E402
 from mutate import Mutant, compiled  # noqa: E402
-from rallypoint.cli.check import mutants  # noqa: E402
 from reference import reference  # noqa: E402
 from subjects import SUBJECTS  # noqa: E402
 from tla_mutants import TLA_MUTANTS, judge_tla  # noqa: E402
+
+from rallypoint.cli.check import mutants  # noqa: E402
 
 SAMPLES = {
     "etcd": {

@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from reference import Reference
+
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.modules import sources
-from reference import Reference
 
 
 @dataclass(frozen=True)

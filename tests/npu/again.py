@@ -6,7 +6,7 @@ import os
 import signal
 from pathlib import Path
 
-from rallypoint.live import torchrun_worker
+from rallypoint.live.processes import torchrun_worker
 
 
 def main() -> None:

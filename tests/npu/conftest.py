@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import Cann, find_cann
 

@@ -14,9 +14,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.npu import worker
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 BOUND = 90.0  # seconds for each phase
 PROOF = 6.0  # seconds for a proof, and so for noticing that it will not come

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu import build, cann, stubs
 from rallypoint.npu.cann import Cann

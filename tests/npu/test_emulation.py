@@ -10,6 +10,7 @@ import collectives
 import operations
 import pytest
 import refusals
+
 from rallypoint.npu.cann import Cann
 
 Script = Callable[..., Any]

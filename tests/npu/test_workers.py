@@ -9,16 +9,17 @@ from typing import Any
 
 import pytest
 from members import DIES
+
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.jobs.player import Setting
 from rallypoint.live.jobs.schedule import Event, NodeSpec, Schedule
 from rallypoint.live.jobs.search import replay_job
-from rallypoint.live.machine.backend import backends
 from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.registry import backends
 from rallypoint.live.machine.run import run_machine, sample_profile
-from rallypoint.live.torchrun_agents import WORKER
-from rallypoint.live.torchrun_job import run_job
+from rallypoint.live.processes.torchrun_agents import WORKER
+from rallypoint.live.processes.torchrun_job import run_job
 from rallypoint.npu.cann import Cann
 
 Script = Callable[..., Any]

@@ -1,18 +1,26 @@
 """Each folder imports only from the layers below it, and a protocol with a missing part does not pass mypy."""
 
+import ast
 import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import networkx
 import pytest
-from rallypoint.live.network import isolated
+
+from rallypoint.live.processes.network import isolated
 
 ROOT = Path(__file__).parents[2]
+PACKAGE = ROOT / "rallypoint"
 BASE = ("model.errors", "model.text", "model.job", "impl.core")
+VERIFICATION = ("model", "spec", "tla")
 MAY_IMPORT = {
     "model": (),
+    "spec": VERIFICATION,
+    "tla": (*VERIFICATION, "impl.dynamic.trace"),
+    "impl": ("model",),
     "impl/core": BASE,
     "impl/agent": BASE,
     "impl/transport": (*BASE, "model.etcd.store"),
@@ -20,16 +28,44 @@ MAY_IMPORT = {
     "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),
     "impl/etcd": (*BASE, "model.etcd", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
     "impl/etcd3": (*BASE, "model.etcd3", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
+    "npu": ("model",),
+    "live": (*VERIFICATION, "impl", "npu"),
+    "defects": ("model", "impl", "live"),
+    "cli": (*VERIFICATION, "impl", "npu", "live", "defects"),
 }
+
+
+def imports_of(file):
+    """Yield what a file imports of rallypoint, also inside functions and for type checkers only."""
+    for node in ast.walk(ast.parse(file.read_text())):
+        names = []
+        if isinstance(node, ast.ImportFrom):
+            names = [f"{node.module}.{alias.name}" for alias in node.names]
+        elif isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        yield from (name.removeprefix("rallypoint.") for name in names if name.startswith("rallypoint."))
 
 
 @pytest.mark.parametrize("folder", MAY_IMPORT)
 def test_a_layer_imports_only_what_lies_below_it(folder):
     allowed = tuple(f"{name}." for name in (*MAY_IMPORT[folder], folder.replace("/", ".")))
-    source = "".join(file.read_text() for file in (ROOT / folder).rglob("*.py"))
-    imported = set(re.findall(r"^ *(?:from|import) rallypoint\.([\w.]+)", source, re.M))
+    imported = {name for file in (PACKAGE / folder).rglob("*.py") for name in imports_of(file)}
     assert imported
     assert {name for name in imported if not f"{name}.".startswith(allowed)} == set()
+
+
+def test_every_package_has_a_layer():
+    assert {file.parent.name for file in PACKAGE.glob("*/__init__.py")} <= MAY_IMPORT.keys()
+
+
+def test_the_modules_of_the_live_checks_import_each_other_without_a_circle():
+    files = {".".join(file.relative_to(PACKAGE).with_suffix("").parts): file for file in PACKAGE.glob("live/*/*.py")}
+    graph = networkx.DiGraph()
+    for module, file in files.items():
+        for name in imports_of(file):
+            graph.add_edges_from((module, target) for target in (name, name.rpartition(".")[0]) if target in files)
+    assert graph.number_of_edges() > 100
+    assert list(networkx.simple_cycles(graph)) == []
 
 
 @pytest.mark.ci
@@ -47,7 +83,7 @@ print([name for name in sys.modules if "etcd" in name])
 def test_mypy_rejects_a_protocol_with_a_missing_part(tmp_path):
     package = tmp_path / "rallypoint"
     for folder in ("model", "impl", "spec", "tla", "cli"):
-        shutil.copytree(ROOT / folder, package / folder)
+        shutil.copytree(PACKAGE / folder, package / folder)
     parts = {"model/etcd3/system.py": "leased", "tla/tools/twin_etcd3.py": "tla_state", "model/etcd3/worker.py": "want"}
     for file, name in (parts | {"impl/etcd3/client.py": "renew"}).items():
         (package / file).write_text((package / file).read_text().replace(f"def {name}(", "def gone("))

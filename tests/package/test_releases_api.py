@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from rallypoint.cli.main import rallypoint
 
 ROOT = Path(__file__).parents[2]
@@ -92,11 +93,11 @@ def test_a_break_is_noticed():
 
 @pytest.mark.ci
 def test_every_line_of_the_table_leads_somewhere():
-    for old, new in re.findall(r"^(\w\S+) (\S+)$", (ROOT / "compat/moved.txt").read_text(), re.M):
+    for old, new in re.findall(r"^(\w\S+) (\S+)$", (ROOT / "rallypoint/moved.txt").read_text(), re.M):
         module, _, name = old.partition(":")
         owner, _, member = name.partition(".")
         found = getattr(importlib.import_module(f"rallypoint.{module}"), owner or "__name__")
-        assert not member or hasattr(found, new), old
+        assert not member or hasattr(found, member if ":" in new else new), old
 
 
 def test_a_moved_module_is_the_same_object_and_still_runs():

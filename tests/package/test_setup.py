@@ -21,7 +21,7 @@ else:
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PACKAGES = {"model", "tla", "spec", "impl", "cli", "live", "defects", "npu"}
+PACKAGES = {file.parent.name for file in (ROOT / "rallypoint").glob("*/__init__.py")}
 HANDLERS = {"rallypoint", "rallypoint-c10d", "rallypoint-etcd", "rallypoint-etcd3", "rallypoint-etcd-v2"}
 
 
@@ -116,8 +116,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     source, out = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    for folder in PROJECT["tool"]["setuptools"]["package-dir"].values():
-        shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    for folder in ("rallypoint", "model", "impl", "spec", "tla"):
+        shutil.copytree(ROOT / folder, source / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     pip = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "--no-index", "--use-pep517"]
     built = subprocess.run([*pip, "-w", out, source], capture_output=True, text=True, timeout=120, check=False)
     assert built.returncode == 0, built.stdout + built.stderr
@@ -127,11 +127,11 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
 @pytest.mark.ci
 def test_the_wheel_has_every_package_its_types_and_its_data(wheel: zipfile.ZipFile) -> None:
     shipped = set(wheel.namelist())
-    assert {f"rallypoint/{package}/py.typed" for package in PACKAGES} <= shipped
-    for package, folder in PROJECT["tool"]["setuptools"]["package-dir"].items():
-        for file in (ROOT / folder).rglob("*"):
+    assert {"rallypoint/py.typed", "rallypoint/moved.txt"} <= shipped
+    for folder in PACKAGES:
+        for file in (ROOT / "rallypoint" / folder).rglob("*"):
             if file.suffix in {".py", ".tla", ".cfg", ".toml", ".txt", ".html", ".css", ".js"}:
-                assert f"{package.replace('.', '/')}/{file.relative_to(ROOT / folder)}" in shipped
+                assert str(file.relative_to(ROOT)) in shipped
     assert any(name.endswith("/licenses/LICENSE") for name in shipped)
     assert {name.split("/")[1] for name in shipped if re.match("rallypoint/.+/", name)} == PACKAGES
 

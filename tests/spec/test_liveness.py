@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+
 from rallypoint.model.etcd import fair, system
 from rallypoint.model.etcd.rules import HARDENING, Rules
 from rallypoint.model.etcd.system import Budget, Config

@@ -5,6 +5,7 @@ from __future__ import annotations
 from xml.etree import ElementTree
 
 import pytest
+
 from rallypoint.spec.sequence import Event, Lost, svg
 
 SVG = "{http://www.w3.org/2000/svg}"

@@ -2,7 +2,7 @@
 
 from rallypoint.live.jobs.cluster import Cluster
 from rallypoint.live.jobs.invariants import RESTARTS, find_violations
-from rallypoint.live.torchrun_agents import wait_until
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 PATIENCE_S = 90
 

@@ -3,6 +3,7 @@
 import sys
 
 import pytest
+
 from rallypoint.tla.tools import archive
 from rallypoint.tla.tools.manifest import load_manifest, select
 from rallypoint.tla.tools.tlc import run

@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 
 import pytest
+
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as machine

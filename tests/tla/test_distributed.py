@@ -7,11 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from rallypoint.tla.tools.output import UNNAMED, Output, TlcResult, computed, with_transitions
-from rallypoint.tla.tools.tlc import Job, run, run_all
 from test_output import DEPTH, FINISHED, INITIAL, SUCCESS, TOTALS, TRACE, message
 from test_tlc import processes_in
 from toys import job
+
+from rallypoint.tla.tools.output import UNNAMED, Output, TlcResult, computed, with_transitions
+from rallypoint.tla.tools.tlc import Job, run, run_all
 
 WORKERS = 2
 LAST = 2000

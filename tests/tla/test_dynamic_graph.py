@@ -3,6 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from side_by_side import actions, apart, job
+
 from rallypoint.cli.shared import spaces
 from rallypoint.model.dynamic import system
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
@@ -11,7 +13,6 @@ from rallypoint.tla.tools import twin, twin_dynamic
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.tlc import state_graph
-from side_by_side import actions, apart, job
 
 CONFIGS = {it.name.removeprefix("dynamic-"): it for it in load_manifest(SPEC_DIR / "manifest_dynamic.toml")}
 SMALL = ("lost-reply", "closing", "other-bounds", "host-hangs", "host-returns", "pause", "lost-run", "reach-spare")

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.editor import files, module_name
 from rallypoint.tla.tools.manifest import load_manifest

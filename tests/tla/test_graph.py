@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+
 from rallypoint.tla.tools.graph import Edge, Graph, compare, read_dot
 from rallypoint.tla.tools.values import Fn, State, UnreadableError, canonical
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+
 from rallypoint.cli.shared import spaces
 from rallypoint.model.job.variants import VARIANTS
 from rallypoint.spec.job import INVARIANTS

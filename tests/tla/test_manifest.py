@@ -7,12 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from toys import SPECS
+
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, load_manifest, select
 from rallypoint.tla.tools.output import TEMPORAL, Step, TlcResult
 from rallypoint.tla.tools.values import Fn
-from toys import SPECS
 
 ENTRY = """
 [[config]]

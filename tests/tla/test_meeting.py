@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.graph import Graph
@@ -17,8 +18,9 @@ from rallypoint.tla.tools.manifest import load_manifest, select
 from rallypoint.tla.tools.values import Fn, ModelValue, State
 
 z3 = pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
-from rallypoint.tla import proof  # noqa: E402
 from rallypoint.tla.formulas import Formula, any_of  # noqa: E402
+
+from rallypoint.tla import proof  # noqa: E402
 
 FEW = r"""
 ---- MODULE MeetingFew ----

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from rallypoint.tla.tools.output import TEMPORAL, Output, Progress, TlcResult
 
 

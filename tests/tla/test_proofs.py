@@ -10,8 +10,9 @@ from functools import cache, reduce
 from pathlib import Path
 
 import pytest
+
 from rallypoint.cli.main import main
-from rallypoint.live.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import values
 from rallypoint.tla.tools.toolchain import find_jar, find_java

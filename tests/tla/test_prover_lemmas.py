@@ -3,8 +3,9 @@
 import shutil
 
 import pytest
-from rallypoint.live.verdicts import HOLDS, VIOLATED
+
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.tla import SPEC_DIR
 
 pytest.importorskip("z3", reason="not checked: z3-solver is not installed")

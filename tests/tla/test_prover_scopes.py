@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+
 from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR
 

@@ -6,6 +6,7 @@ from dataclasses import fields, replace
 from functools import cache
 
 import pytest
+
 from rallypoint.model.explorer import Explorer
 from rallypoint.model.register.operation import HARDENED, UPSTREAM, Rules
 from rallypoint.model.register.system import Budget

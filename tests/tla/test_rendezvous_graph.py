@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 import pytest
+
 from rallypoint.cli.check.formal import check_tla
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import without

@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
+from side_by_side import apart, job
+
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import HARDENING
@@ -19,7 +21,6 @@ from rallypoint.tla.tools import twin_etcd as twin
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import Config, Constant, load_manifest
 from rallypoint.tla.tools.twin import numbered
-from side_by_side import apart, job
 
 LARGEST = 500  # states
 STANDING = r"{<<i, S!MembershipStatus(w[i])>> : i \in S!Members}"

@@ -16,11 +16,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from toys import SPECS, job
+
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.output import TEMPORAL, Progress, TlcResult
 from rallypoint.tla.tools.tlc import run, run_all
 from rallypoint.tla.tools.values import parse
-from toys import SPECS, job
 
 pytestmark = pytest.mark.ci
 Runs = Mapping[str, TlcResult]

@@ -7,12 +7,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from toys import SPECS
+
 from rallypoint.cli import tlc as command
 from rallypoint.cli.main import main
 from rallypoint.tla.tools.editor import module_name
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
-from toys import SPECS
 
 
 @pytest.fixture

@@ -5,13 +5,14 @@ import re
 from pathlib import Path
 
 import pytest
+from test_output import judged
+
 from rallypoint.cli.doctor import probes
 from rallypoint.cli.shared import spaces
 from rallypoint.tla.tools.graph import Graph, compare, read_dot
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.tlc import Job, run
 from rallypoint.tla.tools.values import Fn
-from test_output import judged
 
 CONFIGS = {config.name: config for config in load_manifest()}
 

@@ -6,6 +6,7 @@ import hashlib
 from pathlib import Path
 
 import pytest
+
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools import toolchain
 from rallypoint.tla.tools.toolchain import PINNED_SHA256, find_jar, find_java

@@ -8,11 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
-from rallypoint.impl.dynamic_rendezvous import DynamicRendezvousHandler
-from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.live.torchrun_agents import PORT
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous import (
     RendezvousError,
@@ -23,6 +18,12 @@ from torch.distributed.elastic.rendezvous import (
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+from rallypoint.impl.dynamic_rendezvous import DynamicRendezvousHandler
+from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.live.processes.torchrun_agents import PORT
 
 BACKENDS = ("rallypoint-c10d", "rallypoint-etcd-v2")
 PLAIN = {"rallypoint-c10d": "c10d", "rallypoint-etcd-v2": "etcd-v2"}

@@ -15,13 +15,14 @@ from urllib.request import Request, urlopen
 import pytest
 import trustme
 from crew import OURS
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
 from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import Access
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 PASSWORD = " correct horse b\u00e4ttery \u99ac "  # as etcd takes it: blanks count, and letters are UTF-8
 WRONG = "incorrect-horse-battery"

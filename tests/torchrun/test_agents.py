@@ -10,9 +10,10 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 import pytest
-from rallypoint.live import network
-from rallypoint.live.network import NoNetworkError, isolated
-from rallypoint.live.torchrun_agents import PORT, Agents, wait_until
+
+from rallypoint.live.processes import network
+from rallypoint.live.processes.network import NoNetworkError, isolated
+from rallypoint.live.processes.torchrun_agents import PORT, Agents, wait_until
 
 
 def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:

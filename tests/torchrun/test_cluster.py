@@ -11,6 +11,8 @@ from threading import Lock
 from typing import Any
 
 import pytest
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.defects.stage import Attempt, wait_until
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_store import EtcdStore
@@ -19,7 +21,6 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3 import store as etcd3
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 COUNT = 3
 

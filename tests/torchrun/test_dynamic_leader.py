@@ -13,6 +13,8 @@ from unittest import mock
 
 import pytest
 from dynamic_stage import STEADY, die, meet, stage
+from torch.distributed import DistNetworkError
+
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import StateClient
@@ -20,14 +22,13 @@ from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, LeaderClient, heartbeat_key
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import PORT, wait_until
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import PORT, wait_until
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import LeaderLease
 from rallypoint.model.dynamic.store import Swap
 from rallypoint.model.job.codec import encode
-from torch.distributed import DistNetworkError
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"

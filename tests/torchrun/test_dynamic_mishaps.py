@@ -11,18 +11,19 @@ from contextlib import suppress
 import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
 from dynamic_stage import BACKENDS, STEADY, die, meet, stage
+from torch.distributed import DistStoreError
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.dynamic import client as dynamic_client
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.wire import document_of, load_state
 from rallypoint.impl.transport.tcpstore import serve
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import PORT, Agents, wait_until
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import PORT, Agents, wait_until
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
-from torch.distributed import DistStoreError
-from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"

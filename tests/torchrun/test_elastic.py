@@ -6,6 +6,7 @@ import time
 
 import pytest
 from crew import OURS, Crew
+
 from rallypoint.impl.dynamic.wire import document_of, unpickle_state
 from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from crew import Crew, becomes
+
 from rallypoint.impl.etcd_server import EtcdServer
 
 OURS = ["rallypoint", "rallypoint-etcd3"]

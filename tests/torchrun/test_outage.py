@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 from crew import OURS, Crew, becomes
-from rallypoint.impl.etcd_server import EtcdServer
 from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+from rallypoint.impl.etcd_server import EtcdServer
 
 BOUND = 6.0  # seconds for one question: two polls, one of them by the heartbeat that is under way, and room
 

@@ -13,7 +13,7 @@ from functools import cache, partial
 from itertools import groupby
 from pathlib import Path
 
-from rallypoint.live.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.prover.actions import Walk, assigned_variable
 from rallypoint.tla.tools.prover.examples import find_counterexample

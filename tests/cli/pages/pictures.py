@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from browsing import Browser, opened
+
 from rallypoint.cli.explore.page import Server, Walker
 from rallypoint.cli.shared.spaces import explore
 from rallypoint.spec.sequence import svg

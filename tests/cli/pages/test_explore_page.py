@@ -16,11 +16,12 @@ from urllib.parse import quote
 
 import pytest
 from browsing import FAINT, Browser
+from selenium.webdriver.common.by import By
+
 from rallypoint.cli.explore import page as explore_page
 from rallypoint.cli.explore.page import Server, Walker
 from rallypoint.cli.main import main
 from rallypoint.tla.tools.manifest import load_manifest, select
-from selenium.webdriver.common.by import By
 
 pytestmark = pytest.mark.ci
 

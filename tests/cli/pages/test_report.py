@@ -12,6 +12,11 @@ from pathlib import Path
 
 import pytest
 from browsing import FAINT, Browser
+from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.wait import WebDriverWait
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.cli.check import command as check
 from rallypoint.cli.check import mutants
 from rallypoint.cli.check.command import BOUNDARY
@@ -22,13 +27,9 @@ from rallypoint.cli.shared import spaces
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.recorded import InjectedEvent, RecordedRun
-from rallypoint.live.trace_file import read_runs
+from rallypoint.live.traces.files import read_runs
+from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.tla.tools.manifest import load_manifest, select
-from selenium.webdriver.common.by import By
-from selenium.webdriver.common.keys import Keys
-from selenium.webdriver.support.wait import WebDriverWait
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 sys.path.extend(str(Path(__file__).parents[3] / place) for place in ("benchmarks", "tests/mutation", "tests/model"))
 

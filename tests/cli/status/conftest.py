@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from staged import Make, Status
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from staged import Make, Status
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 
 @pytest.fixture

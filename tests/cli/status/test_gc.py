@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from staged import FINAL, Make
+
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols.etcd import leases
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.model.etcd.store import Store
-from staged import FINAL, Make
 
 
 @pytest.fixture

@@ -5,10 +5,11 @@ import re
 
 import pytest
 from click.testing import CliRunner
+from whole_jobs import Job
+
 from rallypoint.cli.status.command import command
 from rallypoint.live.jobs.cluster import BACKENDS
-from rallypoint.live.network import isolated
-from whole_jobs import Job
+from rallypoint.live.processes.network import isolated
 
 
 @pytest.mark.ci

@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from staged import FINAL
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import EtcdHttp, EtcdUnavailable
 from rallypoint.model.text import printable
-from staged import FINAL
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 TYPED = ("a/b", "a%2Fb", "100%", "..", "a  b", "Größe 日本", "[red]a[/red]", ":smile:", "a|`*_<b>&amp;", "C:\\new")
 STEERS = ("\x1b[31mred", "two\nlines", "\u202eright to left", "\x9b2J", "\x07")

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
-from rallypoint.impl.etcd_server import EtcdServer
 from staged import Status
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
+from rallypoint.impl.etcd_server import EtcdServer
 
 
 @pytest.mark.parametrize("make", [create_rdzv_handler, create_etcd3_handler])

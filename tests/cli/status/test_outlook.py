@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from staged import ELASTIC, FINAL, FIXED, stored
+
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.outlook import actors, awaited, kept_by, outlook, rules_for
 from rallypoint.model.etcd.store import Create, Store, apply, expire
@@ -10,7 +12,6 @@ from rallypoint.model.etcd.system import Budget, Config, State
 from rallypoint.model.etcd.worker import ENDED, MEMBER, Rules, directory, upstream
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec.etcd_shape import doubts
-from staged import ELASTIC, FINAL, FIXED, stored
 
 
 @pytest.mark.ci

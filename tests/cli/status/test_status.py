@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from staged import Make, Status, becomes, stored
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
+
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols.etcd import judged
 from rallypoint.cli.status.report import Report
@@ -18,8 +21,6 @@ from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.etcd.worker import Rules, directory
-from staged import Make, Status, becomes, stored
-from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
 
 
 def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) -> None:

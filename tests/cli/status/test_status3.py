@@ -10,14 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeAlias
 
 import pytest
+from staged import Status, becomes
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.cli.main import main
 from rallypoint.impl.core.identity import host_of
 from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Answer, Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access
-from staged import Status, becomes
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 pytestmark = pytest.mark.v3
 

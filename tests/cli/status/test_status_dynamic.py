@@ -14,6 +14,9 @@ from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
+from staged import becomes
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols import dynamic
 from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side
@@ -22,10 +25,8 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import ENDPOINT, PORT
-from staged import becomes
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import ENDPOINT, PORT
 
 
 def said(command, endpoint, *arguments):

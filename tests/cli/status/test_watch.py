@@ -10,9 +10,10 @@ import sys
 import time
 from pathlib import Path
 
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 COMMAND = str(Path(sys.executable).with_name("rallypoint"))
 

@@ -1,6 +1,7 @@
 """Fixtures of the tests with whole jobs."""
 
 import pytest
+
 from rallypoint.live.jobs.cluster import BACKENDS
 
 

@@ -8,18 +8,19 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from rallypoint.impl.agent import elastic_agent, monitor
-from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
-from rallypoint.impl.agent.launch import describe_launch
-from rallypoint.live.jobs.cluster import BACKENDS, C10D
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import wait_until
 from torch.distributed.elastic.agent.server import api
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
+
+from rallypoint.impl.agent import elastic_agent, monitor
+from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
+from rallypoint.impl.agent.launch import describe_launch
+from rallypoint.live.jobs.cluster import BACKENDS, C10D
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 

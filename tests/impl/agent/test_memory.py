@@ -7,10 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from rallypoint.impl.agent.supervisor import Supervisor
-from rallypoint.live.network import isolated
-from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
 from whole_jobs import Job
+
+from rallypoint.impl.agent.supervisor import Supervisor
+from rallypoint.live.processes.network import isolated
+from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
 
 pytestmark = pytest.mark.ci
 # A request that another thread has in flight adds about 20 blocks to a count. One block per round must exceed that.

@@ -4,11 +4,12 @@ import time
 from base64 import b64encode
 
 import pytest
+from whole_jobs import Job
+
 from rallypoint.impl.agent import monitor
 from rallypoint.impl.etcd3 import bell
-from rallypoint.live.network import isolated
-from rallypoint.live.proxy import V3_WATCH, Fault, FaultProxy
-from whole_jobs import Job
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy
 
 pytestmark = pytest.mark.ci
 NEVER_S = 600

@@ -8,15 +8,16 @@ import socket
 import time
 
 import pytest
+from torch.distributed.launcher import api as launcher
+from whole_jobs import Job
+
 from rallypoint.impl.agent import monitor, supervisor
 from rallypoint.impl.agent.liveness import LivenessSocket
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.jobs.cluster import C10D, use_release
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import FORK, PORT, wait_until
-from torch.distributed.launcher import api as launcher
-from whole_jobs import Job
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import FORK, PORT, wait_until
 
 pytestmark = pytest.mark.ci
 NO_TIMERS = "last_call_timeout=600,keep_alive_ttl=600,keep_alive_interval=200"

@@ -1,8 +1,9 @@
 """Options that PyTorch's backends accept work or warn on all of ours, and a typo stays an error."""
 
 import pytest
-from rallypoint.impl.core.options import BACKENDS, parse_options
 from torch.distributed.elastic.rendezvous.utils import _parse_rendezvous_config
+
+from rallypoint.impl.core.options import BACKENDS, parse_options
 
 pytestmark = pytest.mark.parametrize("backend", BACKENDS)
 

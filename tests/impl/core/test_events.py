@@ -13,11 +13,6 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from rallypoint.defects.stage import wait_until
-from rallypoint.impl.etcd import rendezvous as etcd_run
-from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
-from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
 from timing import Clock
 from torch.distributed.elastic import events
 from torch.distributed.elastic.events import handlers as event_handlers
@@ -27,6 +22,12 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
     RendezvousTimeoutError,
 )
+
+from rallypoint.defects.stage import wait_until
+from rallypoint.impl.etcd import rendezvous as etcd_run
+from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
 
 Make = Callable[..., EtcdRendezvousHandler]
 TORCHS_LOGGER = "torchelastic-events-dynamic_rendezvous"

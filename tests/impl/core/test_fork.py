@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 from forks import BOUND, in_fork, result, start
+from timing import renew_now
+
 from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.etcd.client import EtcdV2
@@ -22,7 +24,6 @@ from rallypoint.impl.server.process import is_healthy
 from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease
-from timing import renew_now
 
 
 def soon() -> float:

@@ -17,6 +17,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from timing import Clock, renew_now
+from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousStateError,
+    RendezvousTimeoutError,
+)
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
 from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
@@ -39,17 +51,6 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, Answer, EtcdHttp, joined_key
 from rallypoint.model.etcd import document
 from rallypoint.model.etcd3 import document as document3
-from timing import Clock, renew_now
-from torch.distributed.elastic.rendezvous import (
-    RendezvousClosedError,
-    RendezvousConnectionError,
-    RendezvousError,
-    RendezvousInfo,
-    RendezvousParameters,
-    RendezvousStateError,
-    RendezvousTimeoutError,
-)
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 Make = Callable[..., EtcdRendezvousHandler]
 Create = Callable[[RendezvousParameters], EtcdRendezvousHandler]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
+
 from rallypoint.impl.core.identity import host_of, join_time_of, new_identity
 
 

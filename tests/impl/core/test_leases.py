@@ -6,6 +6,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
+
 from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core import leases
 from rallypoint.impl.core.leases import LeaseKeeper

@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.distributed.elastic.rendezvous import RendezvousStateError
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.safe_pickle import _SHORT_STEPS, unpickle_state
 from rallypoint.model.dynamic.document import Document
-from torch.distributed.elastic.rendezvous import RendezvousStateError
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
 
 def a_state() -> _RendezvousState:

@@ -9,11 +9,12 @@ from base64 import b64encode
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.distributed.elastic.rendezvous import RendezvousStateError
+
 from rallypoint.cli.protocols.dynamic import report_of
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.shared_state import END_OF_SUMMARY, SharedState, dump_with_summary
 from rallypoint.model.dynamic.document import Document
-from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 NAMES = tuple(sorted(f"{host}_1_{wire.FIRST_FOLLOWER_ID}" for host in ("a", "b_2", "::1", "höst", 'c"\n')))
 ROUND = Document(3, True, participants=((NAMES[0], 0),), spares=NAMES[1:2], beating=NAMES[:2], size=1, bounds=(1, 1))

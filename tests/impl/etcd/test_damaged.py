@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
+
 from rallypoint.impl.transport.etcd3_http import Answer, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
 from rallypoint.model.errors import BrokenDocumentError, UnusableError

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from quiet_etcd import quiet_etcd
+
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.impl.transport.etcd_http import (
@@ -17,7 +18,7 @@ from rallypoint.impl.transport.etcd_http import (
     EtcdHttp,
     EtcdUnavailable,
 )
-from rallypoint.live.proxy import Fault, FaultProxy
+from rallypoint.live.proxies.proxy import Fault, FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (
     NOT_A_FILE,

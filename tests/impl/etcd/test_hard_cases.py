@@ -7,19 +7,20 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from timing import Clock
+from torch.distributed.elastic.rendezvous import RendezvousStateError
+
 from rallypoint.defects.stage import Attempt
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp, Refusal, joined_key
-from rallypoint.live.proxy import Fault, FaultProxy, is_any
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.worker import Worker
-from timing import Clock
-from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 Make = Callable[..., EtcdRendezvousHandler]
 

@@ -12,6 +12,13 @@ from urllib.request import urlopen
 
 import pytest
 from forks import in_fork
+from timing import Clock
+from torch.distributed.elastic.rendezvous import (
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousStateError,
+)
+
 from rallypoint.defects.stage import Attempt, wait_until
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd3 import client as etcd3_client
@@ -20,15 +27,9 @@ from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_http import Access, EtcdUnavailable
-from rallypoint.live.proxy import Fault, FaultProxy, is_any
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3 import store as model
-from timing import Clock
-from torch.distributed.elastic.rendezvous import (
-    RendezvousInfo,
-    RendezvousParameters,
-    RendezvousStateError,
-)
 
 Make = Callable[..., Etcd3RendezvousHandler]
 pytestmark = pytest.mark.v3

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import etcd
 import pytest
+
 from rallypoint.defects.servers import without_v2
 from rallypoint.impl import etcd_server
 from rallypoint.impl.etcd_server import (

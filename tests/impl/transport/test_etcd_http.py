@@ -11,6 +11,7 @@ from datetime import timedelta
 
 import etcd
 import pytest
+
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
@@ -23,7 +24,7 @@ from rallypoint.impl.transport.etcd_http import (
     EtcdUnavailable,
     parse_endpoints,
 )
-from rallypoint.live.proxy import FaultProxy
+from rallypoint.live.proxies.proxy import FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (
     Cas,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
+
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import (
     EtcdHttp,

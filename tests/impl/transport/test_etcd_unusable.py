@@ -13,8 +13,9 @@ from contextlib import contextmanager
 from types import ModuleType
 
 import pytest
-import rallypoint.impl
 from forks import in_fork
+
+import rallypoint.impl
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http

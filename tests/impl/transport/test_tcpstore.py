@@ -14,12 +14,13 @@ from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
+
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
-from rallypoint.live.network import isolated
-from rallypoint.live.torchrun_agents import PORT
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import PORT
 
 SHORT = timedelta(seconds=0.3)
 HOST = """

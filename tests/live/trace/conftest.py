@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.kills import record
-from rallypoint.live.trace_file import Run
+from rallypoint.live.mutants.kills import record
+from rallypoint.live.traces.files import Run
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -33,7 +34,7 @@ def folder(etcd_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory) ->
 @pytest.fixture(scope="session")
 def job(folder: Path) -> Run:
     """The run of three workers and a closer in it."""
-    from rallypoint.live.trace_file import read_runs
+    from rallypoint.live.traces.files import read_runs
 
     [run] = [run for run in read_runs([folder]) if run.rules.root.endswith("-job/rdzv")]
     return run

@@ -5,12 +5,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.model.dynamic.store import WRITES
 from rallypoint.model.errors import Unavailable
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 BEAT = 1  # seconds
 CREATE = {"rallypoint-c10d": create_c10d_handler, "rallypoint-etcd-v2": create_etcd_v2_handler}

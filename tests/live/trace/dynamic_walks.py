@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from rallypoint.impl.core.trace import ASK, MEET
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, Told
-from rallypoint.live.record import Attempt, Killed, MachinePosition, Met, Moved, Record
+from rallypoint.live.traces.record import Attempt, Killed, MachinePosition, Met, Moved, Record
 from rallypoint.model import relation
 from rallypoint.model.dynamic import agent, system
 from rallypoint.model.dynamic import worker as machine

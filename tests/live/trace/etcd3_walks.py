@@ -2,7 +2,7 @@
 
 import random
 
-from rallypoint.live.record import ASK, MEET, Attempt, MachinePosition, Met, Moved, Record
+from rallypoint.live.traces.record import ASK, MEET, Attempt, MachinePosition, Met, Moved, Record
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Grant, NoLease, Revoke

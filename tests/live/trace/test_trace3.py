@@ -13,21 +13,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.cli.main import main
+from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
-from rallypoint.live.recorded import InjectedEvent, RecordedRun
-from rallypoint.live.replay import RejectedError, Replayed, replay
-from rallypoint.live.timeline import timeline
-from rallypoint.live.trace_file import Run, read, read_runs
-from rallypoint.live.trace_judge import Judgement, judge_by_tlc
-from rallypoint.live.verdicts import HOLDS
+from rallypoint.live.traces.files import Run, read, read_runs
+from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
+from rallypoint.live.traces.replay import RejectedError, Replayed, replay
+from rallypoint.live.traces.timeline import timeline
+from rallypoint.live.traces.validation import Judgement, judge_by_tlc
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3.store import Await, Grant
-from torch.distributed.elastic.rendezvous import RendezvousParameters
+from rallypoint.model.verdicts import HOLDS
 
 pytestmark = pytest.mark.v3
 
@@ -112,9 +114,9 @@ def test_it_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server
 def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
     """Each version in its time, what was done by itself told, nobody's host named."""
     run = run_of(recorded)
-    events = RecordedRun(
-        "{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "node 2", (0, 0, 999)),), None
-    ).events()
+    events = run_events(
+        RecordedRun("{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "node 2", (0, 0, 999)),), None)
+    )
     versions = [int(found[1]) for event in events if (found := re.match(r"version (\d+)", event.document))]
     assert versions == sorted(versions)
     assert len(set(versions)) == 3

@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 from etcd3_walks import Simulation, walk
-from rallypoint.live.record import ASK, Attempt, Record
-from rallypoint.live.timeline import timeline
-from rallypoint.live.trace_judge import judge_by_tlc
+
+from rallypoint.live.traces.record import ASK, Attempt, Record
+from rallypoint.live.traces.timeline import timeline
+from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
 

@@ -9,18 +9,19 @@ from unittest import mock
 import pytest
 from dynamic_job import BEAT, node, play
 from dynamic_walks import walk
+
 from rallypoint.cli.main import main
 from rallypoint.impl import dynamic_rendezvous
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Told
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.impl.transport.tcpstore import serve
-from rallypoint.live.network import isolated
-from rallypoint.live.record import Attempt, Met, Record
-from rallypoint.live.replay import RejectedError, replay
-from rallypoint.live.timeline import timeline
-from rallypoint.live.trace_file import read_runs
-from rallypoint.live.trace_judge import judge_by_tlc
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.traces.files import read_runs
+from rallypoint.live.traces.record import Attempt, Met, Record
+from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.live.traces.timeline import timeline
+from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.model.dynamic import variants
 from rallypoint.model.dynamic.document import NOTHING
 from rallypoint.model.dynamic.store import Find, Swap, View

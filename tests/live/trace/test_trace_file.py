@@ -11,15 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from rallypoint.cli.main import main
 from rallypoint.impl.core import trace
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd.rendezvous import Driver, EtcdRendezvous
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.record import ASK, Met, Record
-from rallypoint.live.replay import RejectedError, replay, replay_worker
-from rallypoint.live.trace_file import FIELDS, HEAD, Run, read, read_runs
+from rallypoint.live.traces.files import FIELDS, HEAD, Run, read, read_runs
+from rallypoint.live.traces.record import ASK, Met, Record
+from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import Rules, active

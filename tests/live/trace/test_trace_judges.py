@@ -11,28 +11,29 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from rich.console import Console
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
 from rallypoint.cli.main import main
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.connections import ConnectionPool, Reply
-from rallypoint.live import kills
-from rallypoint.live.faults import FAULTS
-from rallypoint.live.kills import MutantResult
-from rallypoint.live.record import Attempt, Met
-from rallypoint.live.trace_file import Run, read_runs
-from rallypoint.live.trace_judge import judge_runs
-from rallypoint.live.trace_mutants import TRACE_MUTANTS
-from rallypoint.live.trace_walks import traces
-from rallypoint.live.verdicts import HOLDS
+from rallypoint.live.mutants import kills
+from rallypoint.live.mutants.faults import FAULTS
+from rallypoint.live.mutants.kills import MutantResult
+from rallypoint.live.mutants.trace_mutants import TRACE_MUTANTS
+from rallypoint.live.traces.files import Run, read_runs
+from rallypoint.live.traces.generated import traces
+from rallypoint.live.traces.record import Attempt, Met
+from rallypoint.live.traces.validation import judge_runs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import active
+from rallypoint.model.verdicts import HOLDS
 from rallypoint.tla.tools import trace as tlc_trace
 from rallypoint.tla.tools.toolchain import Java
 from rallypoint.tla.tools.trace import Item, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
-from rich.console import Console
-from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 pytestmark = pytest.mark.ci
 

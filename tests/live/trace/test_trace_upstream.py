@@ -7,10 +7,11 @@ from dataclasses import replace
 
 import pytest
 import upstream_scenes
+
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.record import MEET, History, Met, Record
-from rallypoint.live.replay import RejectedError, replay
-from rallypoint.live.timeline import timeline
+from rallypoint.live.traces.record import MEET, History, Met, Record
+from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.live.traces.timeline import timeline
 from rallypoint.model.etcd.rules import HARDENING, Rules
 from rallypoint.tla.tools.trace import Validated, validate
 from rallypoint.tla.tools.trace_etcd import ETCD

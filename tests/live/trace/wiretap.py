@@ -20,10 +20,10 @@ from http.client import HTTPResponse
 from types import SimpleNamespace
 from typing import TypeAlias
 
-from rallypoint.live.gate import is_renewal, is_watch
-from rallypoint.live.proxy import Exchange, Fault, FaultProxy, _Reader
-from rallypoint.live.record import ASK, LEASE, MEET, Attempt, History, Met, Record
-from rallypoint.live.replay import asking, ways
+from rallypoint.live.proxies.gate import is_renewal, is_watch
+from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, _Reader
+from rallypoint.live.traces.record import ASK, LEASE, MEET, Attempt, History, Met, Record
+from rallypoint.live.traces.replay import asking, ways
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import Rules, active, counter
 from rallypoint.model.etcd.store import Reply, Request

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import z3
+
 from rallypoint.tla.tools.prover.terms import Sort, Symbol, Term
 
 _PRELUDE = """(declare-sort Text 0)

@@ -1,0 +1,92 @@
+"""The parts of ``rallypoint check`` that start no job: the proofs, the model, and TLC.
+
+Most of them run in processes of their own, so this module must not import torch, which takes seconds.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+
+from rallypoint.cli.check.rows import Checked, Row, checking
+from rallypoint.cli.check.summary import MEETING
+from rallypoint.cli.shared import spaces
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.protocols import of_module
+from rallypoint.tla.tools.graph import Graph, compare
+from rallypoint.tla.tools.manifest import Config
+from rallypoint.tla.tools.tlc import state_graphs
+
+LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
+
+
+def check_proof(name: str) -> Checked:
+    from rallypoint.tla.tools import proof
+
+    started, module = time.monotonic(), proof.load(name)
+    subject = MEETING if name == "meeting" else of_module(proof.PROOFS[name]).title
+    obligations = list(proof.prove(module))
+    what = f"{proof.PROOFS[name]} keeps these properties in every step: {', '.join(proof.promises(module))}"
+    detail = "; ".join(dict.fromkeys(one.summary for one in obligations if one.verdict != HOLDS))
+    detail += f"; `rallypoint prove {name}` tells more" if detail else ""
+    verdict, seconds = proof.overall_verdict(obligations), time.monotonic() - started
+    rows = [Row("proof", what, "any number of nodes", verdict, seconds, detail, subject)]
+    if name == "meeting":
+        what = "Meeting without any one of its conditions breaks one, as it must"
+        with checking(MEETING, "proof", what, "2 or 3 nodes") as row:
+            row.detail = "; ".join(finding.what for finding in proof.needed() if not finding.good)
+        rows.append(row)
+    return Checked(rows)
+
+
+def check_model(configs: Sequence[Config]) -> Checked:
+    checked = Checked([])
+    for config in configs:
+        with checking(_subject(config), "model", _claim(config)) as row:
+            found = spaces.explore(config)
+            checked.seen.spaces.append(found)
+            row.size, row.detail = f"{found.states:,} states, {found.edges:,} edges", "; ".join(found.surprises())
+        checked.rows.append(row)
+    return checked
+
+
+def check_tla(configs: Sequence[Config]) -> Checked:
+    """Run TLC on every configuration, two at a time, and compare each complete graph with the model's."""
+    checked = Checked([])
+    for index, result, graph in state_graphs([config.job() for config in configs], min(2, os.cpu_count() or 1)):
+        config = configs[index]
+        checked.tools["TLC"] = result.version
+        odd = config.surprises(result)
+        verdict = HARNESS_FAILED if result.verdict == HARNESS_FAILED else VIOLATED if odd else HOLDS
+        size = f"{result.states:,} states, {result.edges:,} edges"
+        checked.rows.append(Row("TLC", _claim(config), size, verdict, result.seconds, "; ".join(odd), _subject(config)))
+        of_model = config.expected.verdict == HOLDS and not spaces.left_to_tlc(config)
+        if of_model and (config.counts.states or 0) <= LARGEST_GRAPH:
+            checked.rows.append(_compared(config, graph))
+    return checked
+
+
+def _compared(config: Config, graph: Graph | None) -> Row:
+    what = f"{config.name}: the same graph as the model"
+    if graph is None:
+        return Row("TLC = model", what, "", NOT_CHECKED, detail="TLC gave no complete graph", subject=_subject(config))
+    with checking(
+        _subject(config), "TLC = model", what, f"{len(graph.states):,} states, {graph.edges.total():,} edges"
+    ) as row:
+        row.detail = compare(graph, spaces.graph(config))
+    return row
+
+
+def _subject(config: Config) -> str:
+    return of_module(config.module).title
+
+
+def _claim(config: Config) -> str:
+    """What the manifest says about a configuration, both ways."""
+    want = config.expected
+    if want.verdict == "violated":
+        steps = "" if want.steps is None else f", in {want.steps} steps"
+        return f"{config.name}: {want.property} is violated{steps}, as it must be"
+    invariants = [f"{len(config.invariants)} invariants"] if config.invariants else []
+    return f"{config.name}: {', '.join((*invariants, *config.properties))}"

@@ -1,0 +1,164 @@
+"""``rallypoint check --html FILE``: everything that a check has seen, as one page that needs no network.
+
+May live here: what the page holds, as values for its template (``pages/report.html``). Must not live here: how it
+looks (``pages/*.css``), how a run or the protocol is drawn (``spec/``), or judgement.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import jinja2
+from markupsafe import Markup
+from pygments import highlight
+from pygments.formatters import HtmlFormatter
+from pygments.lexers import PythonLexer
+
+from rallypoint.cli.check import sources
+from rallypoint.cli.check.mutants import matrix
+from rallypoint.cli.check.rows import Row, Seen
+from rallypoint.cli.review import Reviewed, Space, review
+from rallypoint.cli.shared.diagrams import run_events
+from rallypoint.cli.shared.facts import facts, impersonal
+from rallypoint.live.traces.recorded import RecordedRun
+from rallypoint.model.dynamic import worker as dynamic_worker
+from rallypoint.model.etcd import system
+from rallypoint.model.etcd import worker as etcd_worker
+from rallypoint.model.etcd.document import TRANSITIONS
+from rallypoint.model.etcd3 import worker as etcd3_worker
+from rallypoint.spec.clauses import ROOT, Place, load_clauses
+from rallypoint.spec.sequence import STYLE, Event, figure
+from rallypoint.spec.statechart import statechart
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.manifest import load_manifest
+
+PAGES = Path(__file__).parents[1] / "pages"
+ABOUT = {
+    "proof": "z3 shows that no step of the TLA+ specification breaks these properties, however many nodes there are",
+    "model": "every state that a few nodes can reach, with a fault at every moment",
+    "TLC": "the same, found by another program in the TLA+ specification",
+    "TLC = model": "both have found the same states and the same steps between them",
+    "torchrun": "real torchrun agents form a group, and their workers run a collective",
+    "live": "real processes on a real etcd, some of them killed, paused or cut off",
+}
+"""What each part of a check is, for who sees the page first."""
+DRAWN_RUNS = 60  # live runs in one page: hypothesis plays many more when it makes a failing one smaller
+MEASURED = ROOT / "docs/reference/benchmarks.md"  # in a checkout
+
+
+def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str, str], seen: Seen) -> str:
+    """The whole page. ``boundary``: what is proved, sampled, assumed and not checked."""
+    parts: dict[str, list[Row]] = defaultdict(list)
+    for claim in claims:
+        parts[claim.part].append(replace(claim, detail=impersonal(claim.detail)))
+    manifest = load_manifest()
+    searched = {found.config.name: Space(found.states, frozenset(found.runs)) for found in seen.spaces}
+    reviewed = [review(clause, manifest, None, searched) for clause in load_clauses()]
+    loader = jinja2.FileSystemLoader(PAGES)
+    templates = jinja2.Environment(
+        loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    return templates.get_template("report.html").render(
+        style=Markup(STYLE),
+        meeting=_commented((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
+        claims=claims,
+        parts=parts,
+        about=ABOUT,
+        good=sum(claim.verdict == "holds" for claim in claims),
+        boundary=boundary,
+        facts={**facts(), **tools},
+        chart=Markup(statechart(TRANSITIONS, "The statuses of the rendezvous document and the steps between them")),
+        transitions=TRANSITIONS,
+        levels=[found for found in seen.spaces if found.levels and not found.runs],
+        actions=list(_actions(seen)),
+        kills=[(found, found.surprises()) for found in seen.spaces if found.config.expected.verdict == "violated"],
+        planted=matrix(),
+        counterexamples=[(found, name) for found in seen.spaces for name in found.runs],
+        runs=[_run(run) for run in _chosen(seen.runs)],
+        clauses=reviewed,
+        code=list(_code(reviewed)),
+        plots=list(plots(MEASURED)),
+        anchor=anchor,
+        figure=figure,
+    )
+
+
+def _commented(module: str) -> Markup:
+    """A module of TLA+ with its comments marked."""
+    comments = re.compile(r"(\(\*.*?\*\)|\\\*.*?$)", re.S | re.M)
+    return Markup(comments.sub(r'<span class="c1">\1</span>', str(Markup.escape(module))))
+
+
+def anchor(*names: str) -> str:
+    """An id for a place in the page."""
+    return re.sub(r"[^\w.-]+", "-", "-".join(names))
+
+
+# --- the state space --------------------------------------------------------------------------------------------------
+
+
+def _actions(seen: Seen) -> Iterator[tuple[str, str, int, int, int, int]]:
+    """Each action, what it is for, the width of its bar; in how many transitions of the model it was taken, in how
+    many spaces, and how often live."""
+    tables: list[Mapping[str, Any]] = [dynamic_worker.TABLE, etcd3_worker.TABLE, etcd_worker.TABLE, system.LINES]
+    known = {row.action: row.about for table in tables for row in table.values()}
+    taken = sum((Counter(found.actions) for found in seen.spaces), Counter[str]())
+    live: Counter[str] = Counter()
+    for kind, count in seen.kinds.items():
+        live[re.split(" > | of ", kind)[0]] += count
+    live |= Counter(getattr(item, "action", "") for run in seen.runs for history in run.histories for item in history)
+    most = max(taken.values(), default=1)
+    for action in dict.fromkeys([*known, *sorted(taken)]):
+        share = round(100 * taken[action].bit_length() / most.bit_length())
+        spaces = sum(action in found.actions for found in seen.spaces)
+        yield action, known.get(action, "an event, or a fault"), share, taken[action], spaces, live[action]
+
+
+# --- live runs --------------------------------------------------------------------------------------------------------
+
+
+def _chosen(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
+    """All, or of many those that fail, the last (and smallest) first, and as many others as there is room for."""
+    failing = [one for one in runs if one.failure][::-1]
+    return [*failing, *(one for one in runs if not one.failure)][:DRAWN_RUNS]
+
+
+def _run(run: RecordedRun) -> tuple[RecordedRun, list[Event], int, str]:
+    """With its events, its number of workers, and its faults in words."""
+    events = run_events(run)
+    workers = len({event.worker for event in events if event.worker.startswith("node")})
+    faults = Counter(event.action if not event.lost else "reply lost" for event in events if event.fault)
+    told = ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items())
+    return run._replace(failure=impersonal(run.failure or "")), events, workers, told
+
+
+# --- requirements and code --------------------------------------------------------------------------------------------
+
+
+def _code(reviewed: Iterable[Reviewed]) -> Iterator[dict[str, Any]]:
+    """Every definition that some clause names, with its text and the clauses that name it."""
+    naming: dict[str, list[str]] = defaultdict(list)
+    places: dict[str, Place] = {}
+    for one in reviewed:
+        for name, place in one.places.items():
+            if place is not None:
+                naming[name].append(one.clause.id)
+                places[name] = place
+    for name, place in sorted(places.items(), key=lambda item: (item[1].file, item[1].line)):
+        kind = name.partition(" ")[0]
+        text = {"TLA+": sources.tla, "predicate": sources.predicate}.get(kind, sources.python)(place)
+        if kind != "TLA+":
+            text = Markup(highlight(text, PythonLexer(), HtmlFormatter(nowrap=True)))
+        yield {"name": name, "place": place, "text": text, "clauses": naming[name]}
+
+
+def plots(page: Path) -> Iterator[dict[str, str]]:
+    """The drawings that a page of the documentation shows, with what it says of each; none if there is no such page."""
+    text = page.read_text(encoding="utf-8") if page.is_file() else ""
+    for about, place in re.findall(r"^!\[(.+?)\]\((.+?\.svg)\)$", text, re.M):
+        yield {"about": about, "svg": (page.parent / place).read_text(encoding="utf-8")}

@@ -1,0 +1,88 @@
+"""What the parts of ``rallypoint check`` hand back: a row for each claim, and what the page shows beside the rows."""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import click
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+
+if TYPE_CHECKING:
+    from rallypoint.cli.shared.spaces import Found
+    from rallypoint.live.traces.recorded import RecordedRun
+
+_ORDER = {"proof": 0, "model": 1, "TLC": 2, "TLC = model": 2, "torchrun": 3, "live": 4}
+
+
+@dataclass
+class Row:
+    """One claim of a check. ``detail``: why a verdict is not "holds"."""
+
+    part: str
+    what: str
+    size: str
+    verdict: str
+    seconds: float = 0.0
+    detail: str = ""
+    subject: str = ""
+
+
+@dataclass
+class Seen:
+    """What a check leaves for its page. ``spaces``: what the model's searches found; ``runs``: of the live jobs;
+    ``kinds``: how often each kind of step was seen live."""
+
+    spaces: list[Found] = field(default_factory=list)
+    runs: list[RecordedRun] = field(default_factory=list)
+    kinds: Counter[str] = field(default_factory=Counter)
+
+
+@dataclass
+class Checked:
+    """The result of one part of a check. ``tools`` has the versions of the programs that it has run."""
+
+    rows: list[Row]
+    seen: Seen = field(default_factory=Seen)
+    tools: dict[str, str] = field(default_factory=dict)
+
+
+def join(parts: Sequence[Checked]) -> Checked:
+    """Return all results as one, with the rows in the order of the columns of the summary."""
+    whole = Checked(sorted((row for part in parts for row in part.rows), key=lambda row: _ORDER[row.part]))
+    for part in parts:
+        whole.seen.spaces += part.seen.spaces
+        whole.seen.runs += part.seen.runs
+        whole.seen.kinds += part.seen.kinds
+        whole.tools |= part.tools
+    return whole
+
+
+def run_part(part: Callable[[], Checked]) -> Checked | tuple[str, str, str]:
+    """Run a part in its own process. An UnusableError comes back as its three texts, for the command to raise."""
+    gc.set_threshold(100_000)  # At Python's default, the garbage collector takes a seventh of a proof's time.
+    try:
+        return part()
+    except UnusableError as error:
+        return error.what, error.where, error.todo
+
+
+@contextmanager
+def checking(subject: str, part: str, what: str, size: str = "") -> Iterator[Row]:
+    """A row, which is violated if it is given a detail; what goes wrong with the check itself is "harness failed"."""
+    row, started = Row(part, what, size, NOT_CHECKED, subject=subject), time.monotonic()
+    try:
+        yield row
+        row.verdict = VIOLATED if row.detail else HOLDS
+    except (click.ClickException, UnusableError):
+        raise
+    except Exception as error:
+        row.size, row.verdict, row.detail = "", HARNESS_FAILED, f"{type(error).__name__}: {error}"
+    row.seconds = time.monotonic() - started

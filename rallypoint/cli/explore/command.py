@@ -1,0 +1,142 @@
+"""``rallypoint explore``: search the model's state space, and show the shortest run that breaks a requirement."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Console
+
+from rallypoint.cli.shared import spaces
+from rallypoint.cli.shared.console import table, wide_console
+from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.spaces import Found
+from rallypoint.cli.shared.steps import run_table
+from rallypoint.model.errors import UnusableError
+from rallypoint.spec.sequence import svg
+from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select
+
+SEARCHED = "holds = every reachable state at the stated size was checked"
+SAMPLED = "not seen to fail = no state on these walks broke it; other states were not checked"
+
+
+@click.command("explore")
+@click.argument("names", nargs=-1, metavar="[CONFIG]...")
+@spaces.set_option
+@click.option("--all-invariants", is_flag=True, help="Check all invariants, not only those of the configuration.")
+@number_option("--random", 1, None, "Instead of a search, try this number of random walks.", metavar="WALKS")
+@number_option("--depth", 1, None, "Largest number of steps of a random walk.", default=200)
+@number_option("--seed", 0, None, "The same seed gives the same walks.", default=1)
+@file_option("--svg", "svg_file", "Draw the counterexample as a sequence diagram into this file. Needs one CONFIG.")
+@file_option(
+    "--dot", "dot_file", f"Write the state graph for Graphviz, up to {spaces.DRAWN_STATES:,} states. Needs one CONFIG."
+)
+@click.option(
+    "--serve",
+    is_flag=True,
+    help="Print the address of a page on which you choose each step by hand. Needs one CONFIG.",
+)
+@json_option
+def command(
+    names: tuple[str, ...],
+    changes: tuple[str, ...],
+    all_invariants: bool,
+    random: int | None,
+    depth: int,
+    seed: int,
+    svg_file: Path | None,
+    dot_file: Path | None,
+    serve: bool,
+    json_file: Path | None,
+) -> int:
+    """Visit every state that the model can reach, and check the invariants on each.
+
+    If an invariant is violated, this prints the shortest run that leads there. Without CONFIG, it searches all
+    configurations except the long ones (`rallypoint tlc --list` lists them).
+
+    The exit code is 0 if every configuration has the expected verdict, else 1. With --set no verdict is expected: then
+    1 means that an invariant is violated, or that the search was cut off. With --random, 1 means that an invariant is
+    violated that should hold.
+    """
+    manifest = load_manifest()
+    if serve:
+        from rallypoint.cli.explore import page
+
+        if len(named := select(manifest, names)) != 1:
+            raise UnusableError("--serve walks through one configuration", f"{len(named)} are named", "name one CONFIG")
+        return page.serve(named[0], changes)
+    chosen, left = _chosen(manifest, names, all_invariants)
+    chosen = [changed(config, changes) for config in chosen]
+    if (svg_file or dot_file) and len(chosen) != 1:
+        raise UnusableError("--svg and --dot draw one configuration", f"{len(chosen)} are chosen", "name one CONFIG")
+    console = wide_console()
+    graph = spaces.dot(chosen[0]) if dot_file else ""
+    free = all_invariants or bool(changes)
+    results = [_watched(console, it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
+    surprising = [f"{it.config.name} ({'; '.join(how)})" for it in results if (how := it.surprises(free=free))]
+    title = f"model, random walks, seed {seed}" if random else "model"
+    rows = ((found.config.name, *found.sizes.values(), found.verdict, found.seconds) for found in results)
+    console.print(table(title, ("configuration", *results[0].sizes, "verdict", "seconds"), rows))
+    for found in results if names else ():
+        for name, run in found.runs.items():
+            console.print(run_table(f"{found.config.name}: {name} is violated", found.model.rows(run)))
+            console.print(found.model.meaning(name))
+    if unbroken := [found.config for found in results if not found.runs]:
+        console.print(SAMPLED if random else SEARCHED)
+    for config in unbroken:
+        if random and not free and config.expected.property:
+            console.print(f"{config.name}: these walks missed the known violation of {config.expected.property}")
+    if left:
+        console.print(f"left out: {', '.join(left)}")
+    if surprising:
+        console.print(f"{'violated, or cut off' if free else 'not as expected'}: {', '.join(surprising)}")
+    else:
+        console.print("nothing violated, no search cut off" if free else "every search as expected")
+    mode = {"walks": random, "depth": depth, "seed": seed} if random else {}
+    write_json(json_file, {"as_expected": not surprising, **mode, "configurations": list(map(_record, results))})
+    if dot_file:
+        write_text(dot_file, graph, "the graph")
+    if svg_file:
+        if unbroken:
+            raise UnusableError("nothing to draw", f"{chosen[0].name} has no counterexample", "leave --svg out")
+        write_text(svg_file, svg(*results[0].drawing(next(iter(results[0].runs)))), "the drawing")
+    return 1 if surprising else 0
+
+
+def _chosen(manifest: Sequence[Config], names: Sequence[str], all_invariants: bool) -> tuple[list[Config], list[str]]:
+    """What is searched, and the names of what is left out."""
+    quick = [config for config in manifest if config.time != "long"]
+    left = [] if names else [config.name for config in quick if spaces.left_to_tlc(config)]
+    chosen = select(manifest, names) if names else [config for config in quick if config.name not in left]
+    if all_invariants:
+        about_runs = [config for config in chosen if config.properties]
+        if names and about_runs:
+            where = ", ".join(config.name for config in about_runs)
+            raise UnusableError("--all-invariants checks states", f"about runs: {where}", "leave one of the two out")
+        left += [config.name for config in about_runs]
+        chosen = [config for config in chosen if config not in about_runs]
+    return chosen, left
+
+
+def _watched(console: Console, config: Config, **options: Any) -> Found:
+    """Search, with a line of progress for somebody who watches."""
+    with console.status(config.name) as status:
+
+        def tell(*counts: int) -> None:
+            status.update(f"{config.name}: {counts[-1]:,} states")
+
+        return spaces.explore(config, on_progress=tell if console.is_terminal else None, **options)
+
+
+def _record(found: Found) -> dict[str, Any]:
+    return {
+        "name": found.config.name,
+        "constants": dict(found.config.constants),
+        **found.sizes,
+        **({} if found.walks else {"actions": dict(found.actions)}),
+        "verdict": "violated" if found.runs else found.verdict.partition(":")[0],
+        "seconds": round(found.seconds, 2),
+        "violations": {name: found.model.rows(run) for name, run in found.runs.items()},
+    }

@@ -1,0 +1,35 @@
+"""``rallypoint gc``: remove the keys of runs in which nobody lives."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import click
+
+from rallypoint.cli.shared.options import json_option, write_json
+from rallypoint.cli.shared.runs import KEPT, Found
+from rallypoint.cli.shared.sight import RunInspector, inspector_options
+
+
+@click.command("gc")
+@inspector_options
+@click.option("--remove", is_flag=True, help="Delete the keys. Without this option, nothing is changed.")
+@json_option
+def command(remove: bool, json_file: Path | None, **options: str) -> int:
+    """List all runs, and say which of them have only unused keys left. With --remove, delete these keys.
+
+    The exit code is 0, or 2 with one line on stderr if the server cannot be used.
+    """
+    with closing(RunInspector(**options)) as sight:
+        answers = sight.each(lambda one: one.collect(remove=remove))
+    if all(one.TIDY for one in answers):
+        if sight.refused:
+            raise sight.refused
+        click.echo(f"nothing to remove: {'; '.join(one.TIDY for one in answers)}")
+    found = [one for some in answers.values() for one in some]
+    gone = sum(one.verdict != KEPT for one in found)
+    hint = "" if remove or not gone else "; --remove does it"
+    sight.show([Found._fields, *found], f"{len(found)} runs, {gone} {'removed' if remove else 'can go'}{hint}")
+    write_json(json_file, {"runs": [one._asdict() for one in found]})
+    return 0

@@ -1,0 +1,190 @@
+"""The ``rallypoint`` command: its sub-commands are a file or a folder each, loaded when they are called.
+
+May live here: the table of sub-commands, and how any failure becomes one line and an exit code.
+Must not live here: what a sub-command does, or an import that only one of them needs; ``rallypoint doctor`` has to
+work where everything else is broken.
+"""
+
+from __future__ import annotations
+
+import difflib
+import errno
+import importlib
+import io
+import os
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from types import FrameType
+from typing import NamedTuple
+
+import click
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.text import printable
+
+EXTRA_MODULES = {"torch": "torch", **dict.fromkeys(("hypothesis", "jinja2", "markupsafe", "pygments", "z3"), "check")}
+UNUSABLE = 2
+INTERRUPTED = 128 + signal.SIGINT
+_ended_by: list[int] = []  # the signals that asked this process to end
+
+
+class SubCommand(NamedTuple):
+    """Where a sub-command lives (its module has a ``command``), and its line in ``rallypoint --help``."""
+
+    module: str
+    summary: str
+
+
+SUB_COMMANDS: Mapping[str, SubCommand] = {
+    "check": SubCommand(".check.command", "Check everything: model, TLA+ specification, real jobs."),
+    "explore": SubCommand(
+        ".explore.command", "Search the Python model, and print the shortest run that breaks an invariant."
+    ),
+    "tlc": SubCommand(".tlc", "Check the TLA+ specification with TLC."),
+    "prove": SubCommand(".prove", "Prove the TLA+ specification's invariants for any number of nodes, with z3."),
+    "review": SubCommand(".review", "Show the properties, code, tests and evidence of each requirement."),
+    "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
+    "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),
+    "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next."),
+    "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them."),
+    "live": SubCommand(".live", "Run random jobs with real processes and injected faults."),
+    "replay": SubCommand(".replay", "Run a job of `live` again, from the schedule that a failure printed."),
+    "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
+    "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing."),
+}
+
+
+def _command_without_extra(name: str, module: str) -> click.Command:
+    """Stand in for a command that needs an extra: it has a help text, and otherwise says what to install."""
+    advice = "run `pip install '.[check,torch]'` in a clone of rallypoint"
+
+    def refuse() -> None:
+        raise UnusableError(f"{name} needs the extra '{EXTRA_MODULES[module]}'", f"no module {module}", advice)
+
+    text = f"{SUB_COMMANDS[name].summary}\n\nTo use this command and to see its options, {advice}."
+    return click.Command(name, {"ignore_unknown_options": True, "allow_extra_args": True}, refuse, help=text)
+
+
+class LazyGroup(click.Group):
+    """A group that knows its sub-commands by name, and imports one only to run it."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(SUB_COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in SUB_COMMANDS:
+            return None
+        try:
+            command = importlib.import_module(SUB_COMMANDS[cmd_name].module, __package__).command
+        except (ImportError, OSError, RuntimeError) as error:  # the last two: torch, when a library of it is missing
+            if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
+                return _command_without_extra(cmd_name, error.name)
+            raise UnusableError(
+                f"{cmd_name} cannot be loaded",
+                f"{type(error).__name__}: {error}",
+                "`rallypoint doctor` finds the cause",
+            ) from error
+        if _ended_by:  # some libraries take whatever happens while they load
+            raise KeyboardInterrupt
+        assert isinstance(command, click.Command)
+        return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0]
+        if name not in SUB_COMMANDS and not name.startswith("-"):
+            near = difflib.get_close_matches(name, SUB_COMMANDS, n=1)
+            raise UnusableError(
+                f"unknown command {name!r}",
+                f"there are {', '.join(SUB_COMMANDS)}",
+                f"did you mean {near[0]!r}?" if near else "see `rallypoint --help`",
+            )
+        return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, entry.summary) for name, entry in SUB_COMMANDS.items()])
+
+
+@click.group(
+    cls=LazyGroup,
+    invoke_without_command=True,
+    no_args_is_help=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    epilog="See `rallypoint COMMAND --help` for details. Exit codes: 0 success, 1 a check failed, 2 unusable input.",
+)
+@click.version_option(package_name="rallypoint", prog_name="rallypoint", message="%(prog)s %(version)s")
+@click.pass_context
+def rallypoint(ctx: click.Context) -> None:
+    """A formally verified rendezvous for torchrun."""
+    if ctx.invoked_subcommand is None:
+        raise UnusableError("no command", f"there are {', '.join(SUB_COMMANDS)}", "see `rallypoint --help`")
+
+
+def main(arguments: Sequence[str] | None = None, command: click.Command = rallypoint) -> int:
+    """Run one command line (default: the process's own) and return its exit code.
+
+    0, 1 or what the sub-command returns; 2 with one line on stderr for anything unusable; 130 after Ctrl-C.
+    """
+    for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):  # what nohup ignores stays so
+            signal.signal(ending, _leave)
+    _ended_by.clear()
+    if arguments is None:  # hypothesis leaves nothing in the folder where the command was given
+        os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.devnull)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):  # a run id may have letters that the terminal has not
+            stream.reconfigure(errors="backslashreplace")
+    try:
+        if sys.flags.optimize:
+            raise UnusableError("Python runs without assertions", "-O or PYTHONOPTIMIZE", "run it without")
+        code = command.main(arguments, prog_name=command.name, standalone_mode=False)
+        if sys.stdout is not None:
+            sys.stdout.flush()
+        if code and _ended_by:  # what failed in the clean-up has hidden the interruption
+            raise KeyboardInterrupt
+    except UnusableError as error:
+        return _say(str(error), UNUSABLE)
+    except click.UsageError as error:
+        path = error.ctx.command_path if error.ctx else "rallypoint"
+        return _say(f"{error.format_message().rstrip('.')} ({path}): see `{path} --help`", UNUSABLE)
+    except click.ClickException as error:
+        return _say(error.format_message(), UNUSABLE)
+    except (click.Abort, KeyboardInterrupt):
+        ended_by = _ended_by[-1] if _ended_by else signal.SIGINT
+        return _say("interrupted", INTERRUPTED) if ended_by == signal.SIGINT else 128 + ended_by
+    except BrokenPipeError:
+        _drop_output()
+        return 1
+    except OSError as error:
+        if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+            raise
+        _drop_output()
+        return _say(f"output cannot be written ({error.strerror}): make room, then run the command again", UNUSABLE)
+    return code if isinstance(code, int) else 0
+
+
+def _leave(number: int, frame: FrameType | None) -> None:
+    """End by an exception, so that every ``finally`` on the way ends the processes that it owns.
+
+    As Ctrl-C does, because libraries let that one through (hypothesis takes a SystemExit for a failing example).
+    """
+    _ended_by.append(number)
+    raise KeyboardInterrupt
+
+
+def _drop_output() -> None:
+    """What is still buffered for stdout must not fail once more when the interpreter ends."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def _say(message: str, code: int) -> int:
+    """One line on stderr, whatever the message quotes."""
+    click.echo(f"rallypoint: {printable(message)}", err=True)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,20 @@
+"""Finds the module that describes a protocol in words."""
+
+from __future__ import annotations
+
+from rallypoint.cli.protocols import ModelText, dynamic, etcd, etcd3, job, register
+from rallypoint.cli.protocols import Protocol as RunText
+from rallypoint.spec.protocols import Protocol
+
+_RUN_TEXTS: dict[str, RunText] = {"etcd": etcd, "etcd3": etcd3, "dynamic": dynamic}
+_MODEL_TEXTS: dict[str, ModelText] = {**_RUN_TEXTS, "register": register, "job": job}
+
+
+def model_text(protocol: Protocol) -> ModelText:
+    """Return what describes the requests and states of a model."""
+    return _MODEL_TEXTS[protocol.name]
+
+
+def run_text(protocol: Protocol) -> RunText:
+    """Return what finds and describes live runs. Only the rendezvous protocols have live runs."""
+    return _RUN_TEXTS[protocol.name]

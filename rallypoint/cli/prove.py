@@ -1,0 +1,67 @@
+"""``rallypoint prove``: prove the specifications' invariants for any number of nodes."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import click
+import z3
+from rich.console import Console
+
+from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
+from rallypoint.cli.shared.options import FOLDER, json_option, write_json
+from rallypoint.model.verdicts import HOLDS
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools import proof
+
+
+@click.command("prove")
+@click.argument("protocol", type=click.Choice(list(proof.PROOFS)), required=False)
+@click.option("--spec-dir", type=FOLDER, default=SPEC_DIR, help="A folder with your own copy of the TLA+ modules.")
+@json_option
+def command(protocol: str | None, spec_dir: Path, json_file: Path | None) -> int:
+    """Prove that a protocol keeps its safety properties for any number of nodes and faults. By default, prove all.
+
+    z3 shows that the invariant in NAMEProof.tla holds at first, that each action of NAME.tla keeps it, and that it
+    implies the properties. A counterexample is one step from a state that satisfies the invariant. If no run reaches
+    that state, the invariant is too weak; otherwise the protocol is wrong.
+
+    The exit code is 0 only if every obligation is proved. One that exceeds z3's resource limit is "not checked".
+    """
+    console = wide_console()
+    proofs = [_run_proof(name, spec_dir, console) for name in ([protocol] if protocol else proof.PROOFS)]
+    rows = [
+        (one["protocol"], ", ".join(one["promises"]), one["obligations"], coloured(one["verdict"]), one["seconds"])
+        for one in proofs
+    ]
+    title = f"for any number of nodes and of faults (z3 {z3.get_version_string()})"
+    console.print(table(title, ("protocol", "properties", "obligations", "verdict", "seconds"), rows))
+    holds = all(one["verdict"] == HOLDS for one in proofs)
+    write_json(json_file, {"holds": holds, "tools": {"z3": z3.get_version_string()}, "proofs": proofs})
+    return 0 if holds else 1
+
+
+def _run_proof(name: str, folder: Path, console: Console) -> dict[str, Any]:
+    """Show the progress, and each failure as soon as it is found."""
+    started, obligations = time.monotonic(), list[proof.Obligation]()
+    console.print(f"proving: {name} ({proof.PROOFS[name]}Proof.tla)")
+    with spinners(console) as progress:
+        task = progress.add_task(f"{name}: parsing")
+        module = proof.load(name, folder)
+        for one in proof.prove(module):
+            if one.verdict != HOLDS and one not in obligations:
+                console.print(coloured(one.verdict, f"{one.verdict}: {one.summary}"), soft_wrap=True)
+                console.print(one.counterexample, soft_wrap=True)
+            obligations.append(one)
+            progress.update(task, description=f"{name}: {len(obligations)} obligations; {one.action}, {one.conjunct}")
+    return {
+        "protocol": name,
+        "promises": proof.promises(module),
+        "obligations": len(obligations),
+        "verdict": proof.overall_verdict(obligations),
+        "seconds": time.monotonic() - started,
+        "failures": [asdict(one) for one in dict.fromkeys(obligations) if one.verdict != HOLDS],
+    }

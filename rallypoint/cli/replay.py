@@ -1,0 +1,112 @@
+"""``rallypoint replay``: play again what a live run has played, from the schedule that a failure printed."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import click
+
+from rallypoint.cli.shared.options import FILE, json_option, write_json
+from rallypoint.live.jobs.player import Setting
+from rallypoint.live.jobs.schedule import Schedule, load_schedule
+from rallypoint.live.jobs.search import replay_job
+from rallypoint.live.machine import script as scripts
+from rallypoint.live.machine.registry import backends
+from rallypoint.live.machine.run import replay_script
+from rallypoint.live.machine.script import Script
+from rallypoint.live.model_walks import paths, walks
+from rallypoint.live.model_walks.paths import ModelPath
+from rallypoint.live.model_walks.walks import Walk
+from rallypoint.live.mutants.faults import FAULTS
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.text import printable
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+
+LONGEST = 1 << 20  # bytes of a schedule; one that was drawn has less than a thousand
+SIZES = {
+    **{"examples": "examples", "processes": "processes", "kills": "kills", "groups_formed": "groups"},
+    **{"requests_replayed": "requests replayed", "expiries": "expiries replayed"},
+}
+"""The counts that are fields of their own in the JSON."""
+
+
+@click.command("replay")
+@click.argument("file", type=FILE)
+@json_option
+def command(file: Path, json_file: Path | None) -> int:
+    """Run the schedule in FILE on a real server with real processes, and check the invariants.
+
+    FILE has one line of JSON: what follows "schedule:" in the message of a failed live run, or a path that you have
+    saved in `rallypoint explore --serve`.
+
+    The exit code is 0 if they hold, 1 if one is violated, and 2 if FILE is not a schedule or cannot be run here.
+    """
+    written, schedule = read(file)
+    if isinstance(schedule, Schedule):
+        size, result = _whole_job(schedule)
+    else:
+        size, result = _job(schedule) if isinstance(schedule, Script) else _walk(schedule)
+    click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
+    if result["failure"] is not None:
+        click.echo(printable(result["failure"], "\n"))
+    write_json(json_file, {"schedule": written, **result})
+    return int(result["verdict"] != HOLDS)
+
+
+def _whole_job(schedule: Schedule) -> tuple[str, dict[str, Any]]:
+    result = replay_job(schedule, Setting())
+    found = {"verdict": result.verdict, "failure": result.failure or None, "seconds": result.seconds}
+    return result.size, {**found, "counts": dict(result.counts)}
+
+
+def _job(script: Script) -> tuple[str, dict[str, Any]]:
+    result = replay_script(script)
+    found = {
+        "verdict": result.verdict,
+        "failure": result.failure,
+        "finding": None if result.finding is None else asdict(result.finding),
+        "counts": dict(result.counts),
+        "seconds": result.seconds,
+        **{field: result.counts[name] for field, name in SIZES.items()},
+    }
+    return result.size(), found
+
+
+def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
+    result = walks.replay_walk(walk) if isinstance(walk, Walk) else walks.replay_path(walk)
+    if result.verdict == NOT_CHECKED:
+        raise UnusableError("cannot run the walk", str(result.failure), "`rallypoint doctor` may help")
+    found = {name: getattr(result, name) for name in ("verdict", "walks", "steps", "seconds", "failure")}
+    return f"{result.walks} walks, {result.steps} steps", {"schedule": asdict(walk), **found}
+
+
+def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
+    """The JSON in a file, and the schedule that it is. Raises UnusableError for anything else."""
+    todo = "name a file with one line of JSON, as a failed live run prints it"
+    try:
+        with file.open("rb") as stream:
+            data = stream.read(LONGEST + 1)
+        if len(data) > LONGEST:
+            raise ValueError(f"not a schedule: more than {LONGEST} bytes")
+        return json.loads(data), _loads(data.decode())
+    except (OSError, ValueError, RecursionError) as error:
+        raise UnusableError("cannot read the schedule", f"{file}: {error}", todo) from error
+
+
+def _loads(text: str) -> Schedule | Script | Walk | ModelPath:
+    """Raises ValueError for anything else."""
+    data = json.loads(text)
+    if isinstance(data, dict) and data.keys() == {"job"}:
+        return load_schedule(text)
+    if isinstance(data, dict) and "steps" not in data and data.keys() & {"path", "walk"}:
+        return paths.loads(text) if "path" in data else walks.loads(text)
+    script = scripts.loads(text)
+    for what, name, known in ("fault", script.fault, FAULTS), ("backend", script.backend, backends()):
+        if name is not None and name not in known:
+            raise ValueError(f"unknown {what} {name!r}, there are {', '.join(known)}")
+    if not script.kinds <= set(backends()[script.backend].kinds):
+        raise ValueError(f"PyTorch has no handler for {script.backend}")
+    return script

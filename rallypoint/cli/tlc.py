@@ -1,0 +1,323 @@
+"""``rallypoint tlc``: run TLC on the configurations of the manifest and hold the results against it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Console
+from rich.progress import TaskID
+from rich.table import Table
+from rich.text import Text
+
+from rallypoint.cli.shared.console import spinners, table, wide_console
+from rallypoint.cli.shared.options import NEW_FOLDER, json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.spaces import set_option
+from rallypoint.model.errors import UnusableError
+from rallypoint.tla.tools.editor import files, module_name
+from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest, select
+from rallypoint.tla.tools.modules import sources
+from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
+from rallypoint.tla.tools.tlc import Simulation, run_all
+from rallypoint.tla.tools.toolchain import find_jar, find_java
+from rallypoint.tla.tools.values import State, changes, in_order, show
+
+STYLES = {"holds": "green", "violated": "yellow", "not seen to fail": "green"}
+TLC_MOST = 2**31 - 1
+"""TLC reads its numbers as Java's int."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mode:
+    """How the configurations are run: by threads of one JVM, by distributed processes, or as a simulation; and with
+    which other numbers, for which the manifest expects nothing."""
+
+    workers: int
+    processes: int = 0
+    simulation: Simulation | None = None
+    changes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """One configuration, what TLC found, and how that differs from the manifest."""
+
+    config: Config
+    result: TlcResult
+    surprises: Sequence[str]
+
+    @property
+    def verdict(self) -> str:
+        return "not seen to fail" if self.result.sampled and self.result.verdict == "holds" else self.result.verdict
+
+
+def _cores() -> int:
+    return min(8, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
+
+
+@click.command("tlc")
+@click.argument("names", nargs=-1, metavar="[CONFIG]...")
+@click.option("--long", "with_long", is_flag=True, help="Check all configurations, not only the quick ones.")
+@click.option("--list", "only_list", is_flag=True, help="Only list the configurations.")
+@set_option
+@click.option(
+    "--write",
+    "folder",
+    type=NEW_FOLDER,
+    metavar="DIRECTORY",
+    help="Only write the named configurations as files for your editor or your own TLC.",
+)
+@number_option(
+    "--workers",
+    1,
+    None,
+    "Quick runs at the same time, or TLC threads of a long run. Default: one per processor, at most 8.",
+    metavar="N",
+)
+@number_option(
+    "--simulate",
+    1,
+    TLC_MOST,
+    "Instead of a search, try this number of random behaviours of each configuration.",
+    metavar="BEHAVIOURS",
+)
+@number_option("--depth", 2, TLC_MOST, "Largest number of states of a random behaviour.", default=100)
+@number_option("--seed", 0, TLC_MOST, "The same seed gives the same behaviours.", default=1)
+@number_option(
+    "--distributed",
+    1,
+    64,
+    "Use TLC's distributed server with N processes on this machine. For invariants only.",
+    metavar="N",
+)
+@json_option
+def command(
+    names: tuple[str, ...],
+    with_long: bool,
+    only_list: bool,
+    changes: tuple[str, ...],
+    folder: Path | None,
+    workers: int | None,
+    simulate: int | None,
+    depth: int,
+    seed: int,
+    distributed: int | None,
+    json_file: Path | None,
+) -> int:
+    """Check the TLA+ specification with TLC.
+
+    Without CONFIG, this checks all quick configurations. It prints counterexamples for the configurations that you
+    name, and for those with an unexpected result.
+
+    The exit code is 0 if every configuration has the expected verdict and the expected number of states, else 1. A
+    simulation has no such number, and may miss an expected violation. With --set no verdict is expected: then 1 means
+    that something is violated.
+    """
+    listed = select(load_manifest(), names) if names else load_manifest()
+    console = wide_console()
+    if only_list:
+        console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_listed, listed)))
+        write_json(json_file, {"configurations": [_entry(config) for config in listed]})
+        return 0
+    chosen = [config for config in listed if names or with_long or config.time == "quick"]
+    if changes:
+        if not names:
+            raise UnusableError("--set without a CONFIG", ", ".join(changes), "name the configurations to change")
+        chosen = [replace(changed(config, changes), time="long", counts=Counts()) for config in chosen]
+    if folder is not None:
+        return _write(chosen if names else [], folder)
+    simulation = Simulation(simulate, depth, seed) if simulate else None
+    mode = Mode(workers or _cores(), distributed or 0, simulation, changes)
+    if distributed and simulate:
+        raise UnusableError(
+            "--distributed with --simulate", "TLC's server searches all states", "choose one of the two"
+        )
+    if distributed and (temporal := [config.name for config in chosen if config.properties]):
+        where = f"temporal properties of {', '.join(temporal)}"
+        raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
+    java, jar = find_java(), find_jar()
+    # Quick ones go side by side with one worker each, then the long ones one by one with all workers. Simulations all
+    # go side by side: one thread gives the same behaviours for the same seed, several do not.
+    small = [config for config in chosen if not distributed and (simulate or config.time != "long")]
+    found = dict(_run(small, replace(mode, workers=1), mode.workers, bool(names), console))
+    found.update(_run([config for config in chosen if config not in small], mode, 1, bool(names), console))
+    outcomes = [found[config.name] for config in chosen]
+    console.print(_table([_cells(config, found.get(config.name)) for config in listed], simulation))
+    for outcome in outcomes:
+        if names or outcome.surprises:
+            _explain(outcome, console)
+    console.print(_boundary(outcomes, simulation))
+    version = max((outcome.result.version for outcome in outcomes), default="")
+    console.print(f"TLC {version or 'has not said its version'}; Java {java.version}")
+    if surprising := [outcome.config.name for outcome in outcomes if outcome.surprises]:
+        console.print(f"{'violated, or not finished' if changes else 'not as expected'}: {', '.join(surprising)}")
+    else:
+        console.print("nothing violated" if changes else "every run as expected")
+    tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
+    tools["TLC"] = version
+    report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
+    records = [{"name": it.name, "about": it.about, **_record(found.get(it.name))} for it in listed]
+    write_json(json_file, {**report, "configurations": records})
+    return 1 if surprising else 0
+
+
+def _write(configs: Sequence[Config], folder: Path) -> int:
+    """A specification that is there stays: its user may have changed it."""
+    if not configs:
+        raise UnusableError("--write without a CONFIG", str(folder), "name the configurations to write")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UnusableError("no folder", f"{folder}: {error.strerror}", "name another in --write") from error
+    for config in configs:
+        for name, text in sources(config.spec_dir, config.module).items():
+            if not (folder / f"{name}.tla").exists():
+                write_text(folder / f"{name}.tla", text, "the specification")
+        for name, text in files(config).items():
+            write_text(folder / name, text, "the configuration")
+        click.echo(f"{config.name}: open {folder / module_name(config)}.tla in your editor, or run there")
+        click.echo(f"  java -jar tla2tools.jar {module_name(config)}.tla")
+    return 0
+
+
+def _run(
+    configs: Sequence[Config], mode: Mode, parallel: int, coverage: bool, console: Console
+) -> Iterator[tuple[str, Outcome]]:
+    """By name, as they end. ``coverage`` takes time, and is printed for named configurations only."""
+    bars = spinners(console)
+    tasks: dict[int, TaskID] = {}
+
+    def start(index: int) -> None:
+        tasks[index] = bars.add_task(configs[index].name, total=None)
+
+    def progress(index: int, now: Progress) -> None:
+        bars.update(tasks[index], description=f"{configs[index].name} {now.states:,} states, {now.queued:,} queued")
+
+    jobs = [config.job(workers=mode.workers) for config in configs]
+    jobs = [replace(job, coverage=coverage, processes=mode.processes, simulation=mode.simulation) for job in jobs]
+    with bars:
+        for index, result in run_all(jobs, parallel, on_progress=progress, on_start=start):
+            bars.remove_task(tasks[index])
+            yield configs[index].name, _outcome(configs[index], result, mode)
+
+
+def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
+    if result.violates == UNNAMED and len(config.invariants) == 1:
+        result = replace(result, violates=config.invariants[0])
+    if result.verdict == "harness failed" or not (mode.changes or mode.simulation):
+        return Outcome(config, result, config.surprises(result, workers=mode.workers + mode.processes))
+    # No counts to compare. A random walk may miss a violation, or meet another one than a search stops at first.
+    odd = result.verdict == "violated" and (mode.changes or config.expected.verdict == "holds")
+    return Outcome(config, result, [f"{config.violated(result)} violated"] if odd else [])
+
+
+def _listed(config: Config) -> tuple[str, ...]:
+    want = config.expected
+    steps = f" in {want.steps} steps" if want.steps is not None else ""
+    return config.name, config.time, f"{want.property or ''} {want.verdict}{steps}".strip(), config.about
+
+
+def _entry(config: Config) -> dict[str, Any]:
+    return {
+        "name": config.name,
+        "about": config.about,
+        "module": config.module,
+        "class": config.time,
+        "constants": dict(config.constants),
+        "invariants": list(config.invariants),
+        "properties": list(config.properties),
+        "expected": asdict(config.expected) | asdict(config.counts),
+    }
+
+
+def _table(rows: Sequence[dict[str, object]], simulation: Simulation | None) -> Table:
+    title, heads = "TLC", ["configuration", "states", "edges", "depth", "verdict", "as expected", "seconds"]
+    if simulation:
+        title += f", simulation: {simulation.behaviours:,} behaviours of up to {simulation.depth} states each"
+        title, heads = f"{title}, seed {simulation.seed}", ["configuration", "states checked", "verdict", "seconds"]
+    return table(title, heads, ([cells.get(head, "") for head in heads] for cells in rows))
+
+
+def _cells(config: Config, outcome: Outcome | None) -> dict[str, object]:
+    cells: dict[str, object] = {"configuration": config.name}
+    if outcome is None:
+        return cells | {"verdict": Text("not checked", "dim"), "as expected": Text(f"{config.time} class", "dim")}
+    result, said = outcome.result, outcome.verdict
+    if said == "violated":
+        said = f"{config.violated(result)} violated" + ("" if result.partial else f" in {result.steps} steps")
+    cells["verdict"] = Text(said, "bold red" if outcome.surprises else STYLES[outcome.verdict])
+    cells["as expected"] = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
+    cells["states checked"] = result.generated
+    return cells | {"states": result.states, "edges": result.edges, "depth": result.depth, "seconds": result.seconds}
+
+
+def _explain(outcome: Outcome, console: Console) -> None:
+    result = outcome.result
+    for surprise in outcome.surprises:
+        console.print(f"{outcome.config.name}: {surprise}", style="bold red")
+    if result.verdict == "violated":
+        console.print(_trace(outcome.config, result))
+    if result.verdict == "harness failed":
+        console.print(f"{outcome.config.name}: the last lines of TLC", style="bold")
+        console.print("\n".join(result.tail))
+    unused = [action for action, (_, taken) in result.coverage.items() if not taken]
+    if result.verdict == "holds" and unused:
+        console.print(f"{outcome.config.name}: these actions never happen: {', '.join(unused)}")
+
+
+def _trace(config: Config, result: TlcResult) -> Table:
+    rows: list[tuple[int | str, str, str]] = []
+    before = State({})
+    for number, step in enumerate(result.trace):
+        action = "(earlier)" if result.partial and number == 0 else step.action
+        rows.append((number, action, "\n".join(changes(before, step.state)) or "nothing"))
+        before = step.state
+    if result.ending or result.partial:
+        rows.append(("", result.ending or "the end only: run it without --distributed for the way there", ""))
+    title = f"{config.name}: {config.violated(result)} is violated"
+    return table(title, ("step", "action", "what changes"), rows, lines=True)
+
+
+def _boundary(outcomes: Sequence[Outcome], simulation: Simulation | None) -> str:
+    """What "holds" means here, in one sentence."""
+    if simulation:
+        return "not seen to fail = none of the sampled behaviours broke it; other behaviours were not checked"
+    chances = [it.result.collisions for it in outcomes if it.verdict == "holds"]
+    if not chances:
+        return ""
+    return (
+        "holds = every reachable state at the stated size was checked; "
+        f"TLC puts the chance that it missed one (fingerprint collision) at {max(chances):.0e}"
+    )
+
+
+def _record(outcome: Outcome | None) -> dict[str, Any]:
+    if outcome is None:
+        return {"verdict": "not checked"}
+    config, result = outcome.config, outcome.result
+    return {
+        "verdict": outcome.verdict,
+        "property": config.violated(result),
+        "steps": result.steps if result.verdict == "violated" else None,
+        "states": result.states,
+        "edges": result.edges,
+        "depth": result.depth,
+        "generated": result.generated,
+        "sampled": result.sampled,
+        "seconds": round(result.seconds, 2),
+        "as_expected": not outcome.surprises,
+        "surprises": list(outcome.surprises),
+        "coverage": {action: {"found": found, "taken": taken} for action, (found, taken) in result.coverage.items()},
+        "trace": [{"action": step.action, "state": _shown(step.state)} for step in result.trace],
+        "ending": result.ending,
+        "reason": result.reason,
+        "output": list(result.tail),
+    }
+
+
+def _shown(state: State) -> dict[str, str]:
+    return {str(name): show(state[name]) for name in in_order(state)}

@@ -1,0 +1,138 @@
+"""``rallypoint trace``: were recorded runs runs of the protocol? Replayed in the model and validated by TLC."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import click
+
+from rallypoint.cli.shared.diagrams import describe_items
+from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
+from rallypoint.live.traces.files import Source, read_runs
+from rallypoint.live.traces.recorded import RecordedRun
+from rallypoint.live.traces.validation import Judged, Rejection, judge_runs
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.text import printable
+from rallypoint.model.verdicts import HOLDS
+from rallypoint.spec.clauses import load_clauses
+from rallypoint.spec.sequence import svg
+
+DRAWN = 60  # events before the rejected one
+RULES = ("recorded", "hardened", "upstream")
+
+
+@click.command("trace")
+@click.argument("files", nargs=-1, required=True, metavar="FILE...", type=click.Path(exists=True, path_type=Path))
+@click.option(
+    "--rules",
+    type=click.Choice(RULES),
+    default="recorded",
+    show_default=True,
+    help="The protocol rules to validate against: those stored in the files (recorded), rallypoint's with all its "
+    "fixes (hardened), or those of PyTorch's own handler (upstream).",
+)
+@file_option("--svg", "svg_file", "Draw the first rejected run, up to the rejected event, as a sequence diagram.")
+@json_option
+def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None) -> int:
+    """Validate the runs in FILE..., the files or folders that nodes with RALLYPOINT_TRACE=DIRECTORY have written.
+
+    Each run is replayed in the model, and TLC looks for a behaviour of the specification that explains it. The exit
+    code is 0 if all runs hold, 1 if one is violated or could not be validated, and 2 if a FILE is not a trace.
+    """
+    start = time.monotonic()
+    judged = judge_runs([run.judged_by(rules) for run in read_runs(files)])
+    for one in judged:
+        for line in _lines(one):
+            click.echo(printable(line))
+    verdicts = [one.verdict for one in judged]
+    events = sum(len(one.timeline.trace.items) for one in judged)
+    counts = ", ".join(f"{verdicts.count(word)} {word}" for word in dict.fromkeys(verdicts))
+    version = max((one.tlc.version for one in judged), default="")
+    tool = f"; TLC {version}" if version else ""
+    click.echo(f"{len(verdicts)} runs, {events} events: {counts}; {time.monotonic() - start:.1f} s{tool}")
+    if svg_file is not None:
+        _draw(judged, svg_file)
+    write_json(json_file, {"runs": [_record(one) for one in judged], "tools": {"TLC": version}})
+    return int(any(verdict != HOLDS for verdict in verdicts))
+
+
+def _lines(judged: Judged) -> list[str]:
+    """A run in words."""
+    sources = judged.run.sources
+    items = len(judged.timeline.trace.items)
+    lines = [f"{judged.verdict}: {judged.run.root}, {len(sources)} files, {items} events"]
+    if judged.replayed is not None:
+        hidden = f"{judged.replayed.expiries} expiries and {judged.replayed.lost} writes without a reply inferred"
+        lines[0] += f", {hidden}"
+    for source in sources:
+        if source.cut:
+            lines.append(f"  {source.path}: the last line was cut off, it is left out")
+        if source.unanswered:
+            lines.append(f"  {source.path}: {source.unanswered} requests without a reply at its end")
+    if judged.verdict != HOLDS and judged.untraced:
+        lines.append(f"  nodes of this run without a trace: {', '.join(judged.untraced)}")
+    if judged.verdict != HOLDS and (other := judged.run.other_etcd) is not None:
+        lines.append(f"  {other.path}: begun on another etcd, or on one that has lost its data; validate it separately")
+    for name, judge in (("model", judged.model), ("TLC", judged.tlc)):
+        lines.append(f"  {name}: {judge.verdict}{f' ({judge.reason})' if judge.reason else ''}")
+        if judge.rejection is not None:
+            lines += [f"    {text}" for text in _told(judged, judge.rejection)]
+    return lines
+
+
+def _told(judged: Judged, rejection: Rejection) -> list[str]:
+    source, line = _where(judged, rejection)
+    clauses = ", ".join(rejection.clauses(load_clauses()))
+    lines = [f"{source.path}, line {line}: {rejection.found}", f"refused by: {rejection.guard}"]
+    lines[1] += f" (clause {clauses})" if clauses else ""
+    return [*lines, f"possible instead: {rejection.possible}"] if rejection.possible else lines
+
+
+def _where(judged: Judged, rejection: Rejection) -> tuple[Source, int]:
+    history, item = judged.timeline.sources[rejection.place]
+    source = judged.run.sources[history]
+    return source, source.lines[item]
+
+
+def _draw(judged: Sequence[Judged], file: Path) -> None:
+    rejected = next((one for one in judged if one.rejection is not None), None)
+    if rejected is None or rejected.rejection is None:
+        raise UnusableError("nothing to draw", "no run is rejected", "leave --svg out")
+    source, line = _where(rejected, rejected.rejection)
+    title = f"{source.path.name}, line {line}: refused by {rejected.rejection.guard}"
+    run, rejection = rejected.run, rejected.rejection
+    lanes = tuple(f"node {number}" for number in range(len(run.sources)))
+    told = describe_items(RecordedRun("", run.rules, lanes, (*run.histories,), (), None), rejected.timeline)
+    *before, refused = islice(told, max(0, rejection.place - DRAWN), rejection.place + 1)
+    instead = f"{refused.reply} (refused by {rejection.guard}; possible: {rejection.possible or '-'})"
+    write_text(file, svg(title, [*before, refused._replace(reply=instead, fault=True)]), "the drawing")
+
+
+def _record(judged: Judged) -> dict[str, Any]:
+    record: dict[str, Any] = {
+        "root": judged.run.root,
+        "verdict": judged.verdict,
+        "files": [str(source.path) for source in judged.run.sources],
+        "cut": [str(source.path) for source in judged.run.sources if source.cut],
+        "events": len(judged.timeline.trace.items),
+        "untraced": judged.untraced,
+    }
+    for name, judge in (("model", judged.model), ("tlc", judged.tlc)):
+        record[name] = {"verdict": judge.verdict, "reason": judge.reason, "rejection": None}
+        if (rejection := judge.rejection) is not None:
+            source, line = _where(judged, rejection)
+            record[name]["reason"] = f"{source.path}, line {line}: {rejection.found}"
+            record[name]["rejection"] = {
+                "file": str(source.path),
+                "line": line,
+                "found": rejection.found,
+                "guard": rejection.guard,
+                "clauses": rejection.clauses(load_clauses()),
+                "possible": rejection.possible,
+            }
+    record["rejection"] = record["model"]["reason"] or None  # as runs over the v3 API have always had it
+    return record

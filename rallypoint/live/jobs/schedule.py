@@ -1,0 +1,99 @@
+"""What happens to one job, as data: drawn by hypothesis, printed with a failure, and read by ``rallypoint replay``."""
+
+from __future__ import annotations
+
+import json
+import signal
+from typing import NamedTuple
+
+from hypothesis import strategies as st
+
+from rallypoint.live.jobs.cluster import BACKENDS
+from rallypoint.model.job.codec import decode
+
+_AGENT = "torch.distributed.elastic.agent.server.local_elastic_agent:LocalElasticAgent"
+STEPS = {
+    "exchange": f"{_AGENT}._assign_worker_ranks",
+    "join": "rallypoint.impl.etcd_rendezvous:Handler.next_rendezvous",
+    "offer": "rallypoint.impl.agent.exchange:RankExchange.publish_offer",
+    "plan": "rallypoint.impl.agent.exchange:RankExchange.publish_assignments",
+    "assignment": "rallypoint.impl.agent.exchange:RankExchange.wait_for_assignment",
+    "address": "rallypoint.impl.agent.exchange:RankExchange.publish_address",
+    "start": f"{_AGENT}._start_workers",
+    "started": "rallypoint.impl.agent.processes:WorkerProcesses.watch",
+    "record": "rallypoint.impl.agent.record:JobStore.replace_record",
+    "report": "rallypoint.impl.agent.record:JobStore.write_report",
+    "stop": f"{_AGENT}._stop_workers",
+    "barrier": "rallypoint.impl.agent.elastic_agent:RallypointAgent._exit_barrier",
+    "close": "rallypoint.impl.agent.ending:JobEnding.close_run",
+}
+"""The named steps of an agent, and the method that begins each. Random timing would miss these windows."""
+FAULTS = {"kill": signal.SIGKILL, "terminate": signal.SIGTERM, "pause": signal.SIGSTOP}
+EVENTS = (*FAULTS, "restart container", "fail", "join")
+MAX_NODES = 4
+MAX_WORKERS = 3
+MAX_EVENTS = 3
+
+
+class Trap(NamedTuple):
+    """A fault that hits an agent when it reaches a step, after it has passed that step ``skip`` times."""
+
+    step: str
+    fault: str
+    skip: int = 0
+
+
+class NodeSpec(NamedTuple):
+    """One of the nodes with which a job starts."""
+
+    workers: int = 1
+    role: str = "trainer"
+    trap: Trap | None = None
+
+
+class Event(NamedTuple):
+    """Something that happens once the job trains. ``target`` counts through the members that it can happen to."""
+
+    kind: str
+    target: int = 0
+
+
+class Schedule(NamedTuple):
+    """One job. After its events it is told to finish, or with ``ends_badly`` its workers fail until it gives up."""
+
+    backend: str
+    min_nodes: int
+    max_nodes: int
+    nodes: tuple[NodeSpec, ...]
+    events: tuple[Event, ...] = ()
+    ends_badly: bool = False
+
+    def dumps(self) -> str:
+        return json.dumps({"job": self})
+
+
+def load_schedule(text: str) -> Schedule:
+    """Read what ``Schedule.dumps`` has written. Raises ValueError."""
+    try:
+        it = decode(Schedule, json.dumps(json.loads(text)["job"]).encode())
+    except ValueError as error:
+        raise ValueError(f"not the schedule of a job: {error.__cause__}") from None
+    traps = [node.trap for node in it.nodes if node.trap]
+    unknown = {it.backend} - {*BACKENDS} | {event.kind for event in it.events} - {*EVENTS}
+    unknown |= {trap.step for trap in traps} - {*STEPS} | {trap.fault for trap in traps} - {*FAULTS}
+    if unknown:
+        raise ValueError(f"unknown backend, event, step or fault {min(unknown)!r}")
+    is_small = len(it.nodes) <= MAX_NODES and len(it.events) <= MAX_EVENTS and it.max_nodes <= MAX_NODES
+    if not (is_small and 1 <= it.min_nodes <= it.max_nodes and all(0 < n.workers <= MAX_WORKERS for n in it.nodes)):
+        raise ValueError(f"a job has 1 to {MAX_NODES} nodes of 1 to {MAX_WORKERS} workers, and {MAX_EVENTS} events")
+    return it
+
+
+@st.composite
+def schedules(draw: st.DrawFn, backend: str) -> Schedule:
+    """Draw a job on this backend."""
+    traps = st.builds(Trap, st.sampled_from(list(STEPS)), st.sampled_from(list(FAULTS)), st.sampled_from([0, 0, 1]))
+    node = st.builds(NodeSpec, st.integers(1, MAX_WORKERS), st.sampled_from(["trainer", "server"]), st.none() | traps)
+    events = draw(st.lists(st.builds(Event, st.sampled_from(EVENTS), st.integers(0, 2)), max_size=MAX_EVENTS))
+    nodes, high = draw(st.lists(node, min_size=2, max_size=MAX_NODES)), draw(st.integers(2, 3))
+    return Schedule(backend, draw(st.integers(1, high)), high, tuple(nodes), tuple(events), draw(st.booleans()))

@@ -1,0 +1,1 @@
+"""Starts, isolates and ends the real processes of a live check."""

@@ -1,0 +1,365 @@
+"""A proxy in front of one etcd that loses, delays and cuts, on order.
+
+Every fault is a thing that networks do: a reply lost after the request was carried out, a request lost before, either
+of them late, a connection cut, a port that refuses. What passed is recorded, so a test can say what it exercised.
+Each connection has one thread; ``close`` ends them all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from multiprocessing.connection import wait
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, TypeAlias
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from httptools import HttpParserError, HttpRequestParser, HttpResponseParser
+
+from rallypoint.impl.etcd_server import find_free_port
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+V3_WATCH = "/v3/watch"  # its reply goes on until one side closes
+V3_READS = {V3_WATCH, "/v3/kv/range", "/v3/lease/keepalive", "/v3/auth/authenticate"}
+ENDING = 10.0  # seconds that ``close`` waits for the threads
+
+
+class Fault(Enum):
+    """What happens to a request that a rule picks."""
+
+    DROP_REPLY = "carried out by etcd, then the connection is closed without the reply"
+    DROP_REQUEST = "the connection is closed, etcd never sees the request"
+    DELAY_REPLY = "carried out at once, the reply comes later"
+    DELAY_REQUEST = "carried out later, even if the client has gone by then"
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """One request. ``key``: the decoded path below /v2/keys ("" for other paths); ``form``: query and body.
+
+    ``status``: etcd's, None if it was not asked or did not answer.
+    """
+
+    number: int
+    method: str
+    path: str
+    key: str
+    form: dict[str, str] = field(hash=False)
+    status: int | None = None
+    fault: Fault | None = None
+    body: bytes = b""
+
+
+Predicate: TypeAlias = Callable[[Exchange], bool]
+
+
+def is_write(exchange: Exchange) -> bool:
+    """The request could change something."""
+    return exchange.method in {"PUT", "POST", "DELETE"} and exchange.path not in V3_READS
+
+
+def is_any(exchange: Exchange) -> bool:
+    """Every request."""
+    return True
+
+
+@dataclass(slots=True)
+class _Rule:
+    fault: Fault
+    when: Predicate
+    turns: range  # of the requests for which that holds
+    seconds: float
+    gate: threading.Event = field(default_factory=threading.Event)
+    turn: int = 0
+
+    def picks(self, exchange: Exchange) -> bool:
+        fits = self.turn + 1 < self.turns.stop and bool(self.when(exchange))
+        self.turn += fits
+        return fits and self.turn in self.turns
+
+
+class FaultProxy:
+    """Listens on 127.0.0.1 and forwards to ``upstream`` (host, port) until closed.
+
+    ``reserved``: a bound socket, to listen on; None: ``find_free_port``.
+    """
+
+    def __init__(self, upstream: tuple[str, int], reserved: socket.socket | None = None) -> None:
+        self._upstream = upstream
+        self._changed = threading.Condition()
+        self._rules: list[_Rule] = []
+        self._seen: list[Exchange] = []
+        self._sockets: set[socket.socket] = set()
+        self._silent: set[socket.socket] = set()
+        self._threads: list[threading.Thread] = []
+        self._closing = threading.Event()
+        self._listener: socket.socket | None = None
+        listener = reserved or find_free_port()
+        self.host, self.port = listener.getsockname()
+        self._listen(listener)
+
+    @property
+    def endpoint(self) -> str:
+        """HOST:PORT for clients."""
+        return f"{self.host}:{self.port}"
+
+    def order(
+        self, fault: Fault, when: Predicate = is_write, *, nth: int = 1, times: int = 1, seconds: float = 60.0
+    ) -> threading.Event:
+        """From now on, do ``fault`` to the ``nth`` request for which ``when`` holds, and ``times - 1`` after it.
+
+        ``seconds``: how long a delay lasts at most. Returns its gate: set it to let go at once what is delayed.
+        Of several rules the first that still has something to do decides.
+        """
+        rule = _Rule(fault, when, range(nth, nth + times), seconds)
+        with self._changed:
+            self._rules.append(rule)
+        return rule.gate
+
+    def seen(self) -> list[Exchange]:
+        """All requests so far, in the order in which they came in."""
+        with self._changed:
+            return list(self._seen)
+
+    def await_seen(self, when: Predicate, timeout: float = 10.0) -> Exchange:
+        """Wait for a request for which ``when`` holds (its ``status`` is there once etcd has replied).
+
+        Raises TimeoutError.
+        """
+        with self._changed:
+            found = self._changed.wait_for(lambda: next(filter(when, self._seen), None), timeout)
+            if found is None:
+                raise TimeoutError(f"no such request among the {len(self._seen)} that came in")
+            return found
+
+    def cut(self) -> None:
+        """Close all connections; new ones are welcome."""
+        with self._changed:
+            for sock in self._sockets:
+                _shut(sock)
+
+    def silence(self) -> None:
+        """Open watches over v3 tell nothing any more, and do not end: so does a proxy that forgets them."""
+        with self._changed:
+            self._silent |= self._sockets
+
+    def refuse(self) -> None:
+        """Refuse new connections (the port is closed) and cut those that are open."""
+        with self._changed:
+            listener, self._listener = self._listener, None
+        if listener is not None:
+            _shut(listener)
+            listener.close()
+        self.cut()
+
+    def admit(self) -> None:
+        """Listen (again) on the same port."""
+        if self._listener is None and not self._closing.is_set():
+            self._listen(socket.create_server((self.host, self.port)))
+
+    def _listen(self, listener: socket.socket) -> None:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for ``admit`` after ``refuse``
+        listener.listen(256)
+        self._listener = listener
+        self._start(self._accept, listener)
+
+    def close(self) -> None:
+        """End everything. Raises RuntimeError if a thread does not end in 10 s."""
+        self._closing.set()
+        with self._changed:
+            for rule in self._rules:
+                rule.gate.set()
+        self.refuse()
+        deadline = time.monotonic() + ENDING
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+        alive = [thread.name for thread in self._threads if thread.is_alive()]
+        if alive:
+            raise RuntimeError(f"proxy threads still run: {alive}")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _start(self, target: Callable[[socket.socket], None], sock: socket.socket) -> None:
+        thread = threading.Thread(target=target, args=(sock,), name=f"proxy:{self.port}", daemon=True)
+        with self._changed:
+            self._threads = [one for one in self._threads if one.is_alive()]
+            thread.start()
+            self._threads.append(thread)
+
+    def _accept(self, listener: socket.socket) -> None:
+        while True:
+            try:
+                client, _ = listener.accept()
+            except OSError:
+                return
+            with self._changed:
+                if self._listener is not listener:  # refused since: nobody would cut it, nor wait for its thread
+                    client.close()
+                    return
+                self._keep(client)
+                self._start(self._serve, client)
+
+    def _keep(self, sock: socket.socket) -> None:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with self._changed:
+            self._sockets.add(sock)
+            if self._closing.is_set():
+                _shut(sock)
+
+    def _serve(self, client: socket.socket) -> None:
+        """One client connection, with one of its own to etcd."""
+        server: socket.socket | None = None
+        reader = _Reader(client)
+        try:
+            while True:
+                request, exchange = self._request(reader, server)
+                exchange, rule = self._record(exchange)
+                decided = self._decide(exchange, client)
+                if isinstance(decided, bytes):
+                    client.sendall(decided)
+                    continue
+                if Fault.DROP_REQUEST in (decided, exchange.fault):
+                    return
+                exchange = replace(exchange, fault=decided or exchange.fault)
+                if rule is not None and rule.fault is Fault.DELAY_REQUEST:
+                    rule.gate.wait(rule.seconds)
+                if server is None:
+                    server = socket.create_connection(self._upstream, timeout=5)
+                    server.settimeout(None)
+                    self._keep(server)
+                server.sendall(request)
+                if exchange.path == V3_WATCH:
+                    self._pass_on(exchange, server, client)
+                    return
+                late = rule is not None and rule.fault is not Fault.DELAY_REPLY
+                status, reply = self._reply(exchange, _Reader(server, None if late else client))
+                self._update(exchange, status, reply)
+                if exchange.fault is Fault.DROP_REPLY:
+                    return
+                if rule is not None and rule.fault is Fault.DELAY_REPLY:
+                    rule.gate.wait(rule.seconds)
+                client.sendall(reply)
+        except (OSError, HttpParserError):
+            pass
+        finally:
+            self._drop(client, server)
+
+    def _request(self, reader: _Reader, server: socket.socket | None) -> tuple[bytes, Exchange]:
+        """The client's next one: as it came, and as it is shown."""
+        request = reader.message(HttpRequestParser)
+        head, _, body = request.partition(b"\r\n\r\n")
+        method, target, _ = head.decode("latin-1").split(" ", 2)
+        address = urlsplit(target)
+        form = dict(parse_qsl(address.query, keep_blank_values=True))
+        form.update(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
+        path = unquote(address.path)
+        key = path.removeprefix("/v2/keys") if path.startswith("/v2/keys") else ""
+        return request, Exchange(0, method, path, key, form, body=body)
+
+    def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
+        """The server's, after its status."""
+        reply = reader.message(HttpResponseParser)
+        return int(reply.split(b" ", 2)[1]), reply
+
+    def _drop(self, *sockets: socket.socket | None) -> None:
+        for sock in sockets:
+            if sock is not None:
+                with self._changed:  # first: ``cut`` must not shut what has its number by then
+                    self._sockets.discard(sock)
+                _shut(sock)
+                sock.close()
+
+    def _pass_on(self, exchange: Exchange, server: socket.socket, client: socket.socket) -> None:
+        """A reply without an end."""
+        while client not in wait([client, server]) and (data := server.recv(1 << 16)):
+            self._update(exchange, 200, data)
+            if client not in self._silent:
+                client.sendall(data)
+
+    def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
+        """What happens to a request, decided by a subclass, which may take its time.
+
+        A fault that drops; bytes: the answer in etcd's place; None: what the rules say.
+        """
+        return None
+
+    def _record(self, exchange: Exchange) -> tuple[Exchange, _Rule | None]:
+        with self._changed:
+            exchange = replace(exchange, number=len(self._seen))
+            rule = next((one for one in self._rules if one.picks(exchange)), None)
+            exchange = replace(exchange, fault=rule.fault if rule else None)
+            self._seen.append(exchange)
+            self._changed.notify_all()
+            return exchange, rule
+
+    def _update(self, exchange: Exchange, status: int, reply: bytes) -> None:
+        with self._changed:
+            self._seen[exchange.number] = replace(exchange, status=status)
+            self._changed.notify_all()
+
+
+class _Reader:
+    """Reads from a socket. Raises ConnectionError when that is closed, or the ``partner`` socket is."""
+
+    def __init__(self, sock: socket.socket, partner: socket.socket | None = None) -> None:
+        self.sock = sock
+        self._partner = partner
+        self.buffer = b""
+
+    def message(self, parser: Any) -> bytes:
+        """One of HTTP, as it came. No client here sends the next before it has its reply."""
+        data, complete = b"", threading.Event()
+        parsing = parser(SimpleNamespace(on_message_complete=complete.set))
+        while not complete.is_set():
+            piece = self.some()
+            parsing.feed_data(piece)
+            data += piece
+        return data
+
+    def until(self, end: bytes) -> bytes:
+        while end not in self.buffer:
+            self._fill()
+        data, _, self.buffer = self.buffer.partition(end)
+        return data + end
+
+    def exactly(self, size: int) -> bytes:
+        while len(self.buffer) < size:
+            self._fill()
+        data, self.buffer = self.buffer[:size], self.buffer[size:]
+        return data
+
+    def some(self) -> bytes:
+        return self.exactly(1) + self.exactly(len(self.buffer))
+
+    def _fill(self) -> None:
+        partner = self._partner
+        if partner is not None and partner in wait([self.sock, partner]) and is_gone(partner):
+            raise ConnectionError
+        data = self.sock.recv(1 << 16)
+        if not data:
+            raise ConnectionError
+        self.buffer += data
+
+
+def is_gone(sock: socket.socket) -> bool:
+    """The other side has closed."""
+    try:
+        return sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == b""
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+
+
+def _shut(sock: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)

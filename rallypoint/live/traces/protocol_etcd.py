@@ -1,0 +1,187 @@
+"""The protocol over etcd's v2 API, ours and PyTorch's, as its recorded runs need it."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from rallypoint.impl.etcd.trace import TRACE_FORMAT
+from rallypoint.live.traces.protocol import LOOK, WRITE, InferredStore, Protocol
+from rallypoint.live.traces.record import MEET, Record
+from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.etcd import document as docs
+from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd import system
+from rallypoint.model.etcd.rules import HARDENING, Rules, upstream
+from rallypoint.model.etcd.store import Reply, Request, Store
+from rallypoint.model.etcd.system import Budget, Config
+from rallypoint.model.etcd.variants import machine
+from rallypoint.model.etcd.worker import Worker
+from rallypoint.spec.etcd import INVARIANTS
+from rallypoint.tla.tools.trace_etcd import ETCD
+
+_VERSION = re.compile(r"/v_\d+")
+_LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
+
+
+class _Past(InferredStore):
+    worker = Worker
+    store: Store
+
+    def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
+        super().__init__(rules, slots, [record for record in records if isinstance(record.request, etcd.WRITES)])
+        # A lease can be lost early: a machine under load is late now and then.
+        self.config = Config(rules, slots, Budget(lost_leases=1, closes=1))
+        self.state = system.initial(self.config)._replace(left=Budget())
+        self.store = self.state.store
+
+    def broken(self, before: Store) -> Iterator[str]:
+        """PyTorch's rules break them: what is judged is whether the model knows how."""
+        history = system.remember(self.rules, self.state.history, before, self.store)
+        self.state = self.state._replace(store=self.store, workers=tuple(self.workers), history=history)
+        if not self.rules.reread:
+            yield from (name for name, holds in INVARIANTS.items() if not holds(self.config, self.state))
+
+    def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
+        return etcd.apply(store, record.request)
+
+    def same(self, record: Record, reply: Reply) -> bool:
+        """But for what is below a version's directory and is not the rendezvous's: store and extra data."""
+        found = _found(record)
+        if isinstance(found, etcd.Listing):
+            foreign = {f"{record.request.key}/kv", f"{record.request.key}/extra_data"}
+            found = replace(found, keys=tuple(key for key in found.keys if key not in foreign))
+        return reply == found
+
+    def proved(self, record: Record) -> Store:
+        """Without the keys that are seen gone; if that is not enough, after a write whose reply was lost."""
+        store = self.store
+        for key in _absent(store, record.request, _found(record)):
+            node = store.get(key)
+            if node is not None and node.ttl:
+                store = etcd.expire(store, key)
+                self.expiries += 1
+        if self.same(record, self.answer(store, record)[1]):
+            return store
+        document = machine.active(self.rules)
+        node = store.get(document)
+        bases = [store, etcd.expire(store, document)] if node is not None and node.ttl else [store]
+        for lost, base in ((lost, base) for lost in self.lost for base in bases):
+            after = etcd.apply(base, lost.request)[0]
+            if self.same(record, self.answer(after, record)[1]):
+                self.expiries += base is not store
+                self.lost.remove(lost)
+                self.inferred += 1
+                return after
+        return store
+
+
+def _found(record: Record) -> Reply:
+    """If it was lost, only what is done has an index."""
+    reply: Reply = record.reply or etcd.Done(getattr(record.request, "value", None))
+    return reply
+
+
+def _absent(store: Store, request: Request, found: Reply) -> tuple[str, ...]:
+    """The keys whose absence a reply proves."""
+    match request, found:
+        case etcd.Await(crowd=etcd.Crowd(value=None) as crowd), etcd.Snapshot(crowd=there) if there:
+            return tuple(key for key, _ in store.nodes if key.startswith(crowd.prefix) and key not in there)
+        case etcd.Await(key=key), etcd.Snapshot(value=value, missing=missing):
+            return (key, *missing) if value is None else missing
+        case etcd.List(key=key), etcd.Listing(keys=keys):
+            listed = etcd.apply(store, etcd.List(key))[1]
+            return tuple(k for k in listed.keys if k not in keys) if isinstance(listed, etcd.Listing) else ()
+        case etcd.Create(key=key), etcd.Done():
+            return (key,)
+        case (
+            (etcd.Get() | etcd.Cas() | etcd.Cad() | etcd.Delete() | etcd.Refresh()),
+            etcd.Failed(code=etcd.NOT_FOUND),
+        ):
+            return (request.key,)
+    return ()
+
+
+class Etcd(Protocol):
+    format = TRACE_FORMAT.number
+    machine = machine
+    table = system.LINES
+    rules = Rules
+    worker = Worker
+    request = Request
+    reply = Reply
+    past = _Past
+    specification = ETCD
+
+    def judged_by(self, rules: Rules, whose: str) -> Rules:
+        if whose == "recorded":
+            return rules
+        switches: dict[str, Any] = dict.fromkeys(HARDENING, True)
+        hardened = replace(rules, reread=False, **switches)
+        return upstream(hardened) if whose == "upstream" else hardened
+
+    def starts(self, rules: Rules, before: Worker, name: str, first: bool) -> list[Worker]:
+        if before.pc == machine.MEMBER:
+            return [machine.reenter(rules, before, name)]
+        return super().starts(rules, before, name, first) + [machine.fresh(rules, name)] * (rules.reread and first)
+
+    def events(self, rules: Rules, worker: Worker, cut: bool) -> Iterator[tuple[str, Worker]]:
+        """PyTorch's workers start over when a request is not answered."""
+        yield from super().events(rules, worker, cut)
+        if cut and rules.reread and worker.pc not in system.BETWEEN:
+            yield "Outage", machine.cut_off(rules, worker)
+
+    def wants(self, rules: Rules, worker: Worker, request: Request) -> bool:
+        """PyTorch's workers look at the leases in a request of its own."""
+        wanted = machine.want(rules, worker)
+        if rules.reread and isinstance(wanted, etcd.Await) and isinstance(request, etcd.Await):
+            return (wanted.key, wanted.seen) == (request.key, request.seen)
+        return wanted == request
+
+    def noticed(self, rules: Rules, worker: Worker, record: Record) -> Worker:
+        """It may have seen its version closed, or have left."""
+        if record.request == etcd.Delete(worker.lease or "") and record.reply is not None:
+            return replace(worker, lease=None)
+        if record.request == etcd.Get(machine.active(rules)) and isinstance(record.reply, etcd.Done):
+            return machine.notice(rules, worker, record.reply.value)
+        return worker
+
+    def address(self, worker: Worker, request: Request) -> str:
+        if machine.lacks_address(worker) and isinstance(request, etcd.Cas):
+            with contextlib.suppress(BrokenDocumentError):
+                return docs.parse(request.value).address or ""
+        return ""
+
+    def order(self, record: Record) -> int:
+        done = isinstance(record.reply, etcd.Done) or (record.reply is None and self.is_placed(record))
+        return WRITE if done and isinstance(record.request, (*etcd.WRITES, etcd.Refresh)) else LOOK
+
+    def shown(self, rules: Rules, record: Record) -> str:
+        """A request of the machine is a "meet", a read outside of it a "look", a renewal of the document an "extend",
+        a renewal or the removal of a leased key a "key". The specification knows no store, and no extra data."""
+        request, below = record.request, record.request.key.removeprefix(rules.root)
+        if record.kind == MEET:
+            return "lost" if record.reply is None else "meet"
+        if record.reply is None:
+            return ""
+        if request.key == machine.active(rules):
+            return "extend" if isinstance(request, etcd.Cas) else "look" if isinstance(request, etcd.Get) else ""
+        if isinstance(request, etcd.Refresh | etcd.Delete) and _LEASED.fullmatch(below):
+            return "key"
+        return "look" if isinstance(request, etcd.List) and _VERSION.fullmatch(below) else ""
+
+    def named(self, rules: Rules, request: Request, reply: Reply | None) -> set[str]:
+        found: set[str] = set()
+        for text in (getattr(request, "seen", None), getattr(request, "prev", None), getattr(reply, "value", None)):
+            if isinstance(text, str) and "status" in text:
+                with contextlib.suppress(BrokenDocumentError):
+                    document = docs.parse(text)
+                    found |= {owner for _, owner in document.owners or ()} | set(document.waiters or ())
+                    found |= {document.creator} if document.creator is not None else set()
+        return found
+
+
+PROTOCOL = Etcd()

@@ -1,0 +1,82 @@
+"""Functions and constants of earlier releases that rallypoint itself no longer uses. ``moved.txt`` leads here."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from copy import copy
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+    from rallypoint.impl.transport.etcd_http import Access
+
+Progressing = Callable[[str], None]
+
+# What PyTorch's dynamic handler reads, and what its backends read.
+HANDLER_OPTIONS = frozenset(
+    {
+        "join_timeout",
+        "last_call_timeout",
+        "close_timeout",
+        "heartbeat_timeout",
+        "keep_alive_interval",
+        "keep_alive_max_attempt",
+        "cas_backoff_max_seconds",
+    }
+)
+BACKEND_OPTIONS = frozenset(
+    {
+        "read_timeout",
+        "protocol",
+        "ssl_cert",
+        "cert",
+        "ssl_cert_key",
+        "key",
+        "ca_cert",
+        "cacert",
+        "username",
+        "password",
+        "password_file",
+        "ttl",
+    }
+)
+C10D_OPTIONS = frozenset({"read_timeout", "is_host", "store_type"})
+# The names that torchrun itself and the documentation use, and those that the handler reads (defect B-J).
+OTHER_NAMES = {"timeout": "join_timeout", "heartbeat": "heartbeat_timeout"}
+
+
+WORKERS = "torchelastic/role_info/"
+EXCHANGED = (WORKERS, "torchelastic/assigned_ranks/")
+
+
+def with_known_options(
+    params: RendezvousParameters, of_backend: frozenset[str] = BACKEND_OPTIONS
+) -> RendezvousParameters:
+    """The parameters under the names that our handler reads. Raises ValueError for an option nobody reads."""
+    known = HANDLER_OPTIONS | of_backend
+    unknown = sorted(set(params.config) - known - set(OTHER_NAMES))
+    if unknown:
+        names = ", ".join(sorted(known | set(OTHER_NAMES)))
+        raise ValueError(f"unknown rendezvous option {', '.join(unknown)}; the known ones are {names}")
+    config = {name: value for name, value in params.config.items() if name in known and value is not None}
+    for name, meaning in OTHER_NAMES.items():
+        if name in params.config:
+            config.setdefault(meaning, params.config[name])
+    changed = copy(params)
+    changed.config = config
+    return changed
+
+
+def own_address(access: Access, local_addr: str | None) -> str:
+    """Return "HOST:PORT" with a free port, at which rank 0 could serve the workers' store."""
+    from rallypoint.impl.core.worker_store import WorkerStore
+
+    return WorkerStore(access.endpoints[0], local_addr, serves=False).address()
+
+
+def without_fsync(binary: str) -> list[str]:
+    """Return the arguments that switch off fsync, if this etcd has them."""
+    usage = subprocess.run([binary, "--help"], capture_output=True, text=True, timeout=30, check=False)
+    return [flag for flag in ["--unsafe-no-fsync"] if flag in usage.stdout + usage.stderr]
