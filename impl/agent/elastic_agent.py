@@ -130,7 +130,7 @@ class RallypointAgent(LocalElasticAgent):
         self._release_processes()
         with self.record_duration("RENDEZVOUS"):
             self._round = self._supervisor.join()
-        _, ranks, address, info = self._round
+        ranks, address, info = self._round.ranks, self._round.address, self._round.info
         group: Any = worker_group  # PyTorch declares these attributes as None.
         group.workers = [
             Worker(

@@ -39,6 +39,7 @@ from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.job import FAILED, planning
 from rallypoint.model.job import node as model
+from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import WITHDRAWN, Member, Record
@@ -52,14 +53,21 @@ MAX_RETRY_PAUSE_S = 2.0
 
 
 class NodeSpec(NamedTuple):
-    """What the agent knows about its node. ``exchange_as_pytorch`` runs PyTorch's own rank exchange."""
+    """What the agent knows about its node, and what it can do to its workers."""
 
     launch: Launch
     workers: int
     max_restarts: int
     barrier_timeout: float
     exchange_as_pytorch: Callable[[RendezvousInfo], Ranks]
+    """Runs PyTorch's own rank exchange."""
     was_worker_killed: Callable[[], bool]
+    stop_timeout: float = 30.0
+    """How many seconds the workers get to stop."""
+    evidence: Callable[[], Evidence] = Evidence
+    """Tells how the workers have failed, and how far they have come."""
+    limit_lifetime: Callable[[float | None], None] = lambda seconds: None
+    """Has the workers killed in so many seconds, even if the agent no longer acts. A later call replaces the limit."""
 
 
 class Round(NamedTuple):
@@ -69,6 +77,12 @@ class Round(NamedTuple):
     ranks: Ranks
     address: Address
     info: RendezvousInfo
+    attempt: int = 0
+    """How often the job's workers were restarted before, for whatever reason."""
+    failures: int = 0
+    """How many of these restarts have used up ``--max-restarts``."""
+    lifetime: float | None = None
+    """The first argument for ``NodeSpec.limit_lifetime``."""
 
 
 class Supervisor:
@@ -99,6 +113,21 @@ class Supervisor:
         ports = handler.options.ports  # The lower half of a range stays free for workers' stores.
         self._liveness = LivenessSocket((0,) if 0 in ports else ports[: (len(ports) - 1) // 2 : -1])
         handler.attach_agent(self._admission)
+
+    @property
+    def root_cause(self) -> Failure | None:
+        """The worker failure that has ended the current round, on whichever node."""
+        return None if self.monitor is None else self.monitor.record.root_cause
+
+    @property
+    def stop_signal(self) -> int:
+        """The signal that a node received which has left the current round, or 0."""
+        return 0 if self.monitor is None else self.monitor.record.stop_signal
+
+    @property
+    def has_lost_peer(self) -> bool:
+        """Whether a node of the current round is lost, so that no collective of that round can complete."""
+        return False
 
     def join(self) -> Round:
         """Join the next round, once the workers have stopped. Raises RendezvousClosedError if the job is over."""
@@ -143,7 +172,7 @@ class Supervisor:
             return model.RESTART
         return action
 
-    def announce_departure(self) -> None:
+    def announce_departure(self, signal_number: int = 0) -> None:
         """Tell the others that this node leaves, before its workers are stopped and their collectives fail.
 
         A node that has finished, and whose store the others need, stays here until they have finished, too.
@@ -201,7 +230,7 @@ class Supervisor:
             story.tell(f"{info.world_size} nodes, some of PyTorch or of an earlier release: PyTorch's rules apply")
             self._rendezvous.forget_earlier_rounds()
             self._down_since = None
-            return Round(self._rendezvous.round_number, result, address, info)
+            return Round(self._rendezvous.round_number, result, address, info, self.restarts, self.restarts)
         if result.action == planning.EXIT:
             self.ending.close_run(result.record.phase)
             raise RendezvousClosedError(f"run {self._handler.run_id!r} is closed")
@@ -223,7 +252,7 @@ class Supervisor:
         self._rendezvous.forget_earlier_rounds()
         self.restarts, self._down_since = result.record.restarts, None
         story.tell(f"{result.summary}; this node has rank {result.ranks.group_rank}")
-        return Round(result.record.round, result.ranks, address, info)
+        return Round(result.record.round, result.ranks, address, info, result.record.round - 1, self.restarts)
 
     def _exchange(self, exchange: RankExchange, info: RendezvousInfo, *, workers_running: bool) -> Assignment | Ranks:
         """Return this node's assignment, or its ranks if the round is mixed."""
@@ -257,7 +286,14 @@ class Supervisor:
         return exchange.wait_for_assignment()
 
     def _member(self) -> Member:
-        return Member(self._name, self._tickets[-1], self._rendezvous.node_id, self._spec.max_restarts, self._label)
+        return Member(
+            node=self._name,
+            ticket=self._tickets[-1],
+            rendezvous_id=self._rendezvous.node_id,
+            max_restarts=self._spec.max_restarts,
+            label=self._label,
+            stop_timeout=self._spec.stop_timeout,
+        )
 
     def _monitor_round(self, assignment: Assignment) -> RoundMonitor:
         timeout, was_killed = self._spec.barrier_timeout, self._spec.was_worker_killed

@@ -55,6 +55,10 @@ class Options:
     joinable_ttl: int = 10
     frozen_ttl: int = 10
     ttl: int = 7200
+    outage_timeout: float = 120
+    hang_timeout: float | None = None
+    preload: str | None = None
+    node_unit: int = 1
 
 
 DEFAULTS = Options()
@@ -141,6 +145,12 @@ def _parse_rank(name: str, value: object) -> int:
     return int(str(value))
 
 
+def _parse_count(name: str, value: object) -> int:
+    if not re.fullmatch("[1-9][0-9]{0,8}", str(value)):
+        raise ValueError(f"{name}={redacted(value)}: it must be a whole number from 1 on")
+    return int(str(value))
+
+
 def _parse_ports(name: str, value: object) -> tuple[int, ...]:
     if isinstance(value, tuple) and value and all(type(port) is int and 0 <= port <= 65535 for port in value):
         return value
@@ -172,6 +182,10 @@ OPTION_TABLE = {
         ("ports", _parse_ports, "PORT or FIRST-LAST", "where this node may listen, apart from the endpoint"),
         ("health_command", parse_text, "shell command", "must exit with 0 before this node joins a round"),
         ("health_timeout", parse_duration, "s", "how long the health command may take"),
+        ("outage_timeout", parse_duration, "s", "how long workers go on while their node cannot reach the store"),
+        ("hang_timeout", parse_duration, "s", "restarts the workers if no collective advances for this long"),
+        ("preload", parse_text, "modules", "keeps a spare interpreter for each worker, with these modules imported"),
+        ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
     ),
     **_rows(
         ("c10d",),
@@ -182,12 +196,12 @@ OPTION_TABLE = {
         _WITH_HEARTBEATS,
         ("read_timeout", parse_duration, "s", "how long an operation on the store may take"),
         ("close_timeout", parse_duration, "s", "how long closing the run may take"),
-        ("keep_alive_interval", parse_duration, "s", "times the next option, it gives the heartbeat timeout"),
+        ("keep_alive_interval", parse_duration, "s", "default 3; see `keep_alive_max_attempt`"),
         (
             "keep_alive_max_attempt",
             parse_duration,
             "number",
-            "both are 3 unless they are given, so a silent node is lost after 9 s",
+            "default 3; a node is lost after `keep_alive_interval` times this many seconds without a heartbeat",
         ),
     ),
     **_rows(

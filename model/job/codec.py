@@ -35,6 +35,8 @@ def _field_types(kind: type) -> tuple[Any, ...]:
 def _convert(kind: Any, value: Any) -> Any:
     if type(value) is kind:
         return value
+    if kind is float and type(value) is int:
+        return float(value)
     if isinstance(kind, UnionType):
         return None if value is None else _convert(get_args(kind)[0], value)
     if isinstance(value, list) and get_origin(kind) is tuple:

@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.evidence import Failure
 
 NOT_STARTED = "not started"
 RUNNING = "running"
@@ -38,44 +39,64 @@ WITHDRAWN = "withdrawn"  # It has given up this round and joins the next one.
 
 
 class Record(NamedTuple):
-    """The state of a job.
-
-    ``round`` counts from 1. ``round_id`` tells rounds apart even if the store was lost, and ``job_id`` is the id of the
-    job's first round. ``suspect`` is the node whose workers failed first, and ``streak`` in how many rounds in a row
-    that was a worker failure. ``replace_suspect`` asks it to give its place to a standby. ``missing`` holds the ranks
-    whose loss failed the job. ``probed`` is the rank of a node that is asked for a sign of life.
-
-    Between rounds, ``expected`` nodes are on their way. If they are too many, the members keep their places, and only
-    the standbys with the ``admitted`` rendezvous ids take the rest.
-    """
+    """The state of a job."""
 
     job_id: str = ""
+    """The id of the job's first round."""
     round_id: str = ""
+    """Tells rounds apart even if the store was lost."""
     round: int = 0
+    """The number of the round, from 1."""
     phase: str = NOT_STARTED
     restarts: int = 0
+    """How many failures have used up ``--max-restarts``."""
     cause: str = ""
+    """Why the round is over."""
     suspect: str = ""
+    """The node whose workers failed first. After the roll call, it is the node that the evidence points to."""
     streak: int = 0
+    """In how many rounds in a row the suspect has caused a worker failure."""
     replace_suspect: bool = False
+    """Asks the suspect to give its place to a standby."""
     missing: tuple[int, ...] = ()
+    """The ranks of the nodes whose loss has failed the job."""
     probed: int | None = None
+    """The rank of a node that is asked for a sign of life."""
     expected: int = 0
+    """Between rounds: how many nodes are on their way into the next one."""
     admitted: tuple[str, ...] | None = None
+    """If more nodes are on their way than fit: the rendezvous ids of the standbys that may take the vacant places."""
+    doubt: str = ""
+    """A token, never used twice, that says: no member of this round can be found. Any member may clear it."""
+    first_round: int = 1
+    """The number of the job's first round. The numbers go on when a new job takes over a run id."""
+    stop_signal: int = 0
+    """The signal that a node received which has left this round."""
+    root_cause: Failure | None = None
+    """The worker failure that has ended this round."""
+    first_failure: Failure | None = None
+    """The first worker failure of the job."""
 
 
 class Member(NamedTuple):
-    """One node of a round.
-
-    ``node`` names one start of an agent, ``ticket`` its attempt to run this round, and ``rendezvous_id`` its heartbeat
-    or lease. ``label`` is its name for people.
-    """
+    """One node of a round."""
 
     node: str
+    """Names one start of an agent."""
     ticket: str
+    """Names this node's attempt to run this round."""
     rendezvous_id: str
+    """Names its heartbeat or lease."""
     max_restarts: int = 0
     label: str = ""
+    """Its name for people."""
+    stop_timeout: float = 30.0
+    """How many seconds its workers get to stop."""
+    lifetime: float = 0.0
+    """For how many seconds its workers can outlive its last contact with the store. 0 means that it sets no limit."""
+    host: str = ""
+    """The address of its liveness socket."""
+    liveness_port: int = 0
 
 
 class RollCall(NamedTuple):
