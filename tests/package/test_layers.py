@@ -31,7 +31,8 @@ MAY_IMPORT = {
     "npu": ("model",),
     "live": (*VERIFICATION, "impl", "npu"),
     "defects": ("model", "impl", "live"),
-    "cli": (*VERIFICATION, "impl", "npu", "live", "defects"),
+    "testing": (*VERIFICATION, "impl", "npu", "live"),
+    "cli": (*VERIFICATION, "impl", "npu", "live", "defects", "testing"),
 }
 
 

@@ -1,0 +1,249 @@
+"""What a test can do to a job, and what it can see of it.
+
+A cluster runs one job. It starts nodes, injects faults and lets time pass. It shows only what a user could see: the
+workers, the agents' exit codes and their logs. It knows nothing of a backend's protocol, and it checks nothing.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import NamedTuple, TypeVar
+
+_ClusterT = TypeVar("_ClusterT", bound="Cluster")
+
+
+class ClusterError(Exception):
+    """The cluster itself has failed. That says nothing about the job."""
+
+
+@dataclass(frozen=True)
+class JobSpec:
+    """The options that all nodes of a job pass to torchrun."""
+
+    backend: str
+    min_nodes: int
+    max_nodes: int
+    max_restarts: int = 0
+    conf: Mapping[str, str] = field(default_factory=dict)
+    """The entries of ``--rdzv-conf``."""
+    collectives_hang: bool = False
+    """Whether a collective hangs when a peer dies, as NCCL's can. Otherwise it fails, as gloo's does."""
+    seed: int = 0
+    """Decides the timing of a simulated cluster. A real cluster ignores it."""
+
+
+@dataclass(frozen=True)
+class NodeSpec:
+    """How one node differs from the others."""
+
+    workers: int = 1
+    role: str = "default"
+    host: str = ""
+    """The name of an earlier node, on whose machine this one starts. By default, a node gets a new machine."""
+    start_s: float = 0
+    """How long its workers take before they connect to their peers."""
+    stop_s: float = 0
+    """How long its workers take to end after SIGTERM."""
+    finish_s: float = 0
+    """How long its workers go on after their last collective."""
+
+
+class FaultKind(str, Enum):
+    """What can go wrong. The first five kinds happen once, and most others last for ``Fault.seconds``."""
+
+    FAIL_WORKER = "fail worker"
+    """One worker of the node exits with an error."""
+    KILL = "kill"
+    """The node's agent and workers get SIGKILL. The machine closes their connections."""
+    KILL_AGENT = "kill agent"
+    """Only the agent gets SIGKILL."""
+    POWER_OFF = "power off"
+    """The node's machine goes silent for good, and closes no connection."""
+    TERMINATE = "terminate"
+    """The agent gets SIGTERM."""
+    PAUSE = "pause"
+    """All threads of the agent stand still, as after SIGSTOP. Its workers go on."""
+    BLOCK = "block"
+    """Only the agent's main thread stands still, as on a full log pipe. Its heartbeats go on."""
+    HANG_WORKER = "hang worker"
+    """One worker of the node makes no progress and ignores SIGTERM."""
+    ISOLATE = "isolate"
+    """No packet reaches or leaves the node's machine."""
+    CUT_STORE = "cut store"
+    """The node cannot reach the rendezvous store, but it reaches everything else."""
+    CUT_PEER = "cut peer"
+    """No packet passes between the machines of the node and of ``Fault.peer``."""
+    CUT_INBOUND = "cut inbound"
+    """The node's packets arrive, but it receives none."""
+    RESET = "reset"
+    """All connections of the agent are reset, once."""
+    LOSE_REPLY = "lose reply"
+    """The store performs the node's next request, and the connection is reset in place of the reply."""
+    DELAY_REPLY = "delay reply"
+    """The store performs the node's next request, and the reply comes ``Fault.seconds`` late."""
+    STORE_SLOW = "store slow"
+    """Every reply of the store takes more than a second."""
+    STORE_PAUSE = "store pause"
+    """The process that serves the store stands still."""
+    STORE_FULL = "store full"
+    """etcd is out of space, and refuses writes."""
+    STORE_RESTART = "store restart"
+    """etcd is down, and then starts again with its data."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """One fault. Those of the store need no ``node``."""
+
+    kind: FaultKind
+    node: str = ""
+    seconds: float = 0
+    peer: str = ""
+    at_request: int = 0
+    """If it is not 0, the fault waits until the node sends that many more requests, and strikes at the last one."""
+    within: str = ""
+    """With ``at_request``: count only the requests that are sent below a Python function of this name."""
+
+
+class Outcome(str, Enum):
+    """Why a worker has ended."""
+
+    FINISHED = "finished"
+    """It has exited with 0."""
+    FAILED = "failed"
+    """It has exited with an error because the test told it to."""
+    LOST_PEER = "lost peer"
+    """It has exited with an error because a collective or the connection to its peers failed."""
+    STOPPED = "stopped"
+    """A signal has ended it, or its machine has lost power."""
+
+
+@dataclass
+class Worker:
+    """One training process and what has happened to it so far. Times are those of ``Cluster.now``."""
+
+    node: str
+    pid: int
+    environment: Mapping[str, str]
+    started_at: float
+    connected_at: float | None = None
+    """When it completed its first collective."""
+    token: str = ""
+    """What it received in that collective: a value that rank 0 made up. Workers with one token are one group."""
+    ended_at: float | None = None
+    """When it ended. A cluster that cannot know this gives the last time at which the worker was surely alive."""
+    outcome: Outcome | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self.ended_at is None
+
+    @property
+    def rank(self) -> int:
+        return int(self.environment["RANK"])
+
+    @property
+    def world_size(self) -> int:
+        return int(self.environment["WORLD_SIZE"])
+
+
+class LogLine(NamedTuple):
+    """One line of an agent's log, or of the cluster's own about a fault or a worker."""
+
+    time: float
+    node: str
+    text: str
+
+
+class Cluster(ABC):
+    """The machines, the store and the nodes of one job. Close it, or use it in a ``with`` statement."""
+
+    poll_s = 0.05
+    """How often ``wait_until`` tests its condition."""
+    slack_s = 0.0
+    """What a test adds to each time limit, for starting processes and for a busy machine."""
+    is_simulated = False
+    """Whether waiting costs nothing, runs repeat exactly, and ``Fault.at_request`` works."""
+
+    def __init__(self, job: JobSpec) -> None:
+        self.job = job
+
+    @property
+    @abstractmethod
+    def supported_faults(self) -> frozenset[FaultKind]:
+        """The faults that ``inject`` accepts for this job."""
+
+    @property
+    @abstractmethod
+    def store_node(self) -> str | None:
+        """The latest node whose agent hosts the rendezvous store, or None if the store is a server of its own."""
+
+    @property
+    @abstractmethod
+    def now(self) -> float:
+        """The seconds since the cluster was created."""
+
+    @abstractmethod
+    def start_node(self, name: str, spec: NodeSpec = NodeSpec()) -> None:
+        """Start an agent under a new name. If an agent hosts the store, it does so on the first node's machine."""
+
+    @abstractmethod
+    def inject(self, fault: Fault) -> None:
+        """Begin a fault and return at once. The cluster ends it after ``fault.seconds``, while time advances."""
+
+    @abstractmethod
+    def finish_training(self) -> None:
+        """From now on, the workers of each complete group do a last collective and exit with 0."""
+
+    @abstractmethod
+    def advance(self, seconds: float) -> None:
+        """Let this much time pass."""
+
+    @abstractmethod
+    def workers(self) -> Sequence[Worker]:
+        """Return all workers that have ever started, in the order of their starts."""
+
+    @abstractmethod
+    def exit_codes(self) -> Mapping[str, int]:
+        """Return the exit codes of the agents that have ended. A signal's number is negative."""
+
+    @abstractmethod
+    def logs(self) -> Sequence[LogLine]:
+        """Return the logs of all nodes, in the order of time."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """End every process of the cluster. ``workers``, ``exit_codes`` and ``logs`` still work afterwards."""
+
+    def __enter__(self: _ClusterT) -> _ClusterT:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Let time pass until the condition is true, and return whether that happened in time."""
+        deadline = self.now + timeout_s
+        while not condition():
+            if self.now >= deadline:
+                return False
+            self.advance(self.poll_s)
+        return True
+
+    def training_nodes(self) -> list[str]:
+        """Return the nodes of the latest group whose workers are all connected and running, by rank, or no nodes."""
+        groups: dict[str, list[Worker]] = {}
+        for worker in self.workers():
+            if worker.token and worker.is_running:
+                groups.setdefault(worker.token, []).append(worker)
+        for group in reversed(groups.values()):
+            if len(group) == group[0].world_size:
+                return list(dict.fromkeys(worker.node for worker in sorted(group, key=lambda worker: worker.rank)))
+        return []
+
+    def timeline(self) -> str:
+        """Return the logs of all nodes as one text."""
+        return "\n".join(f"{line.time:9.3f} {line.node:>5} | {line.text}" for line in self.logs())
