@@ -8,9 +8,11 @@ from functools import partial
 import pytest
 
 from rallypoint.cli.check import command as check
+from rallypoint.cli.check import parts as check_parts
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.main import main
 from rallypoint.spec.protocols import MODELLED
+from rallypoint.tla.tools.manifest import load_manifest, select
 
 
 @pytest.mark.ci
@@ -26,13 +28,13 @@ def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tm
     run, good = check.run_as_completed, partial(Checked, [Row("live", "another part", "", "holds")])
 
     def run_with_two_dead(play, parts, *limits):
-        dead = (part if at == 0 or it.func is check.check_tla else good for at, it in enumerate(parts))
+        dead = (part if at == 0 or it.func is check_parts.check_tla else good for at, it in enumerate(parts))
         return run(play, dead, *limits)
 
-    monkeypatch.setattr(check, "load_manifest", tuple)
-    monkeypatch.setattr(check, "_proofs", dict)
+    monkeypatch.setattr(check_parts, "load_manifest", tuple)
     monkeypatch.setattr(check, "run_as_completed", run_with_two_dead)
-    assert main(["check", "--json", str(tmp_path / "check.json"), "--html", str(tmp_path / "check.html")]) == 1
+    files = ["--json", str(tmp_path / "check.json"), "--html", str(tmp_path / "check.html")]
+    assert main(["check", "--only", "live", "--only", "tlc", *files]) == 1
     report = json.loads((tmp_path / "check.json").read_text())
     failed = [row for row in report["checks"] if row["verdict"] == "harness failed"]
     assert report["holds"] is False
@@ -43,3 +45,33 @@ def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tm
     assert "harness failed: live, the part 'live jobs on " in out
     assert out.count("harness failed (1 of") == len(MODELLED) + 2  # The column of TLC, and one live protocol.
     assert "gave no result" in (tmp_path / "check.html").read_text()
+
+
+@pytest.fixture
+def one_configuration(monkeypatch):
+    monkeypatch.setattr(check_parts, "load_manifest", lambda: select(load_manifest(), ["crash"]))
+
+
+def test_only_the_named_part_runs_and_nothing_is_claimed_for_the_others(one_configuration, monkeypatch, capfd):
+    monkeypatch.setenv("JAVA", "/no/java")  # The model does not need it.
+    assert main(["check", "--only", "model", "--json", "-"]) == 0
+    report = json.loads(capfd.readouterr().out)
+    assert (report["parts"], [row["part"] for row in report["checks"]]) == (["model"], ["model"])
+    assert report["boundary"]["proved"] == report["boundary"]["sampled"] == "not checked"
+    assert "--only leaves out (live, " in report["boundary"]["not checked"]
+
+
+def test_proofs_without_z3_are_not_checked_in_the_headline_and_the_exit_code(one_configuration, monkeypatch, capfd):
+    monkeypatch.setattr(check_parts, "CAN_PROVE", False)
+    assert main(["check", "--only", "model", "--only", "proof"]) == 1
+    out = capfd.readouterr().out
+    assert out.splitlines()[-1].startswith("1 of 2 hold, 1 not checked, ")
+    assert "pip install z3-solver" in out
+
+
+def test_jobs_without_a_network_namespace_are_not_checked(monkeypatch):
+    monkeypatch.setattr(check_parts.network, "why_unavailable", lambda: "no namespaces")
+    options = check_parts.Options(5, 0, check.find_devices("cpu", None))
+    planned = [step for part in check_parts.PARTS.values() for step in part.plan(options)]
+    unchecked = {step.what for step in planned if isinstance(step, Row) and step.verdict == "not checked"}
+    assert {"live jobs on rallypoint-c10d", "a job on rallypoint-c10d"} < unchecked

@@ -21,7 +21,8 @@ from pygments.lexers import PythonLexer
 
 from rallypoint.cli.check import sources
 from rallypoint.cli.check.mutants import matrix
-from rallypoint.cli.check.rows import Row, Seen
+from rallypoint.cli.check.rows import KINDS, Row, Seen
+from rallypoint.cli.check.summary import COLUMNS, headline, summary_cells
 from rallypoint.cli.review import Reviewed, Space, review
 from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.cli.shared.facts import facts, impersonal
@@ -38,15 +39,7 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import load_manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
-ABOUT = {
-    "proof": "z3 shows that no step of the TLA+ specification breaks these properties, however many nodes there are",
-    "model": "every state that a few nodes can reach, with a fault at every moment",
-    "TLC": "the same, found by another program in the TLA+ specification",
-    "TLC = model": "both have found the same states and the same steps between them",
-    "torchrun": "real torchrun agents form a group, and their workers run a collective",
-    "live": "real processes on a real etcd, some of them killed, paused or cut off",
-}
-"""What each part of a check is, for who sees the page first."""
+ABOUT = {name: kind.about for name, kind in KINDS.items()}
 DRAWN_RUNS = 60  # live runs in one page: hypothesis plays many more when it makes a failing one smaller
 MEASURED = ROOT / "docs/reference/benchmarks.md"  # in a checkout
 
@@ -67,6 +60,9 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
         style=Markup(STYLE),
         meeting=_commented((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
         claims=claims,
+        headline=headline(claims),
+        columns=list(COLUMNS),
+        summary=summary_cells(claims),
         parts=parts,
         about=ABOUT,
         good=sum(claim.verdict == "holds" for claim in claims),

@@ -19,7 +19,28 @@ if TYPE_CHECKING:
     from rallypoint.cli.shared.spaces import Found
     from rallypoint.live.traces.recorded import RecordedRun
 
-_ORDER = {"proof": 0, "model": 1, "TLC": 2, "TLC = model": 2, "torchrun": 3, "live": 4}
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """How the reports present the rows that have one value of ``Row.part``."""
+
+    column: str
+    """The column of the summary table that counts them."""
+    scope: str
+    """How far their results reach: a word of ``command.BOUNDARY``."""
+    about: str
+    """What they check, for a new reader of the HTML page."""
+
+
+KINDS = {
+    "proof": Kind("proved", "proved", "z3 shows that no step of the specification breaks these properties"),
+    "model": Kind("model-checked", "exhaustive", "every state that a few nodes can reach, with faults at every moment"),
+    "TLC": Kind("model-checked", "exhaustive", "the same, found by another program in the TLA+ specification"),
+    "TLC = model": Kind("TLA+ = model", "exhaustive", "both have found the same states and the same steps"),
+    "torchrun": Kind("tested live", "sampled", "real torchrun agents form a group, and their workers run a collective"),
+    "live": Kind("tested live", "sampled", "real processes on a real store, some of them killed, paused or cut off"),
+}
+"""The reports show them in this order."""
 
 
 @dataclass
@@ -56,7 +77,7 @@ class Checked:
 
 def join(parts: Sequence[Checked]) -> Checked:
     """Return all results as one, with the rows in the order of the columns of the summary."""
-    whole = Checked(sorted((row for part in parts for row in part.rows), key=lambda row: _ORDER[row.part]))
+    whole = Checked(sorted((row for part in parts for row in part.rows), key=lambda row: list(KINDS).index(row.part)))
     for part in parts:
         whole.seen.spaces += part.seen.spaces
         whole.seen.runs += part.seen.runs

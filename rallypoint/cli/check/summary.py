@@ -2,45 +2,56 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from rich.table import Table
 from rich.text import Text
 
-from rallypoint.cli.check.rows import Row
+from rallypoint.cli.check.rows import KINDS, Row
 from rallypoint.cli.shared.console import coloured, table
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import MODELLED
 
 MEETING = "abstract rendezvous"
-COLUMNS = {
-    "proved": ("proof",),
-    "model-checked": ("model", "TLC"),
-    "TLA+ = model": ("TLC = model",),
-    "tested live": ("torchrun", "live"),
-}
+COLUMNS = {kind.column: tuple(name for name in KINDS if KINDS[name].column == kind.column) for kind in KINDS.values()}
 _WORST_FIRST = (VIOLATED, HARNESS_FAILED, NOT_CHECKED, HOLDS)
+
+
+def headline(rows: Sequence[Row]) -> str:
+    """Count the verdicts, as in "26 of 27 hold, 1 not checked"."""
+    counts = Counter(row.verdict for row in rows)
+    others = [f"{counts[verdict]} {verdict}" for verdict in _WORST_FIRST if counts[verdict] and verdict != HOLDS]
+    return ", ".join([f"{counts[HOLDS]} of {len(rows)} hold", *others])
+
+
+def summary_cells(rows: Sequence[Row]) -> dict[str, list[tuple[str, str]]]:
+    """For each subject and column, return the worst verdict and how many checks have it. Both are "" without checks."""
+    return {
+        subject: [
+            _worst([row.verdict for row in rows if row.part in kinds and _concerns(row, subject)])
+            for kinds in COLUMNS.values()
+        ]
+        for subject in (MEETING, *(protocol.title for protocol in MODELLED))
+    }
 
 
 def summary_table(rows: Sequence[Row]) -> Table:
     """Sum the checks up by their subject. A dash stands where there is no such check."""
-    cells = [
-        (
-            subject,
-            *(_cell([r.verdict for r in rows if _concerns(r, subject) and r.part in of]) for of in COLUMNS.values()),
-        )
-        for subject in (MEETING, *(protocol.title for protocol in MODELLED))
+    lines = [
+        (subject, *(Text.assemble(coloured(verdict), f" ({count})") if verdict else "-" for verdict, count in cells))
+        for subject, cells in summary_cells(rows).items()
     ]
-    return table("rallypoint check", ("", *COLUMNS), cells)
+    return table("rallypoint check", ("", *COLUMNS), lines)
 
 
 def _concerns(row: Row, subject: str) -> bool:
-    """A part that has died without naming a subject leaves its whole column in doubt."""
-    return row.subject == subject or (not row.subject and row.verdict == HARNESS_FAILED)
+    """A part that has died or could not run, and names no subject, leaves its whole column in doubt."""
+    return row.subject == subject or (not row.subject and row.verdict in (HARNESS_FAILED, NOT_CHECKED))
 
 
-def _cell(verdicts: Sequence[str]) -> Text:
+def _worst(verdicts: Sequence[str]) -> tuple[str, str]:
     if not verdicts:
-        return Text("-")
+        return "", ""
     worst = min(verdicts, key=_WORST_FIRST.index)
-    return Text.assemble(coloured(worst), f" ({verdicts.count(worst)} of {len(verdicts)})")
+    return worst, f"{verdicts.count(worst)} of {len(verdicts)}"

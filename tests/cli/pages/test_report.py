@@ -18,10 +18,10 @@ from selenium.webdriver.support.wait import WebDriverWait
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.cli.check import command as check
-from rallypoint.cli.check import mutants
+from rallypoint.cli.check import mutants, parts
 from rallypoint.cli.check.command import BOUNDARY
 from rallypoint.cli.check.report import page, plots
-from rallypoint.cli.check.rows import Checked, Row, Seen
+from rallypoint.cli.check.rows import Row, Seen
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.core.trace import TRACE_VARIABLE
@@ -97,8 +97,11 @@ def shown(browser: Browser, report: Path) -> Callable[[str], Browser]:
 def test_it_renders_by_itself_and_names_nobody(shown: Callable[[str], Browser], report: Path) -> None:
     browser = shown("")
     browser.look(1280)
-    assert browser.title == "rallypoint check: 1 of 2 hold"
-    assert browser.find_element(By.TAG_NAME, "h1").text == "1 of 2 claims does not hold"
+    assert browser.title == "rallypoint check: 1 of 2 hold, 1 harness failed"
+    assert browser.find_element(By.TAG_NAME, "h1").text == "1 of 2 hold, 1 harness failed"
+    results = browser.find_element(By.CSS_SELECTOR, "h1 + [aria-label=Results]")
+    assert "dynamic rendezvous" in results.text
+    assert "harness failed 1 of 1" in results.text
     assert browser.js("return performance.getEntriesByType('resource').map(one => one.name)") == []
     dead = "return [...document.links].map(a => a.hash.slice(1)).filter(id => !document.getElementById(id))"
     assert browser.js(dead) == []
@@ -206,19 +209,9 @@ def test_the_plots_of_a_page_are_in_it(tmp_path: Path) -> None:
     assert list(plots(tmp_path / "none.md")) == []
 
 
-def leave_out_long_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the proofs run in processes of their own, as ever. The other parts come back without rows."""
-    run = check.run_as_completed
-
-    def run_proofs(play, parts, *limits):
-        return run(play, [it if it.func is check.check_proof else partial(Checked, []) for it in parts], *limits)
-
-    monkeypatch.setattr(check, "run_as_completed", run_proofs)
-
-
 def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     run, part = check.run_as_completed, partial(select, [], ["none"])
-    monkeypatch.setattr(check, "load_manifest", tuple)
+    monkeypatch.setattr(parts, "load_manifest", tuple)
     monkeypatch.setattr(check, "run_as_completed", lambda play, _, *limits: run(play, [part], *limits))
     assert main(["check"]) == 2
     [line] = capfd.readouterr().err.splitlines()
@@ -227,10 +220,9 @@ def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, cap
 
 def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command itself, with little to check: the parts that take minutes are left out."""
-    monkeypatch.setattr(check, "load_manifest", lambda: select(load_manifest(), NAMES))
-    leave_out_long_parts(monkeypatch)
+    monkeypatch.setattr(parts, "load_manifest", lambda: select(load_manifest(), NAMES))
     monkeypatch.setattr("rallypoint.tla.tools.proof.PROOFS", {"meeting": "Meeting"})
-    assert main(["check", "--html", str(tmp_path / "report.html")]) == 0
+    assert main(["check", "--only", "model", "--only", "proof", "--html", str(tmp_path / "report.html")]) == 0
     text = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "All 4 claims hold" in text, "two of the model, two of the proof"
     assert "What a rendezvous is" in text

@@ -1,0 +1,37 @@
+"""The devices on which the workers of ``rallypoint check`` compute."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import click
+
+from rallypoint.live.machine.draw import WORKERS
+
+
+@dataclass(frozen=True, slots=True)
+class Devices:
+    """What workers compute on. ``text``: what the report says of it; ``environment``: of processes that use it;
+    ``members``: of a live job at most."""
+
+    kind: str
+    collectives: str
+    members: int
+    text: str
+    not_checked: str
+    environment: Mapping[str, str]
+
+
+def find_devices(kind: str, nproc: int | None) -> Devices:
+    """Raises UnusableError where there are not so many, click.UsageError for a number without NPUs."""
+    if kind == "cpu":
+        if nproc is not None:
+            raise click.UsageError("--nproc is the number of NPUs: add --device npu, or leave it out")
+        return Devices(kind, "gloo", WORKERS, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
+    from rallypoint.npu.cann import find_cann
+
+    cann = find_cann(nproc or WORKERS)
+    left = "real NPUs: memory, streams, speed and HCCL's own network" if cann.emulated else "more NPUs than these"
+    return Devices(kind, "hccl", nproc or WORKERS, cann.text, left, dict(cann.environment))

@@ -1,0 +1,67 @@
+"""The parts of ``rallypoint check`` that start real processes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+from rallypoint.cli.check.devices import Devices
+from rallypoint.cli.check.rows import Checked, Row, Seen, checking
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.jobs.player import Setting
+from rallypoint.live.jobs.search import search_jobs
+from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.run import run_machine, sample_profile
+from rallypoint.live.processes import network
+from rallypoint.live.processes.torchrun_job import run_job
+from rallypoint.spec.protocols import JOB, of_module
+
+TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
+
+
+def subject_of_backend(backend: str) -> str:
+    """Return the title of the protocol that a backend implements."""
+    modules = {"c10d": "Dynamic", "etcd-v2": "Dynamic", "etcd3": "Rendezvous3"}
+    return of_module(modules.get(backend.removeprefix("rallypoint-"), "Rendezvous")).title
+
+
+def check_torchrun(devices: Devices, no_network: str) -> Checked:
+    """Start one torchrun job on each backend. The job on rallypoint-c10d needs a network namespace."""
+    environment = {**devices.environment, **({"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} if devices.kind == "npu" else {})}
+    seconds = TORCHRUN[devices.kind]
+    play = partial(run_job, timeout=seconds, device=devices.kind, environment=environment)
+
+    def row(backend: str, endpoint: str) -> Row:
+        what = f"two agents join with --rdzv-backend={backend}, all-reduce with {devices.collectives}"
+        with checking(subject_of_backend(backend), "torchrun", what, "2 agents, 2 workers") as found:
+            # One job is enough to show that agents work as new programs, each of which has to import torch.
+            forked = devices.kind == "cpu" and backend != "rallypoint-etcd3"
+            found.detail = play(backend, endpoint, f"check-{backend}", forked=forked)
+        return found
+
+    rows = [] if no_network else [network.isolated(2 * seconds)(row)("rallypoint-c10d", "127.0.0.1:29400")]
+    upstream = ("etcd", "etcd-v2") if devices.kind == "npu" else ()  # their figures on NPUs are a matter of record
+    with EtcdServer() as server:
+        for backend in ("rallypoint", "rallypoint-etcd3", "rallypoint-etcd-v2", *upstream):
+            rows.append(row(backend, server.get_endpoint()))
+    return Checked(rows)
+
+
+def check_live(name: str, examples: int, whole_jobs: int, seed: int, devices: Devices) -> Checked:
+    """Play whole torchrun jobs and random jobs on one backend. Both need torch, which one process imports once."""
+    rows = []
+    if whole_jobs:
+        jobs = search_jobs(whole_jobs, seed, Setting(), name)
+        what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
+        rows.append(Row("live", what, jobs.size, jobs.verdict, jobs.seconds, jobs.failure, JOB.title))
+    space = JobSpace(name, most=devices.members)
+    result = run_machine(sample_profile(examples), space, seed, devices.kind, devices.environment)
+    counts = result.counts
+    size = (
+        f"{counts['examples']} jobs, {counts['processes']} processes, {counts['kills']} killed, "
+        f"{', '.join(f'{counts[fault]} {fault}' for fault in ('replies lost', 'cuts', 'stops', 'restarts'))}, "
+        f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests"
+    )
+    what = f"{name}: ranks unique, worlds consistent, jobs heal, each request as the model and TLC say"
+    row = Row("live", what, size, result.verdict, result.seconds, result.failure or "", subject_of_backend(name))
+    return Checked([row, *rows], Seen(runs=result.runs, kinds=Counter(result.coverage.kinds)))

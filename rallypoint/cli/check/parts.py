@@ -1,0 +1,130 @@
+"""The parts of ``rallypoint check``, which ``--only`` chooses from.
+
+To add a part, write a function that yields its tasks and enter it in ``PARTS``. A new kind of row also needs a line in
+``rows.KINDS``.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from rallypoint.cli.check.devices import Devices
+from rallypoint.cli.check.formal import check_model, check_proof, check_tla
+from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
+from rallypoint.cli.check.rows import Checked, Row
+from rallypoint.cli.shared import spaces
+from rallypoint.impl.etcd_server import find_etcd
+from rallypoint.live.machine.registry import backends
+from rallypoint.live.processes import network
+from rallypoint.model.verdicts import NOT_CHECKED
+from rallypoint.spec.protocols import JOB
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.toolchain import find_jar, find_java
+
+CAN_PROVE = importlib.util.find_spec("z3") is not None  # It has no wheel for every platform.
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """What the user has asked for on the command line."""
+
+    examples: int
+    seed: int
+    devices: Devices
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A piece of a part that runs in a process of its own, beside the other tasks."""
+
+    name: str
+    run: Callable[[], Checked]
+    """It is pickled, so it must be a module's function or a ``partial`` of one."""
+    kind: str
+    """The kind of the row that stands in for its results if its process dies."""
+    subject: str = ""
+    """The protocol that it is about, or "" if there are several."""
+    mostly_waits: bool = False
+    """It needs no processor of its own."""
+    in_main_process: bool = False
+    """Its results cannot be pickled, so it runs in the command's process, before the other tasks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """What one name of ``--only`` stands for."""
+
+    plan: Callable[[Options], Iterable[Task | Row]]
+    """Yields the tasks, and a "not checked" row for each thing that this machine cannot run."""
+    find_tools: Callable[[], dict[str, str]] = dict
+    """Returns the versions of the programs that the part needs. Raises UnusableError if one is missing."""
+
+
+def not_checked(kind: str, what: str, reason: str, subject: str = "") -> Row:
+    """Return the row of a check that cannot run on this machine."""
+    return Row(kind, what, "", NOT_CHECKED, detail=reason, subject=subject)
+
+
+def _plan_live(options: Options) -> Iterator[Task | Row]:
+    no_network = network.why_unavailable()
+    if no_network:
+        yield not_checked("live", "whole torchrun jobs", no_network, JOB.title)
+    whole_jobs = 0 if no_network else max(2, options.examples // 5)
+    for name, backend in backends().items():
+        what, subject = f"live jobs on {name}", subject_of_backend(name)
+        if backend.listens and no_network:
+            yield not_checked("live", what, no_network, subject)
+        else:
+            run = partial(check_live, name, options.examples, whole_jobs, options.seed, options.devices)
+            yield Task(what, run, "live", subject, mostly_waits=True)
+
+
+def _plan_tlc(options: Options) -> Iterator[Task]:
+    quick = [config for config in load_manifest() if config.time == "quick"]
+    yield Task("TLC", partial(check_tla, quick), "TLC")
+
+
+def _plan_proofs(options: Options) -> Iterator[Task | Row]:
+    if not CAN_PROVE:
+        yield not_checked("proof", "the proofs", "z3 is not installed; run `pip install z3-solver`")
+        return
+    from rallypoint.tla.tools.proof import PROOFS
+
+    for name, module in PROOFS.items():
+        yield Task(f"proof of {module}", partial(check_proof, name), "proof")
+
+
+def _plan_torchrun(options: Options) -> Iterator[Task | Row]:
+    no_network = network.why_unavailable()
+    if no_network:
+        yield not_checked("torchrun", "a job on rallypoint-c10d", no_network, subject_of_backend("rallypoint-c10d"))
+    yield Task("torchrun", partial(check_torchrun, options.devices, no_network), "torchrun")
+
+
+def _plan_model(options: Options) -> Iterator[Task]:
+    manifest = load_manifest()
+    quick = [config for config in manifest if config.time == "quick"]
+    violated = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
+    configs = [config for config in (*quick, *violated) if not spaces.left_to_tlc(config)]
+    yield Task("model", partial(check_model, configs), "model", in_main_process=True)
+
+
+def _find_tlc() -> dict[str, str]:
+    return {"java": find_java().version, "jar": find_jar().sha256}
+
+
+def _find_etcd_and_tlc() -> dict[str, str]:
+    return {"etcd": find_etcd().version, **_find_tlc()}
+
+
+PARTS = {
+    "model": Part(_plan_model),
+    "live": Part(_plan_live, _find_etcd_and_tlc),
+    "tlc": Part(_plan_tlc, _find_tlc),
+    "proof": Part(_plan_proofs, _find_tlc),
+    "torchrun": Part(_plan_torchrun, lambda: {"etcd": find_etcd().version}),
+}
+"""They start in this order. The longest come first, so that no processor is idle at the end."""
