@@ -75,7 +75,7 @@ class Etcd:
         self._revision = 0
 
     def view(self, prefix: str) -> store.View:
-        if prefix == worker.run(self._rules):
+        if prefix == worker.run_prefix(self._rules):
             keys = sorted((worker.version_key(self._rules), worker.closed_key(self._rules)))
             return tuple(self._nodes[key] for key in keys if key in self._nodes)
         return tuple(sorted(self._nodes.values()))
@@ -133,7 +133,7 @@ class Simulation:
         self.requests, self.sent_bytes, self.etcd_cpu, started = 0, 0, 0.0, self._now
         leader, victim = (next(at for at, one in self.nodes.items() if one.rank == rank) for rank in (0, 1))
         self._write(started, store.Revoke(self.nodes.pop(victim).lease))
-        view = self._etcd.view(worker.horizon(self._rules, self.nodes[leader]))
+        view = self._etcd.view(worker.watched_prefix(self._rules, self.nodes[leader]))
         ended, _ = self._write(started, worker.upkeep(self._rules, self.nodes[leader], view))
         for number in self.nodes.keys() - {standby}:
             self._at(ended + self._random.uniform(0, POLL_INTERVAL_S), self._poll, number)
@@ -163,7 +163,7 @@ class Simulation:
 
     def _poll(self, now: float, number: int) -> None:
         node = self.nodes[number]
-        if worker.membership_status(self._rules, node, self._etcd.view(worker.run(self._rules))).stale:
+        if worker.membership_status(self._rules, node, self._etcd.view(worker.run_prefix(self._rules))).stale:
             self.nodes[number] = worker.reenter(self._rules, node, next(self._names))
             self._request(now, number)
 

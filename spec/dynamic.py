@@ -23,7 +23,7 @@ from rallypoint.spec.liveness import Liveness
 
 def judged(state: State) -> list[Worker]:
     """In a mixed group only the nodes of ours."""
-    ours = [worker for worker in state.workers if not docs.is_plain(worker.id)]
+    ours = [worker for worker in state.workers if not docs.is_pytorch_node(worker.id)]
     return ours or list(state.workers)
 
 
@@ -59,8 +59,10 @@ def type_ok(config: Config, state: State) -> bool:
     """Whom the shared state names has a heartbeat, and every node is at a line of its table."""
     now = state.store.document
     lines = {*machine.TABLE, *machine.ENDED, *agent.HERE}
-    ours = (worker for worker in state.workers if not docs.is_plain(worker.id))
-    return {*docs.inside(now), *now.waiting, *now.spares} == {*now.beating} and all(it.pc in lines for it in ours)
+    ours = (worker for worker in state.workers if not docs.is_pytorch_node(worker.id))
+    return {*docs.participant_names(now), *now.waiting, *now.spares} == {*now.beating} and all(
+        it.pc in lines for it in ours
+    )
 
 
 def rank_unique(config: Config, state: State) -> bool:
@@ -156,7 +158,11 @@ def _over(state: State) -> bool:
 def _trying(state: State, worker: Worker) -> bool:
     """On the way into a round."""
     its = system.machine_of(worker.id)
-    return worker.pc not in (*its.ENDED, *agent.HERE) and not its.is_leaving(worker) and not fair.is_off(state, worker)
+    return (
+        worker.pc not in (*its.ENDED, *agent.HERE)
+        and not its.is_leaving(worker)
+        and not fair.has_not_started(state, worker)
+    )
 
 
 def lacks_a_member(config: Config, state: State) -> bool:
@@ -184,7 +190,7 @@ def somebody_waits(config: Config, state: State) -> bool:
 
 def somebody_fails(config: Config, state: State) -> bool:
     """A healthy agent has ended by an exception."""
-    return any(docs.is_plain(worker.id) and "failed" in (worker.pc, worker.outcome) for worker in state.workers)
+    return any(docs.is_pytorch_node(worker.id) and "failed" in (worker.pc, worker.outcome) for worker in state.workers)
 
 
 def barrier_stands(config: Config, state: State) -> bool:
@@ -195,7 +201,7 @@ def barrier_stands(config: Config, state: State) -> bool:
 
 def too_many_rounds(config: Config, state: State) -> bool:
     """More rounds were begun than there were reasons."""
-    return state.store.document.round > fair.most_rounds(config)
+    return state.store.document.round > fair.max_round(config)
 
 
 LIVENESS = {

@@ -51,7 +51,7 @@ def final_all_confirmed(config: Config, state: State) -> bool:
         return True
     asked = owned_keys(config.rules, document)[1:] if config.rules.led else ()
     said = all((node := state.store.get(key)) is None or node.value == READY for key in asked)
-    return said and docs.covered(document) and len(document.keep_alives or ()) == docs.size(document)
+    return said and docs.is_fully_confirmed(document) and len(document.keep_alives or ()) == docs.size(document)
 
 
 def version_never_reused(config: Config, state: State) -> bool:
@@ -78,7 +78,7 @@ def count_matches_waiters(config: Config, state: State) -> bool:
     waiting = [worker for worker in state.workers if worker.pc in WAITING and worker.version == document.version]
     announced = sum(worker.pc == "monitor" and worker.lease in (None, *keys) for worker in waiting)
     unexpired = sum("/waiter_" in key for key in keys)
-    return announced <= machine.waiting(rules, document, keys) <= max(len(waiting), unexpired)
+    return announced <= machine.count_waiting(rules, document, keys) <= max(len(waiting), unexpired)
 
 
 WAITING = ("announce_read", "announce", "queue", "monitor_read", "alive", "monitor", "destroy")
@@ -114,7 +114,7 @@ def lease_kept(config: Config, state: State) -> bool:
     if state.left.lost_leases < config.budget.lost_leases or state.left.lost_runs < config.budget.lost_runs:
         return True
     return all(
-        state.store.get(machine.keep_alive(system.rules_of(config, worker), worker)) is not None
+        state.store.get(machine.keep_alive_key(system.rules_of(config, worker), worker)) is not None
         for worker in members_of(state)
     )
 
@@ -227,7 +227,9 @@ def dead_entry(config: Config, state: State) -> bool:
         return False
     rules = config.rules
     held = system.held_keys(config, state.workers)
-    if any(node.ttl and key != machine.active(rules) and key not in held for key, node in state.store.nodes):
+    if any(
+        node.ttl and key != machine.active_version_key(rules) and key not in held for key, node in state.store.nodes
+    ):
         return True
     document = system.document(rules, state.store)
     if document is None or document.status == docs.SETUP:
@@ -241,7 +243,7 @@ def dead_entry(config: Config, state: State) -> bool:
         return False
     keys = system.keys_of(config, state, document.version)
     waiting = sum(trying(worker) and worker.version == document.version and worker.rank is None for worker in alive)
-    return machine.waiting(rules, document, keys) > waiting
+    return machine.count_waiting(rules, document, keys) > waiting
 
 
 EVENTUALLY_FINAL = Liveness("EventuallyFinal", enough_try, min_are_members)
@@ -272,7 +274,7 @@ def _never_document(reached: Callable[[Config, State, Document], bool]) -> Check
 
 def _counted(config: Config, state: State, document: Document) -> bool:
     keys = system.keys_of(config, state, document.version)
-    return document.status == docs.FINAL and machine.waiting(config.rules, document, keys) > 0
+    return document.status == docs.FINAL and machine.count_waiting(config.rules, document, keys) > 0
 
 
 def _found_own_slot(config: Config, state: State, document: Document) -> bool:
@@ -286,7 +288,7 @@ def _reopened(config: Config, state: State, document: Document) -> bool:
 
 
 def _never_overtaken(config: Config, state: State) -> bool:
-    count = state.store.value(machine.counter(config.rules))
+    count = state.store.value(machine.version_counter_key(config.rules))
     return all(worker.pc != "publish" or count == str(worker.version) for worker in state.workers)
 
 

@@ -32,7 +32,7 @@ from rallypoint.spec.members import (
 
 
 def _document(config: Config, state: State) -> tuple[Node, Document] | None:
-    return machine.document(config.rules, state.store.keys.nodes)
+    return machine.find_document(config.rules, state.store.keys.nodes)
 
 
 def _closed(config: Config, state: State) -> bool:
@@ -72,9 +72,9 @@ def only_members_decide(config: Config, state: State) -> bool:
     if state.left.closes == config.budget.closes and _closed(config, state):
         return False
     deciding = [worker for worker in state.workers if worker.pc == "close" and worker.outcome]
-    seen = [(worker, machine.document(config.rules, worker.seen or ())) for worker in deciding]
+    seen = [(worker, machine.find_document(config.rules, worker.seen or ())) for worker in deciding]
     return all(
-        worker.version == machine.number(config.rules, found[0])
+        worker.version == machine.round_number(config.rules, found[0])
         for worker, found in seen
         if found and found[1].status == docs.FINAL
     )
@@ -99,8 +99,8 @@ def count_matches_waiters(config: Config, state: State) -> bool:
     leader = next((worker for worker in members_of(state) if worker.id == found[1].leader), None)
     if leader is None or machine.upkeep(config.rules, leader, state.store.keys.nodes) is not None:
         return True
-    leases = {lease for lease in state.store.keys.leases if not lease.endswith(machine.CLOSED)}
-    version = machine.number(config.rules, found[0])
+    leases = {lease for lease in state.store.keys.leases if not lease.endswith(machine.CLOSING_LEASE_SUFFIX)}
+    version = machine.round_number(config.rules, found[0])
     waiting = {worker.lease for worker in state.workers if worker.pc == "wait" and worker.version == version} & leases
     members = {worker.lease for worker in state.workers if worker.id in found[1].members}
     full = len(found[1].members) >= config.rules.max_workers
@@ -112,7 +112,7 @@ def lease_kept(config: Config, state: State) -> bool:
     if state.left.lost_leases < config.budget.lost_leases or state.left.lost_runs < config.budget.lost_runs:
         return True
     found = _document(config, state)
-    now = None if found is None else machine.number(config.rules, found[0])
+    now = None if found is None else machine.round_number(config.rules, found[0])
     inside = [worker for worker in members_of(state) if worker.version == now]
     return all(state.store.keys.get(machine.worker_key(config.rules, worker.id)) for worker in inside)
 
@@ -123,7 +123,7 @@ def final_stays(config: Config, state: State) -> bool:
     return (
         found is None
         or found[1].status == docs.FINAL
-        or all(worker.version != machine.number(config.rules, found[0]) for worker in members_of(state))
+        or all(worker.version != machine.round_number(config.rules, found[0]) for worker in members_of(state))
     )
 
 
@@ -176,7 +176,7 @@ def min_are_members(config: Config, state: State) -> bool:
     found = _document(config, state)
     if found is None:
         return False
-    now = machine.number(config.rules, found[0])
+    now = machine.round_number(config.rules, found[0])
     return len([worker for worker in members_of(state) if worker.version == now]) >= config.rules.min_workers
 
 
@@ -224,7 +224,7 @@ def _never_document(reached: Callable[[Document], bool]) -> Check:
 
 
 def _behind(config: Config, state: State, worker: Worker) -> bool:
-    found = machine.document(config.rules, worker.seen or ())
+    found = machine.find_document(config.rules, worker.seen or ())
     return found is not None and found[1].status == docs.FINAL
 
 

@@ -23,8 +23,8 @@ def doubts(rules: Rules, store: Store) -> tuple[str, ...]:
 
     ``rules`` need the right root and numbers of workers. A text that is no document is one doubt.
     """
-    text = store.value(machine.active(rules))
-    node = store.get(machine.active(rules))
+    text = store.value(machine.active_version_key(rules))
+    node = store.get(machine.active_version_key(rules))
     if node is not None and node.is_dir:
         return ("a directory is in the document's place",)
     try:
@@ -49,12 +49,12 @@ def _of_leases(rules: Rules, store: Store) -> Iterator[str]:
 def _of_version(rules: Rules, store: Store, document: Document) -> Iterator[str]:
     if document.version is None:
         return
-    count = store.value(machine.counter(rules))
+    count = store.value(machine.version_counter_key(rules))
     if count is None or not is_number(count):
         yield f"version {document.version}, and the version counter is {'missing' if count is None else repr(count)}"
     elif int(count) < document.version:
         yield f"version {document.version} is above the version counter, {count}: the number may come back"
-    if store.get(machine.directory(rules, document.version)) is None:
+    if store.get(machine.version_directory(rules, document.version)) is None:
         yield f"the directory of version {document.version} is missing"
 
 
@@ -76,11 +76,11 @@ def _of_workers(rules: Rules, document: Document) -> Iterator[str]:
         yield f"joinable although all {rules.max_workers} are in"
     if document.status == JOINABLE and document.keep_alives:
         yield "joinable, and somebody has confirmed"
-    if document.status == FROZEN and docs.covered(document):
+    if document.status == FROZEN and docs.is_fully_confirmed(document):
         yield "frozen although everybody has confirmed"
-    if document.status == FINAL and (not docs.covered(document) or len(confirmed) != size):
+    if document.status == FINAL and (not docs.is_fully_confirmed(document) or len(confirmed) != size):
         yield f"final although {len(set(confirmed))} of {size} have confirmed (FinalAllConfirmed, L-K)"
-    base = machine.directory(rules, document.version) + "/"
+    base = machine.version_directory(rules, document.version) + "/"
     if strange := [key for key in confirmed if not key.startswith(base)]:
         yield f"a keep-alive of another version is listed: {strange[0]}"
     owners = document.owners or ()

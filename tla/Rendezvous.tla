@@ -343,7 +343,7 @@ Want(x) ==
       [] OTHER -> OfKey("none", None)
 
 -----------------------------------------------------------------------------
-(* What a member learns when it asks (model/etcd/standing.py) *)
+(* What a member learns when it asks (model/etcd/membership.py) *)
 
 \* How many wait behind d: the dead do not count.
 Waiting(d) ==
@@ -406,13 +406,13 @@ Swapped(x) == Dispatch(Phase(x, "read"), store'.doc, {})
 
 \* One action for each line of the worker's table, with the function of the model that it stands for.
 
-\* worker._read.
+\* worker._on_read.
 Read(i) == w[i].pc = "read" /\ Get(i, Dispatch(w[i], store.doc, {}))
 
-\* worker._read.
+\* worker._on_read.
 Wait(i) == w[i].pc = "wait" /\ Await(i, Dispatch(w[i], store.doc, {}))
 
-\* worker._create.
+\* worker._on_create.
 Create(i) == w[i].pc = "create" /\ Write(i, At(w[i], "counter"), At(w[i], "read"))
 
 \* It remembers the counter in the place of a document.
@@ -423,22 +423,22 @@ OnCounter(x) ==
     IF store.count = NoCount THEN [At(x, "recount") EXCEPT !.version = store.floor]
     ELSE Bumping(x, IF store.floor > store.count THEN store.floor ELSE store.count)
 
-\* worker._counter.
+\* worker._on_counter.
 ReadCounter(i) == w[i].pc = "counter" /\ Get(i, OnCounter(w[i]))
 
-\* worker._recount.
+\* worker._on_recount.
 Recount(i) == w[i].pc = "recount" /\ Put(i, At(w[i], "counter"))
 
 Numbered(x) == Phase(x, "register")     \* the creator has its keep-alive before the version is open
 Overtaken(x) == At(x, "read")           \* a lost race is nobody's fault: look again
 
-\* worker._bump.
+\* worker._on_bump.
 Bump(i) == w[i].pc = "bump" /\ Write(i, Numbered(w[i]), Overtaken(w[i]))
 
-\* worker._swapped.
+\* worker._on_swap.
 Publish(i) == w[i].pc = "publish" /\ Put(i, Swapped(w[i]))
 
-\* worker._register.
+\* worker._on_register.
 Register(i) ==
     /\ w[i].pc = "register"
     /\ LET x == [w[i] EXCEPT !.lease = KeepAliveKey(w[i], w[i].version)]
@@ -448,27 +448,27 @@ Register(i) ==
 OnJoin(x) == Swapped(x)
 OnConfirm(x) == Swapped(x)
 
-\* worker._join.
+\* worker._on_join.
 Join(i) == w[i].pc = "join" /\ Write(i, OnJoin(w[i]), Swapped(w[i]))
 
 Woken(x) == IF Gathered(x) THEN Lead(x) ELSE Dispatch(x, store.doc, Missing(x))
 
-\* worker._woken.
+\* worker._on_wake.
 AwaitPeers(i) == w[i].pc = "peers" /\ Await(i, Woken(w[i]))
 
-\* worker._swapped.
+\* worker._on_swap.
 Freeze(i) == w[i].pc = "freeze" /\ Put(i, Swapped(w[i]))
 
-\* worker._ready.
+\* worker._on_ready.
 Ready(i) == w[i].pc = "ready" /\ Put(i, [w[i] EXCEPT !.pc = "wait_final"])
 
-\* worker._confirm.
+\* worker._on_confirm.
 Confirm(i) == w[i].pc = "confirm" /\ Write(i, OnConfirm(w[i]), Swapped(w[i]))
 
-\* worker._woken.
+\* worker._on_wake.
 AwaitFinal(i) == w[i].pc = "wait_final" /\ Await(i, Woken(w[i]))
 
-\* worker._publish_address.
+\* worker._on_publish_address.
 PublishAddress(i) == w[i].pc = "publish_address" /\ Put(i, [w[i] EXCEPT !.pc = "member"])
 
 OnAddress(x, d) ==
@@ -477,7 +477,7 @@ OnAddress(x, d) ==
     ELSE IF Expected(x, d, "final") /\ Missing(x) = {} THEN [x EXCEPT !.seen = d]
     ELSE Reenter(x)
 
-\* worker._await_address.
+\* worker._on_await_address.
 AwaitAddress(i) == w[i].pc = "await_address" /\ Await(i, OnAddress(w[i], store.doc))
 
 ToWait(x, d) ==
@@ -485,13 +485,13 @@ ToWait(x, d) ==
     ELSE IF Foreign(x, d) THEN "foreign"
     ELSE IF x.id \in Elements(d.waiters) THEN "monitor" ELSE ToAnnounce(x)
 
-\* worker._alive.
+\* worker._on_alive.
 CheckAlive(i) == w[i].pc = "alive" /\ Get(i, [w[i] EXCEPT !.pc = ToWait(w[i], w[i].seen)])
 
-\* worker._queue.
+\* worker._on_queue.
 Queue(i) == w[i].pc = "queue" /\ Put(i, [w[i] EXCEPT !.pc = "announce", !.lease = WaiterKey(w[i].version, w[i].id)])
 
-\* worker._announce.
+\* worker._on_announce.
 Announce(i) == w[i].pc = "announce" /\ Write(i, Seeing(w[i], "monitor", store'.doc), Swapped(w[i]))
 
 OnMonitor(x, d) ==
@@ -505,13 +505,13 @@ OnForeign(x, d) == IF Missing(x) # {} THEN Seeing(x, "destroy", d) ELSE Dispatch
 \* worker._on_foreign.
 AwaitOthers(i) == w[i].pc = "foreign" /\ Await(i, OnForeign(w[i], store.doc))
 
-\* worker._destroy.
+\* worker._on_destroy.
 Destroy(i) == w[i].pc = "destroy" /\ Put(i, Swapped(w[i]))
 
-\* worker._leave.
+\* worker._on_leave.
 Leave(i) == w[i].pc = "leave" /\ Put(i, Idle(w[i], "read"))
 
-\* worker._withdraw.
+\* worker._on_withdraw.
 Withdraw(i) == w[i].pc = "withdraw" /\ Put(i, Idle(w[i], "timed_out"))
 
 \* A run can be closed before it has a document.
@@ -523,15 +523,15 @@ ReadToClose(x, d) ==
     ELSE IF x.version # 0 /\ d.status = "final" /\ d.version # x.version THEN Idle(x, "overruled")
     ELSE [x EXCEPT !.pc = "close", !.seen = d]
 
-\* worker._close_read.
+\* worker._on_close_read.
 CloseRead(i) == w[i].pc = "close_read" /\ Get(i, ReadToClose(w[i], store.doc))
 
 Marks(i) == Write(i, ClosedAs(w[i], w[i].outcome), [w[i] EXCEPT !.pc = "close_read", !.seen = NoDoc])
 
-\* worker._close.
+\* worker._on_close.
 Close(i) == w[i].pc = "close" /\ Marks(i)
 
-\* worker._close.
+\* worker._on_close.
 CloseCreate(i) == w[i].pc = "close_create" /\ Marks(i)
 
 OwnsLastCall(x) == x.pc = "peers" /\ x.rank = MinOf(x) - 1
@@ -557,7 +557,7 @@ Pay(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
 
 NextId(x) == <<x.id[1], x.id[2] + 1>>
 
-\* system._requests; of the HTTP client, which repeats its request.
+\* system._request_moves; of the HTTP client, which repeats its request.
 LoseReply(i) ==
     /\ Pay("lost_replies")
     /\ store' = Apply(Want(w[i])).store
@@ -611,7 +611,7 @@ Deadline(i) ==
     /\ Become(i, TimedOut(w[i]))
 
 \* A watch ends although nothing has changed: timed out, its history cleared, or woken by something else.
-\* system._requests.
+\* system._request_moves.
 WakeEarly(i) ==
     /\ Pay("early_wakes")
     /\ w[i].pc \in Waits /\ ~Answered(w[i])
@@ -811,7 +811,7 @@ LastCallEnds(i) == Quiet /\ LastCallOver(i)
 \* fair.steps; of time, when every lease of the dead has run out.
 OthersHaveStayed(i) == Quiet /\ (\A key \in store.keys : Held(key)) /\ OthersStay(i)
 
-\* standing.leases, of those who wait.
+\* membership.leases, of those who wait.
 KeepsDocument(x) ==
     \/ OwnsLastCall(x)
     \/ x.pc \in {"peers", "wait_final"} /\ x.rank # -1 /\ Leads(x, x.seen) /\ Len(Owned(x.seen)) = x.seen.size

@@ -83,55 +83,55 @@ DirectoryThere(x) == StartOver(x)
 
 \* ok: the request was carried out; d: the document after it; lost: it has seen that a keep-alive is gone.
 TheirStep(x, ok, d, lost) ==
-    CASE x.pc = "init" -> At(x, "create")                                   \* pytorch._init; upstream 264-270
-      [] x.pc = "create" -> At(x, IF ok THEN "counter" ELSE "read")         \* pytorch._create; upstream 473-478, 361
-      [] x.pc = "read" ->                                                   \* pytorch._read; upstream 362-377
+    CASE x.pc = "init" -> At(x, "create")                                   \* pytorch._on_init; upstream 264-270
+      [] x.pc = "create" -> At(x, IF ok THEN "counter" ELSE "read")         \* pytorch._on_create; upstream 473-478, 361
+      [] x.pc = "read" ->                                                   \* pytorch._on_read; upstream 362-377
             IF d = NoDoc THEN StartOver(x)
             ELSE IF d.status = "closed" THEN Idle(x, "closed")
             ELSE IF d.status = "final" THEN [At(x, "announce_read") EXCEPT !.version = d.version]
             ELSE IF d.status = "joinable" /\ d.size < MaxOf(x) THEN [At(x, "join_read") EXCEPT !.version = d.version]
             ELSE [At(x, "wait") EXCEPT !.seen = d]
-      [] x.pc = "wait" -> StartOver(x)                                      \* pytorch._wait; upstream 377-378
-      [] x.pc = "counter" -> CountsOn(x)                                    \* pytorch._counter; upstream 481
-      [] x.pc = "bump" -> IF ok THEN Phase(x, "mkdir") ELSE Fatal(x)        \* pytorch._bump; upstream 482-487
-      [] x.pc = "mkdir" ->                                                  \* pytorch._mkdir; upstream 494-499
+      [] x.pc = "wait" -> StartOver(x)                                      \* pytorch._on_wait; upstream 377-378
+      [] x.pc = "counter" -> CountsOn(x)                                    \* pytorch._on_counter; upstream 481
+      [] x.pc = "bump" -> IF ok THEN Phase(x, "mkdir") ELSE Fatal(x)        \* pytorch._on_bump; upstream 482-487
+      [] x.pc = "mkdir" ->                                                  \* pytorch._on_mkdir; upstream 494-499
             IF ok THEN Phase(x, "publish") ELSE DirectoryThere(x)
-      [] x.pc = "publish" ->                                                \* pytorch._publish; upstream 504-514
+      [] x.pc = "publish" ->                                                \* pytorch._on_publish; upstream 504-514
             IF ok THEN Phase(x, "join_read") ELSE StartOver(x)
-      [] x.pc = "join_read" ->                                              \* pytorch._join_read; upstream 521-537
+      [] x.pc = "join_read" ->                                              \* pytorch._on_join_read; upstream 521-537
             IF Expected(x, d, "joinable") /\ d.size < MaxOf(x) THEN Seeing(x, "join", d) ELSE StartOver(x)
-      [] x.pc = "join" ->                                                   \* pytorch._join; upstream 539-564
+      [] x.pc = "join" ->                                                   \* pytorch._on_join; upstream 539-564
             IF ok THEN Phase([x EXCEPT !.rank = x.seen.size], "peers_read") ELSE Refused(x, d, "join_read")
-      [] x.pc \in {"peers_read", "peers"} ->                                \* pytorch._peers; upstream 568-584, 764-814
+      [] x.pc \in {"peers_read", "peers"} ->                                \* pytorch._on_peers; upstream 568-584, 764-814
             IF Expected(x, d, "joinable") THEN Placed(x, "peers", d)
             ELSE IF Expected(x, d, "frozen") THEN Phase(x, "confirm_read") ELSE StartOver(x)
-      [] x.pc = "freeze" ->                                                 \* pytorch._freeze; upstream 777-795
+      [] x.pc = "freeze" ->                                                 \* pytorch._on_freeze; upstream 777-795
             IF ok THEN Phase(x, "peers_read") ELSE Refused(x, d, "peers_read")
-      [] x.pc = "confirm_read" ->                                           \* pytorch._confirm_read; upstream 591-601
+      [] x.pc = "confirm_read" ->                                           \* pytorch._on_confirm_read; upstream 591-601
             IF Expected(x, d, "frozen") THEN Placed(x, "keep_alive", d) ELSE StartOver(x)
-      [] x.pc = "keep_alive" -> [x EXCEPT !.pc = "confirm"]                 \* pytorch._keep_alive; upstream 603-606
-      [] x.pc = "confirm" ->                                                \* pytorch._confirm; upstream 608-632
+      [] x.pc = "keep_alive" -> [x EXCEPT !.pc = "confirm"]                 \* pytorch._on_keep_alive; upstream 603-606
+      [] x.pc = "confirm" ->                                                \* pytorch._on_confirm; upstream 608-632
             IF ok THEN Phase([x EXCEPT !.lease = RankKey(x, x.version)], "final_read")
             ELSE Refused(x, d, "confirm_read")
-      [] x.pc \in {"final_read", "wait_final"} ->                           \* pytorch._wait_final; upstream 636-652
+      [] x.pc \in {"final_read", "wait_final"} ->                           \* pytorch._on_wait_final; upstream 636-652
             IF Expected(x, d, "final") THEN Introduce([Phase(x, "member") EXCEPT !.world = d.size])
             ELSE IF Expected(x, d, "frozen") THEN Placed(x, "wait_final", d) ELSE StartOver(x)
-      [] x.pc = "announce_read" ->                                          \* pytorch._announce_read; upstream 661-664
+      [] x.pc = "announce_read" ->                                          \* pytorch._on_announce_read; upstream 661-664
             IF Expected(x, d, "final") THEN Seeing(x, "announce", d) ELSE StartOver(x)
-      [] x.pc = "announce" ->                                               \* pytorch._announce; upstream 667-678
+      [] x.pc = "announce" ->                                               \* pytorch._on_announce; upstream 667-678
             IF ok THEN Phase(x, "monitor_read") ELSE Refused(x, d, "announce_read")
-      [] x.pc \in {"monitor_read", "monitor"} ->                            \* pytorch._monitor; upstream 690-693, 735-746
+      [] x.pc \in {"monitor_read", "monitor"} ->                            \* pytorch._on_monitor; upstream 690-693, 735-746
             IF Expected(x, d, "final") THEN Seeing(x, IF lost THEN "destroy" ELSE "alive", d) ELSE StartOver(x)
-      [] x.pc = "alive" ->                                                  \* pytorch._alive; upstream 698-704
+      [] x.pc = "alive" ->                                                  \* pytorch._on_alive; upstream 698-704
             IF x.version \notin store.dirs THEN StartOver(x)
             ELSE Seeing(x, IF Elements(x.seen.keeps) \subseteq store.keys THEN "monitor" ELSE "destroy", x.seen)
-      [] x.pc = "destroy" -> StartOver(x)                                   \* pytorch._destroy; upstream 716-727
-      [] x.pc = "publish_address" -> [x EXCEPT !.pc = "member"]             \* pytorch._publish_address; upstream 178
-      [] x.pc = "await_address" -> [x EXCEPT !.pc = "member"]               \* pytorch._await_address; upstream 178
-      [] x.pc = "close_read" ->                                             \* pytorch._close_read; upstream 829-833
+      [] x.pc = "destroy" -> StartOver(x)                                   \* pytorch._on_destroy; upstream 716-727
+      [] x.pc = "publish_address" -> [x EXCEPT !.pc = "member"]             \* pytorch._on_publish_address; upstream 178
+      [] x.pc = "await_address" -> [x EXCEPT !.pc = "member"]               \* pytorch._on_await_address; upstream 178
+      [] x.pc = "close_read" ->                                             \* pytorch._on_close_read; upstream 829-833
             IF d = NoDoc THEN Fatal(x)
             ELSE IF d.status = "closed" THEN Idle(x, "closed") ELSE [x EXCEPT !.pc = "close", !.seen = d]
-      [] x.pc = "close" ->                                                  \* pytorch._close; upstream 835-846
+      [] x.pc = "close" ->                                                  \* pytorch._on_close; upstream 835-846
             IF ok THEN Idle(x, "closed") ELSE At(x, "close_read")
 
 \* Who waits for an address that nobody will publish dies of its store's timeout (L-S).  Upstream 297-298, 744, 864.

@@ -39,7 +39,7 @@ Listed(v) == {key \in store.keys : key[2] = v}
 \* Who has joined, or asks to be let in.
 Asking(v) == {key \in store.keys : key[1] = "alive" /\ key[2] = v}
 
-\* For whom the leader waits (model/etcd/wants.py: _crowd).
+\* For whom the leader waits (model/etcd/requests.py: _awaited_peers).
 Crowd(x) ==
     IF x.seen.status = "joinable" THEN Asking(x.seen.version) ELSE {key \in store.ready : key[2] = x.seen.version}
 

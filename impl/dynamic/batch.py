@@ -54,7 +54,7 @@ class Batcher:
         """
         if not batch.may_batch(worker) or self._client.has_legacy_nodes:
             return
-        stage = batch.stage(self._rules, worker)
+        stage = batch.list_name(self._rules, worker)
         names, count = f"{self._prefix}/{stage}/names", f"{self._prefix}/{stage}/count"
         with unavailable_on_error():
             worker = machine.step(self._rules, worker, self._client.recent_view())
@@ -91,7 +91,7 @@ class Batcher:
         return batch.longest_quiet(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
 
     def _is_pending(self, worker: Worker, stage: str) -> bool:
-        return batch.may_batch(worker) and batch.stage(self._rules, worker) == stage
+        return batch.may_batch(worker) and batch.list_name(self._rules, worker) == stage
 
     def _collect(self, worker: Worker, count: str, deadline: float) -> None:
         assert worker.seen is not None
@@ -114,9 +114,9 @@ class Batcher:
         view: object = self._client.read_view()  # A write that is refused for old heartbeats would wake all nodes.
         while isinstance(view, View) and not self._client.has_legacy_nodes:
             now, worker = view.document, machine.step(self._rules, worker, view)
-            if worker.seen is None or batch.stage(self._rules, worker) != stage:
+            if worker.seen is None or batch.list_name(self._rules, worker) != stage:
                 break
-            after = batch.batched(self._rules, now, batch.company(now, newcomers, listed))
+            after = batch.apply_batch(self._rules, now, batch.batch_members(now, newcomers, listed))
             if not batch.may_batch(worker):
                 return after == now
             view = self._client.perform(Swap(now, after), deadline)
@@ -129,7 +129,7 @@ class Batcher:
 
     def _wait_for_writer(self, worker: Worker, entry: _Entry, count: str, deadline: float) -> Worker:
         """Wait until this node is served, or until its batch is overdue."""
-        stage = batch.stage(self._rules, worker)
+        stage = batch.list_name(self._rules, worker)
         while True:
             until = min(deadline, entry.check_at)
             while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), until)):

@@ -27,7 +27,7 @@ from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic import store as requests
-from rallypoint.model.dynamic.document import Document, inside, is_plain, members
+from rallypoint.model.dynamic.document import Document, is_pytorch_node, members_by_rank, participant_names
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
@@ -145,7 +145,7 @@ class StateClient:
                 return self._set_round_keys(request.round, {**plain, f"{ours}/address": request.address})
             if isinstance(request, requests.Gather):
                 awaited, told = [f"{ours}/confirmed/{rank}" for rank in request.ranks], []
-            elif request.seen is None or any(map(is_plain, members(request.seen.document)[:1])):
+            elif request.seen is None or any(map(is_pytorch_node, members_by_rank(request.seen.document)[:1])):
                 awaited, told = address[1:], address
             else:
                 awaited = told = [f"{ours}/address"]
@@ -269,7 +269,7 @@ class StateClient:
         return max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)
 
     def _is_lost(self, name: str) -> bool:
-        limit = self._plain_ttl if is_plain(name) else self._ttl
+        limit = self._plain_ttl if is_pytorch_node(name) else self._ttl
         return name != self.node and time.monotonic() - self._beats[name].new > limit * self._heartbeat_scale()
 
     def _may_name_dead_nodes(self) -> bool:
@@ -322,7 +322,7 @@ class StateClient:
             return False
         self._refusals += 1
         crowd = max(*wire.bounds_of(state) or (1,), len(self._state.names))
-        if not self._document.complete and self.node not in inside(self._document):
+        if not self._document.complete and self.node not in participant_names(self._document):
             crowd = max(1, crowd - len(self._document.participants))  # those who are in race no more
         time.sleep(random.uniform(0, min(self._period, WRITE_SLOT_S * crowd * self._refusals)))
         self._remember_state(self._backend.get_state())

@@ -200,8 +200,10 @@ class LeaderClient(StateClient):
         for name, value in zip(keys, values, strict=True):
             before = self._heard.get(name)
             age = wall - max(_seconds_of(value), written[name].timestamp() if before is None else 0)
-            heard[name] = heartbeats.hear(before, value, age, now, unseen if before is None else self._ticked_at)
-        self._heard, self._silent = heard, heartbeats.silent(heard, began, self._ttl) - {self.node}
+            heard[name] = heartbeats.date_heartbeat(
+                before, value, age, now, unseen if before is None else self._ticked_at
+            )
+        self._heard, self._silent = heard, heartbeats.silent_nodes(heard, began, self._ttl) - {self.node}
 
     def _copy_heartbeats(self, began: float) -> None:
         """Write what was read since ``began`` into the state. That also finds the changes for which nobody has rung."""

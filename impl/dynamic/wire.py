@@ -18,7 +18,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 
 from rallypoint.impl.dynamic.safe_pickle import unpickle_state
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
-from rallypoint.model.dynamic.document import NOTHING, PLAIN, Document
+from rallypoint.model.dynamic.document import NOTHING, PYTORCH_SUFFIX, Document
 from rallypoint.model.job import FAILED, SUCCEEDED
 
 FIRST_RALLYPOINT_ID = 1_000_000
@@ -30,16 +30,16 @@ OUTCOMES = {_NodeDesc(outcome, 0, 0): outcome for outcome in (SUCCEEDED, FAILED)
 
 
 def name_of(node: _NodeDesc) -> str:
-    return f"{node.addr}_{node.pid}_{node.local_id}" + ("" if node.local_id >= FIRST_RALLYPOINT_ID else PLAIN)
+    return f"{node.addr}_{node.pid}_{node.local_id}" + ("" if node.local_id >= FIRST_RALLYPOINT_ID else PYTORCH_SUFFIX)
 
 
 def node_of(name: str) -> _NodeDesc:
-    address, process, number = name.removesuffix(PLAIN).rsplit("_", 2)
+    address, process, number = name.removesuffix(PYTORCH_SUFFIX).rsplit("_", 2)
     return _NodeDesc(address, int(process), int(number))
 
 
 def number_of(name: str) -> int:
-    return int(name.removesuffix(PLAIN).rpartition("_")[2])
+    return int(name.removesuffix(PYTORCH_SUFFIX).rpartition("_")[2])
 
 
 def is_follower_name(text: str) -> bool:

@@ -16,7 +16,7 @@ from typing import TypeAlias
 from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal, joined_key
 from rallypoint.model.etcd import store as model
-from rallypoint.model.etcd.standing import Lease
+from rallypoint.model.etcd.membership import Lease
 
 Observer: TypeAlias = Callable[[model.Request, model.Reply, int], None]
 

@@ -161,13 +161,15 @@ class EtcdRendezvous(Rendezvous[Worker]):
     def living_nodes(self) -> frozenset[str]:
         deadline = time.monotonic() + POLL_TIMEOUT_S
         with self._translated_errors():
-            own = self._side_driver.request(requests.List(machine.directory(self.rules, self.round_number)), deadline)
+            own = self._side_driver.request(
+                requests.List(machine.version_directory(self.rules, self.round_number)), deadline
+            )
         keys = (*(own.keys if isinstance(own, requests.Listing) else ()), *self._read_round(deadline)[2])
         names = (key.rpartition("/")[2].partition("_") for key in keys)
         return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
 
     def expire(self, node_id: str) -> None:
-        key = machine.keep_alive(self.rules, replace(self._worker, id=node_id))
+        key = machine.keep_alive_key(self.rules, replace(self._worker, id=node_id))
         with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
             self._http.call("DELETE", key, {}, time.monotonic() + POLL_TIMEOUT_S)
 
@@ -177,7 +179,9 @@ class EtcdRendezvous(Rendezvous[Worker]):
         if self._worker.pc in (machine.MEMBER, "closed"):
             return machine.membership_status(self.rules, self._worker, text, keys)
         final = document is not None and document.status == docs.FINAL
-        return MembershipStatus(machine.waiting(self.rules, document, keys) if document and final else 0, False, "")
+        return MembershipStatus(
+            machine.count_waiting(self.rules, document, keys) if document and final else 0, False, ""
+        )
 
     def _read_round(self, deadline: float) -> tuple[str | None, docs.Document | None, tuple[str, ...]]:
         """Return the document's text, the document, and the keys in its round's directory."""
@@ -187,12 +191,12 @@ class EtcdRendezvous(Rendezvous[Worker]):
             if document is None or document.version is None:
                 return text, document, ()
             listing = self._side_driver.request(
-                requests.List(machine.directory(self.rules, document.version)), deadline
+                requests.List(machine.version_directory(self.rules, document.version)), deadline
             )
             return text, document, listing.keys if isinstance(listing, requests.Listing) else ()
 
     def _read_document(self, deadline: float) -> str | None:
-        reply = self._side_driver.request(requests.Get(machine.active(self.rules)), deadline)
+        reply = self._side_driver.request(requests.Get(machine.active_version_key(self.rules)), deadline)
         if reply == requests.Done(None):
             raise BrokenDocumentError("not a rendezvous document: a directory is in its place")
         return reply.value if isinstance(reply, requests.Done) else None
@@ -226,7 +230,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         return request.key if isinstance(request, requests.Put) and worker.id in request.key else None
 
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
-        store = EtcdStore(self._http, f"{machine.directory(self.rules, int(rdzv_version))}/kv")
+        store = EtcdStore(self._http, f"{machine.version_directory(self.rules, int(rdzv_version))}/kv")
         if self.policy is not None:  # Our agent holds the store for as long as its round lasts.
             store.unpin()
         return store
@@ -264,7 +268,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
             self._http.call("PUT", self._extra_data_key(rdzv_version), create, time.monotonic() + LEAVE_TIMEOUT_S)
 
     def _extra_data_key(self, rdzv_version: str | int) -> str:
-        return f"{machine.directory(self.rules, int(rdzv_version))}/extra_data"
+        return f"{machine.version_directory(self.rules, int(rdzv_version))}/extra_data"
 
     def bootstrap(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
         """The address of this version's rank 0, as the final document told it.

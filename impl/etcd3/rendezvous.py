@@ -50,7 +50,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         alive = super().renew(lease, deadline)
         if alive and self.worker.pc == machine.MEMBER:
             with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
-                view = self.client.view(machine.horizon(self.rules, self.worker), deadline)
+                view = self.client.view(machine.watched_prefix(self.rules, self.worker), deadline)
                 if (tends := machine.upkeep(self.rules, self.worker, view)) is not None:
                     self.client.perform(tends, deadline)
         return alive
@@ -190,7 +190,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         return list(map(host_of, machine.candidates(self.rules, worker.seen or (), worker.id))) if is_leader else []
 
     def _is_standby(self, worker: Worker) -> bool:
-        found = machine.document(self.rules, worker.seen or ())
+        found = machine.find_document(self.rules, worker.seen or ())
         return worker.pc == "wait" and found is not None and found[1].status == docs.FINAL
 
     def job_store(self) -> EtcdStore:
@@ -217,14 +217,14 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         with self._translated_errors():
             if self._driver.lease_lost():
                 self._client.drop_watch()
-            view = self._client.view(machine.horizon(self.rules, self._worker), deadline)
+            view = self._client.view(machine.watched_prefix(self.rules, self._worker), deadline)
             if (tends := machine.upkeep(self.rules, self._worker, view)) is not None:
                 self._side_driver.request(tends, deadline)
-            below = tuple(node for node in view if node.key.startswith(machine.run(self.rules)))
+            below = tuple(node for node in view if node.key.startswith(machine.run_prefix(self.rules)))
             self._driver.worker = machine.notice(self.rules, self._worker, below)
             if self._worker.pc in (machine.MEMBER, "closed"):
                 return machine.membership_status(self.rules, self._worker, below)
-            found = machine.document(self.rules, below)
+            found = machine.find_document(self.rules, below)
             return MembershipStatus(found[1].waiting if found else 0, False, "")
 
     def _record_members(self) -> None:
@@ -234,7 +234,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         """
         deadline = time.monotonic() + LEAVE_TIMEOUT_S
         with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
-            found = machine.document(self.rules, self._client.view(machine.run(self.rules), deadline))
+            found = machine.find_document(self.rules, self._client.view(machine.run_prefix(self.rules), deadline))
             if self._store_lease is None or found is None:
                 return
             self._store_lease.ensure(deadline)
@@ -244,14 +244,14 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
     def is_closed(self) -> bool:
         with self._translated_errors():
-            view = self._client.view(machine.run(self.rules), time.monotonic() + POLL_TIMEOUT_S)
+            view = self._client.view(machine.run_prefix(self.rules), time.monotonic() + POLL_TIMEOUT_S)
             if closed := machine.is_closed(self.rules, view):
                 self._driver.worker = machine.notice(self.rules, self._worker, view)
             return closed
 
     def should_abort_wait(self) -> bool:
         with self._translated_errors():
-            view = self._client.view(machine.run(self.rules), time.monotonic() + POLL_TIMEOUT_S)
+            view = self._client.view(machine.run_prefix(self.rules), time.monotonic() + POLL_TIMEOUT_S)
             return machine.should_abort_wait(self.rules, self._worker, view)
 
     def _closing_state(self, outcome: str) -> Worker:

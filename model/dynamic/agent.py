@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from rallypoint.model.dynamic.store import Round, Store, also
+from rallypoint.model.dynamic.store import Round, Store, add_rank
 from rallypoint.model.dynamic.worker import MEMBER, Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Move
@@ -29,7 +29,7 @@ def arrived(store: Store, worker: Worker) -> tuple[Store, Worker]:
     if worker.pc != MEMBER:
         return store, worker
     now = _round(store, worker)
-    return store.with_round(now._replace(here=also(now.here, worker.rank or 0))), replace(worker, pc=EXCHANGE)
+    return store.with_round(now._replace(here=add_rank(now.here, worker.rank or 0))), replace(worker, pc=EXCHANGE)
 
 
 def _round(store: Store, worker: Worker) -> Round:
@@ -44,7 +44,7 @@ def moves(its: Any, rules: Any, store: Store, worker: Worker, in_vain: bool) -> 
         if not store.away and (now.numbered if worker.rank else everybody.issubset(now.here)):
             yield Move("StartWorkers", store.with_round(now._replace(numbered=True)), replace(worker, pc=MEMBER))
         elif in_vain:
-            yield Move("BreakOff", store, rules.let_go(replace(worker, pc=MEMBER)))
+            yield Move("BreakOff", store, rules.mark_for_rejoin(replace(worker, pc=MEMBER)))
     elif worker.pc == BARRIER:
         if not store.away and len(now.done) >= len(everybody):  # PyTorch's barrier only counts
             yield Move("End", store, its.start_closing(worker, SUCCEEDED))
@@ -54,5 +54,5 @@ def moves(its: Any, rules: Any, store: Store, worker: Worker, in_vain: bool) -> 
         yield Move("Rejoin", store, its.reenter(rules, worker, worker.id), "rejoins")
         yield Move("FailForGood", store, its.start_closing(worker, FAILED), "failures")
         if not store.away:
-            after = store.with_round(now._replace(done=also(now.done, worker.rank or 0)))
+            after = store.with_round(now._replace(done=add_rank(now.done, worker.rank or 0)))
             yield Move("Finish", after, replace(worker, pc=BARRIER), "finishes")

@@ -28,14 +28,14 @@ def may_batch(worker: Worker) -> bool:
     return worker.pc in ("enter", "leave") and worker.seen is not None and not worker.seen.lost
 
 
-def stage(rules: Rules, worker: Worker) -> str:
+def list_name(rules: Rules, worker: Worker) -> str:
     """Name the list for this node. Whoever has asked to enter a round must not be taken to leave it later."""
     assert worker.seen is not None
     now = worker.seen.document
     return f"{now.round}-{'complete' if now.complete else 'open'}-{rules.min_workers}-{rules.max_workers}"
 
 
-def company(now: Document, newcomers: Collection[str], named: Collection[str] = ()) -> frozenset[str]:
+def batch_members(now: Document, newcomers: Collection[str], named: Collection[str] = ()) -> frozenset[str]:
     """Return the nodes of a batch. Those that wait to be let in have asked before, and need not do so again.
 
     A node that the state ``named`` when it put itself on the list, and names no more, has withdrawn.
@@ -43,15 +43,15 @@ def company(now: Document, newcomers: Collection[str], named: Collection[str] = 
     return frozenset((*newcomers, *set(named).intersection(now.beating), *now.waiting))
 
 
-def batched(rules: Rules, now: Document, nodes: Collection[str]) -> Document:
+def apply_batch(rules: Rules, now: Document, nodes: Collection[str]) -> Document:
     """Return the state after these nodes have left a complete round, if they are in one, and asked for a place.
 
     Those that have left get their places first.
     """
-    inside, low, high = set(docs.inside(now)), rules.min_workers, rules.max_workers
+    inside, low, high = set(docs.participant_names(now)), rules.min_workers, rules.max_workers
     leaving = inside.intersection(nodes) if now.complete else set()
     asking = [*sorted(leaving), *sorted(set(nodes) - inside)]
-    after = docs.without(now, leaving, low)
+    after = docs.remove_nodes(now, leaving, low)
     if not set(after.beating).issuperset(asking):
         after = after._replace(bounds=(low, high))
     if not after.complete:
@@ -59,16 +59,16 @@ def batched(rules: Rules, now: Document, nodes: Collection[str]) -> Document:
         entering, asking = asking[:room], asking[room:]
         participants = tuple(sorted((*after.participants, *((node, 0) for node in entering))))
         last_call = after.last_call or before < low <= len(participants)
-        after = _named(after, entering)._replace(participants=participants, last_call=last_call)
+        after = _take_off_lists(after, entering)._replace(participants=participants, last_call=last_call)
         if len(participants) >= high:
-            after = docs.completed(after, len(participants))
-    after = _named(after, asking)
+            after = docs.complete_round(after, len(participants))
+    after = _take_off_lists(after, asking)
     if len(after.participants) < high:
         return after._replace(waiting=tuple(sorted((*after.waiting, *asking))))
     return after._replace(spares=tuple(sorted((*after.spares, *asking))))
 
 
-def _named(now: Document, nodes: Collection[str]) -> Document:
+def _take_off_lists(now: Document, nodes: Collection[str]) -> Document:
     """Return the state in which these nodes have a heartbeat, and are on neither list."""
     return now._replace(
         waiting=tuple(sorted(set(now.waiting).difference(nodes))),

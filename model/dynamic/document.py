@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-PLAIN = "/plain"
+PYTORCH_SUFFIX = "/plain"
 """The end of the name of a node that runs PyTorch's own handler (or that of an old release of ours)."""
 
 
@@ -43,39 +43,44 @@ NOTHING = Document()
 """What is there before anybody has written, and after the state is lost."""
 
 
-def is_plain(node: str) -> bool:
+def is_pytorch_node(node: str) -> bool:
     """Does this node run PyTorch's handler?"""
-    return node.endswith(PLAIN)
+    return node.endswith(PYTORCH_SUFFIX)
 
 
-def inside(document: Document) -> tuple[str, ...]:
+def participant_names(document: Document) -> tuple[str, ...]:
     """Return the names of the participants."""
     return tuple(node for node, _ in document.participants)
 
 
-def members(document: Document) -> tuple[str, ...]:
+def members_by_rank(document: Document) -> tuple[str, ...]:
     """The participants of a complete round by rank."""
     return tuple(node for node, _ in sorted(document.participants, key=lambda pair: pair[1]))
 
 
-def _with(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
+def _including(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
     return nodes if node in nodes else tuple(sorted((*nodes, node)))
 
 
-def _but(nodes: tuple[str, ...], gone: Collection[str]) -> tuple[str, ...]:
+def _excluding(nodes: tuple[str, ...], gone: Collection[str]) -> tuple[str, ...]:
     return tuple(node for node in nodes if node not in gone)
 
 
-def without(document: Document, gone: Collection[str], low: int) -> Document:
+def remove_nodes(document: Document, gone: Collection[str], low: int) -> Document:
     """These nodes have left, or are lost. A complete round goes on with the others, until it has none. ``low``: min."""
-    if not gone or not {*document.beating, *document.waiting, *document.spares, *inside(document)}.intersection(gone):
+    if not gone or not {
+        *document.beating,
+        *document.waiting,
+        *document.spares,
+        *participant_names(document),
+    }.intersection(gone):
         return document
     left = tuple(pair for pair in document.participants if pair[0] not in gone)
     after = document._replace(
         participants=left,
-        waiting=_but(document.waiting, gone),
-        spares=_but(document.spares, gone),
-        beating=_but(document.beating, gone),
+        waiting=_excluding(document.waiting, gone),
+        spares=_excluding(document.spares, gone),
+        beating=_excluding(document.beating, gone),
         last_call=document.last_call and len(left) >= low,
     )
     if document.complete and not left:
@@ -83,40 +88,40 @@ def without(document: Document, gone: Collection[str], low: int) -> Document:
     return after
 
 
-def joined(document: Document, node: str, low: int, high: int) -> Document:
+def add_participant(document: Document, node: str, low: int, high: int) -> Document:
     """The node takes part in a round that is not complete. The last call begins with min nodes."""
     after = document._replace(
         participants=tuple(sorted((*document.participants, (node, 0)))),
-        waiting=_but(document.waiting, (node,)),
-        spares=_but(document.spares, (node,)),
-        beating=_with(document.beating, node),
+        waiting=_excluding(document.waiting, (node,)),
+        spares=_excluding(document.spares, (node,)),
+        beating=_including(document.beating, node),
     )
     return after._replace(last_call=True) if len(after.participants) == low else after
 
 
-def completed(document: Document, size: int) -> Document:
+def complete_round(document: Document, size: int) -> Document:
     """Complete the round, with ranks in the order of the names."""
-    ranks = tuple((node, rank) for rank, node in enumerate(inside(document)))
+    ranks = tuple((node, rank) for rank, node in enumerate(participant_names(document)))
     return document._replace(complete=True, last_call=False, participants=ranks, size=size)
 
 
-def asked(document: Document, node: str) -> Document:
+def add_waiting(document: Document, node: str) -> Document:
     """The node waits to be let into a complete round with room."""
     return document._replace(
-        waiting=_with(document.waiting, node),
-        spares=_but(document.spares, (node,)),
-        beating=_with(document.beating, node),
+        waiting=_including(document.waiting, node),
+        spares=_excluding(document.spares, (node,)),
+        beating=_including(document.beating, node),
     )
 
 
-def spared(document: Document, node: str) -> Document:
+def add_standby(document: Document, node: str) -> Document:
     """The node waits behind a full round."""
     return document._replace(
-        waiting=_but(document.waiting, (node,)),
-        spares=_with(document.spares, node),
-        beating=_with(document.beating, node),
+        waiting=_excluding(document.waiting, (node,)),
+        spares=_including(document.spares, node),
+        beating=_including(document.beating, node),
     )
 
 
-def closed(document: Document, outcome: str) -> Document:
+def close_run(document: Document, outcome: str) -> Document:
     return document._replace(closed=True, outcome=outcome)

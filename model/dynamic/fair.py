@@ -18,12 +18,12 @@ STORE = -1
 """Who owes it that a store which hangs answers again."""
 
 
-def is_off(state: State, worker: Worker) -> bool:
+def has_not_started(state: State, worker: Worker) -> bool:
     """The node has not come yet."""
     return worker.id not in state.store.document.beating and worker == system.machine_of(worker.id).fresh(worker.id)
 
 
-def most_rounds(config: Config) -> int:
+def max_round(config: Config) -> int:
     """The highest number of a round for which there is a reason: each node that comes, comes back, or goes."""
     left = config.budget
     comes = config.workers - 1 + left.restarts + left.pauses
@@ -43,7 +43,7 @@ def steps(config: Config, state: State, ttls: bool) -> Iterator[tuple[int | None
             worker.pc == MEMBER
             and not (state.store.away or worker.id in state.store.silent)
             and system.told(config, state, worker)
-            and state.store.document.round <= most_rounds(config)
+            and state.store.document.round <= max_round(config)
         ):
             again = system.machine_of(worker.id).reenter(system.rules_of(config, worker), worker, worker.id)
             workers = (*state.workers[:slot], again, *state.workers[slot + 1 :])
@@ -55,7 +55,7 @@ def steps(config: Config, state: State, ttls: bool) -> Iterator[tuple[int | None
     timed = [step for step in possible if step.action in TIMED and (ttls or not state.store.document.round)]
     yield from ((step.slot, step._replace(action=TIMED[step.action])) for step in timed)
     if not timed:
-        yield from _late(config, state)
+        yield from _pytorch_timeouts(config, state)
 
 
 def _owed_by(state: State, step: Step) -> int | None:
@@ -63,13 +63,17 @@ def _owed_by(state: State, step: Step) -> int | None:
         return None
     if step.slot is None:
         return STORE
-    return None if is_off(state, state.workers[step.slot]) else step.slot
+    return None if has_not_started(state, state.workers[step.slot]) else step.slot
 
 
-def _late(config: Config, state: State) -> Iterator[tuple[int | None, Step]]:
+def _pytorch_timeouts(config: Config, state: State) -> Iterator[tuple[int | None, Step]]:
     """The waits of plain nodes that time out. A spare waits for ever."""
     for slot, worker in enumerate(state.workers):
-        plain = docs.is_plain(worker.id) and worker.id not in state.store.document.spares and not is_off(state, worker)
+        plain = (
+            docs.is_pytorch_node(worker.id)
+            and worker.id not in state.store.document.spares
+            and not has_not_started(state, worker)
+        )
         for move in system.moves(config, state.store, worker) if plain else ():
             if move.action == "TimeOut":
                 workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])

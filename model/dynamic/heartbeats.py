@@ -74,7 +74,7 @@ def read_pause(nodes: int, read_duration: float, ttl: float) -> float:
     return min(ttl / 3, max(READ_PAUSE_S_PER_NODE * nodes, READ_PAUSE_FACTOR * read_duration))
 
 
-def hear(before: Heard | None, value: bytes, age: float, now: float, earliest: float) -> Heard:
+def date_heartbeat(before: Heard | None, value: bytes, age: float, now: float, earliest: float) -> Heard:
     """Date a heartbeat by its ``age`` on the wall clocks. Those may be apart, so it is not older than ``earliest``."""
     return before if before is not None and before.value == value else Heard(value, max(earliest, now - max(0.0, age)))
 
@@ -88,6 +88,6 @@ def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
     return max(in_contact_since, now - ttl / 2)
 
 
-def silent(heard: dict[str, Heard], now: float, ttl: float) -> frozenset[str]:
+def silent_nodes(heard: dict[str, Heard], now: float, ttl: float) -> frozenset[str]:
     """Return the nodes that are lost, by heartbeats that were all read after ``now``."""
     return frozenset(node for node, beat in heard.items() if now - beat.at >= ttl)

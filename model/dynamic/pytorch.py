@@ -36,18 +36,18 @@ ENDED = (MEMBER, "closed", "failed", "timed_out", "crashed")
 
 def _sanitized(rules: Rules, view: View) -> Document:
     """Without those whose heartbeat is too old: this node, too, if it was paused."""
-    return docs.without(view.document, view.lost, rules.min_workers)
+    return docs.remove_nodes(view.document, view.lost, rules.min_workers)
 
 
 # --- operations: the change that each asks for, "" for none, or what follows the operation ------------------------
 
 
 def _exit(rules: Rules, me: str, now: Document, late: bool) -> str:
-    return "remove" if me in docs.inside(now) else "join"
+    return "remove" if me in docs.participant_names(now) else "join"
 
 
 def _join(rules: Rules, me: str, now: Document, late: bool) -> str:
-    inside, count = me in docs.inside(now), len(now.participants)
+    inside, count = me in docs.participant_names(now), len(now.participants)
     if now.closed:
         return "closed"
     if me in now.spares:
@@ -71,23 +71,23 @@ OPERATIONS = {"exit": _exit, "join": _join, "late": _join, "close": _close}
 
 
 def _add(rules: Rules, now: Document, me: str) -> Document:
-    after = docs.joined(now, me, rules.min_workers, rules.max_workers)
-    return docs.completed(after, 0) if len(after.participants) == rules.max_workers else after
+    after = docs.add_participant(now, me, rules.min_workers, rules.max_workers)
+    return docs.complete_round(after, 0) if len(after.participants) == rules.max_workers else after
 
 
 def _gone(rules: Rules, now: Document, me: str) -> Document:
-    return docs.without(now, (me,), rules.min_workers)
+    return docs.remove_nodes(now, (me,), rules.min_workers)
 
 
 CHANGES: dict[str, Callable[[Rules, Document, str], Document]] = {
     "add": _add,
-    "ask": lambda rules, now, me: docs.asked(now, me),
-    "spare": lambda rules, now, me: docs.spared(now, me),
+    "ask": lambda rules, now, me: docs.add_waiting(now, me),
+    "spare": lambda rules, now, me: docs.add_standby(now, me),
     "remove": _gone,
     "unask": _gone,
     "unspare": _gone,
-    "complete": lambda rules, now, me: docs.completed(now, 0),
-    "close": lambda rules, now, me: docs.closed(now, ""),
+    "complete": lambda rules, now, me: docs.complete_round(now, 0),
+    "close": lambda rules, now, me: docs.close_run(now, ""),
     "keep": lambda rules, now, me: now,
 }
 """What a node does to its copy of the shared state. "keep": with its heartbeat it writes that others are dead."""
@@ -112,7 +112,7 @@ def decide(rules: Rules, worker: Worker, view: View) -> Worker:
 
 def _boot(rules: Rules, worker: Worker, now: Document) -> Worker:
     """Its place, and the address of rank 0: with ``sharing`` that of whichever round was the first."""
-    rank, roster = dict(now.participants)[worker.id], docs.members(now)
+    rank, roster = dict(now.participants)[worker.id], docs.members_by_rank(now)
     placed = replace(worker, version=now.round, rank=rank, world=len(roster), roster=roster)
     mine = worker.address.startswith(worker.id)
     if rules.sharing and worker.address and (rank or mine):
@@ -173,7 +173,7 @@ def owns_last_call(rules: Rules, worker: Worker) -> bool:
     if worker.pc not in ("sync", "keep") or worker.then != "join" or worker.seen is None:
         return False
     now = _sanitized(rules, worker.seen)
-    return not now.complete and now.last_call and worker.id in docs.inside(now)
+    return not now.complete and now.last_call and worker.id in docs.participant_names(now)
 
 
 def last_call_over(worker: Worker) -> Worker:

@@ -136,7 +136,7 @@ class Store(NamedTuple):
         return self._replace(document=document, silent=silent)
 
 
-def also(ranks: tuple[int, ...], rank: int) -> tuple[int, ...]:
+def add_rank(ranks: tuple[int, ...], rank: int) -> tuple[int, ...]:
     return tuple(sorted({*ranks, rank}))
 
 
@@ -170,7 +170,7 @@ def apply(store: Store, request: Request, view: View) -> tuple[Store, Reply]:
         return store, Found(_found(store, request), view)
     now = store.of_round(request.round)
     if isinstance(request, Confirm):
-        return store.with_round(now._replace(confirmed=also(now.confirmed, request.rank))), Done()
+        return store.with_round(now._replace(confirmed=add_rank(now.confirmed, request.rank))), Done()
     return store.with_round(now._replace(address=request.address)), Done()
 
 

@@ -84,20 +84,20 @@ class State(NamedTuple):
 
 def initial(config: Config) -> State:
     """Nobody has come yet."""
-    names = (f"{slot}.0" + docs.PLAIN * (slot in config.theirs) for slot in range(config.workers))
+    names = (f"{slot}.0" + docs.PYTORCH_SUFFIX * (slot in config.theirs) for slot in range(config.workers))
     workers = tuple(machine_of(name).fresh(name) for name in names)
     return State(Store(), workers, config.budget, History())
 
 
 def next_id(worker: Worker) -> str:
     """The id of the next process in the same slot."""
-    slot, process = worker.id.removesuffix(docs.PLAIN).split(".")
-    return f"{slot}.{int(process) + 1}" + docs.PLAIN * docs.is_plain(worker.id)
+    slot, process = worker.id.removesuffix(docs.PYTORCH_SUFFIX).split(".")
+    return f"{slot}.{int(process) + 1}" + docs.PYTORCH_SUFFIX * docs.is_pytorch_node(worker.id)
 
 
 def machine_of(name: str) -> Any:
     """The module that decides for this node."""
-    return pytorch if docs.is_plain(name) else machine
+    return pytorch if docs.is_pytorch_node(name) else machine
 
 
 def rules_of(config: Config, worker: Worker) -> Any:
@@ -105,7 +105,11 @@ def rules_of(config: Config, worker: Worker) -> Any:
     rules = config.rules
     if config.others and slot_of(worker) in config.others:
         rules = replace(rules, min_workers=config.other_bounds[0], max_workers=config.other_bounds[1])
-    return pytorch.Rules(rules.min_workers, rules.max_workers, config.sharing) if docs.is_plain(worker.id) else rules
+    return (
+        pytorch.Rules(rules.min_workers, rules.max_workers, config.sharing)
+        if docs.is_pytorch_node(worker.id)
+        else rules
+    )
 
 
 def is_alive(worker: Worker) -> bool:
@@ -120,13 +124,13 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
         return (Move("Restart", Store() if is_host else store, its.fresh(next_id(worker)), "restarts"),)
     crash = Move("Crash", Store(away=GONE) if is_host else _silenced(store, worker.id), its.crash(worker), "crashes")
     if not is_alive(worker):
-        return (*(_of_ended(rules, store, worker) if its is machine else ()), *((crash,) if is_host else ()))
+        return (*(_ended_moves(rules, store, worker) if its is machine else ()), *((crash,) if is_host else ()))
     if worker.id in store.silent:
         awake = tuple(node for node in store.silent if node != worker.id)
         return (Move("Resume", store._replace(silent=awake), worker),)
-    found = list((_of_member if worker.pc in agent.HERE else _of_seeker)(its, rules, store, worker))
+    found = list((_member_moves if worker.pc in agent.HERE else _joining_moves)(its, rules, store, worker))
     if config.batches and its is machine:
-        found.extend(_batches(config, rules, store, worker))
+        found.extend(_batch_moves(config, rules, store, worker))
     if its is machine or pytorch.has_deadline(worker):
         late = its.deadline(rules, worker)
         found.append(Move("TimeOut", store if is_alive(late) else _silenced(store, worker.id), late, "deadlines"))
@@ -137,7 +141,7 @@ def _silenced(store: Store, node: str) -> Store:
     return store._replace(silent=tuple(sorted({*store.silent, node} & {*store.document.beating})))
 
 
-def _of_ended(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+def _ended_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
     """Whose time was up may try again, as a spare always does."""
     if worker.pc == "timed_out":
         yield Move("Rejoin", store, machine.reenter(rules, worker, worker.id), "rejoins")
@@ -150,7 +154,7 @@ def full_view(store: Store, worker: Worker) -> View:
     return next(views(store, worker.id, None))
 
 
-def _of_member(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
+def _member_moves(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
     view, member = full_view(store, worker), replace(worker, pc=MEMBER)
     should_abort = its is machine and (bool(store.away) or machine.should_abort_wait(rules, member, view))
     yield from agent.moves(its, rules, store, worker, should_abort)
@@ -164,7 +168,7 @@ def _of_member(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[M
         yield Move("Tend", after, worker, None, request, reply)
 
 
-def _of_seeker(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
+def _joining_moves(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[Move]:
     if its.owns_last_call(rules, worker):
         yield Move("LastCallOver", store, its.last_call_over(worker))
     if its is machine and machine.awaits_others(worker):
@@ -183,7 +187,7 @@ def _of_seeker(its: Any, rules: Any, store: Store, worker: Worker) -> Iterator[M
         yield Move("LoseReply", after, worker, "lost_replies", request)
 
 
-def _batches(config: Config, rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+def _batch_moves(config: Config, rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
     """Safety must not depend on who is on the list, so the others need not even have asked.
 
     The writer stays where it is, as after a lost reply, and so a batch draws on that budget.
@@ -195,7 +199,7 @@ def _batches(config: Config, rules: Rules, store: Store, worker: Worker) -> Iter
     others = [f"{slot}.0" for slot in alike if slot != mine and slot not in config.theirs]
     for count in range(1, len(others) + 1):
         for nodes in combinations(others, count):
-            request = stores.Swap(store.document, batch.batched(rules, store.document, (worker.id, *nodes)))
+            request = stores.Swap(store.document, batch.apply_batch(rules, store.document, (worker.id, *nodes)))
             after, reply = stores.apply(store, request, worker.seen)
             yield Move("Batch", after, worker, "lost_replies", request, reply)
 
@@ -239,14 +243,14 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
     published = [one for one in after.rounds if one.address != before.of_round(one.number).address]
     return History(
         history.unconfirmed
-        or any(not docs.is_plain(node_at(one.address)) and not _confirmed(old, one) for one in published),
+        or any(not docs.is_pytorch_node(node_at(one.address)) and not _all_confirmed(old, one) for one in published),
         history.reopened or (old.closed and new != docs.NOTHING and (completed or not new.closed)),
         history.stray or any(node_at(one.address) not in old.beating for one in published),
     )
 
 
-def _confirmed(document: docs.Document, one: stores.Round) -> bool:
+def _all_confirmed(document: docs.Document, one: stores.Round) -> bool:
     """All nodes of ours but rank 0 have confirmed the round, as far as they are still in it."""
     return one.number != document.round or all(
-        rank == 0 or rank in one.confirmed or docs.is_plain(node) for node, rank in document.participants
+        rank == 0 or rank in one.confirmed or docs.is_pytorch_node(node) for node, rank in document.participants
     )

@@ -19,8 +19,21 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "batch_room": lambda rules, now: len(now.participants) + rules.max_workers + 1,
     "leave": lambda rules, worker: start_closing(worker) if worker.pc in ("timed_out", "mismatch") else worker,
 }
-"""A method of ``Rules`` -> what is done without that rule."""
+"""For each rule, by the name that configurations give it: what a node does without that rule."""
+
+METHODS = {
+    "roster": "has_all_participants",
+    "confirmed": "ranks_to_confirm",
+    "watch": "should_stop_waiting",
+    "tell_loss": "must_rejoin",
+    "let_go": "mark_for_rejoin",
+    "spares": "count_admissible",
+}
+"""The method of ``Rules`` that implements a rule. Every other rule has the name of its method."""
 
 
 def without(*names: str) -> type[Rules]:
-    return type("Rules", (Rules,), {name: VARIANTS[name] for name in names}) if names else Rules
+    """Return a subclass of ``Rules`` in which the named rules are switched off."""
+    if not names:
+        return Rules
+    return type("Rules", (Rules,), {METHODS.get(name, name): VARIANTS[name] for name in names})

@@ -75,7 +75,10 @@ def is_broken(worker: Worker, now: Document) -> bool:
     """
     is_larger = 0 < len(worker.roster) < len(now.participants)
     return (
-        not now.complete or now.round != worker.version or is_larger or not set(worker.roster) <= set(docs.inside(now))
+        not now.complete
+        or now.round != worker.version
+        or is_larger
+        or not set(worker.roster) <= set(docs.participant_names(now))
     )
 
 
@@ -96,43 +99,43 @@ class Rules:
 
     def bounds_agreed(self, worker: Worker, now: Document) -> bool:
         """Only nodes with the same min and max meet. Plain nodes do not say theirs."""
-        alone = all(node == worker.id or docs.is_plain(node) for node in now.beating)
+        alone = all(node == worker.id or docs.is_pytorch_node(node) for node in now.beating)
         return alone or now.bounds in ((), (self.min_workers, self.max_workers))
 
-    def roster(self, now: Document) -> bool:
+    def has_all_participants(self, now: Document) -> bool:
         """Nobody takes a place in a complete round that has lost a participant since: its ranks have a gap, or its
         members different world sizes. A plain node leaves no word of the size; then only a gap shows, or too few."""
         ranks = sorted(rank for _, rank in now.participants)
         return len(ranks) == now.size if now.size else ranks == list(range(max(len(ranks), self.min_workers)))
 
-    def confirmed(self, worker: Worker) -> tuple[int, ...]:
+    def ranks_to_confirm(self, worker: Worker) -> tuple[int, ...]:
         """Rank 0 gives its round an address once these have seen it complete. Plain nodes never say so."""
-        return tuple(rank for rank, node in enumerate(worker.roster) if rank and not docs.is_plain(node))
+        return tuple(rank for rank, node in enumerate(worker.roster) if rank and not docs.is_pytorch_node(node))
 
     def address_per_round(self, worker: Worker) -> str:
         """The address that a member takes along into the next round: none. Workers would find dead ones there."""
         return ""
 
-    def watch(self, worker: Worker, now: Document) -> bool:
+    def should_stop_waiting(self, worker: Worker, now: Document) -> bool:
         """Nobody waits for the others of a round that is broken."""
         return is_broken(worker, now)
 
-    def tell_loss(self, worker: Worker, now: Document) -> bool:
+    def must_rejoin(self, worker: Worker, now: Document) -> bool:
         """The members of a broken round meet again."""
         return is_broken(worker, now)
 
-    def let_go(self, worker: Worker) -> Worker:
+    def mark_for_rejoin(self, worker: Worker) -> Worker:
         """A member whose exchange of ranks was broken off meets again, even if its round is whole."""
         return replace(worker, then="wait")
 
-    def spares(self, now: Document) -> int:
+    def count_admissible(self, now: Document) -> int:
         """Return for how many waiting nodes the members join again. That is none if the round is full."""
         return len(now.waiting) if len(now.participants) < self.max_workers else 0
 
     def all_expected(self, worker: Worker, now: Document) -> bool:
         """A round of which this node knows who can come need not wait for the end of its last call."""
         asking = now.waiting or now.spares
-        return bool(worker.expected) and not asking and set(worker.expected) <= set(docs.inside(now))
+        return bool(worker.expected) and not asking and set(worker.expected) <= set(docs.participant_names(now))
 
     def batch_room(self, now: Document) -> int:
         """Return how many nodes of a batch may enter a round that is not complete."""
@@ -148,23 +151,23 @@ class Rules:
 
 def _without_lost(rules: Rules, worker: Worker, view: View) -> Document:
     """Return the state without the lost nodes. A node never counts itself as lost."""
-    return docs.without(view.document, set(view.lost) - {worker.id}, rules.min_workers)
+    return docs.remove_nodes(view.document, set(view.lost) - {worker.id}, rules.min_workers)
 
 
 def _with_node(rules: Rules, worker: Worker, now: Document) -> Document:
     """Return the state that names this node as a participant, as waiting, or as a standby."""
-    if worker.id in docs.inside(now):
+    if worker.id in docs.participant_names(now):
         return now
     if worker.id not in now.beating:
         now = now._replace(bounds=(rules.min_workers, rules.max_workers))
     if now.complete:
-        return (docs.asked if len(now.participants) < rules.max_workers else docs.spared)(now, worker.id)
-    after = docs.joined(now, worker.id, rules.min_workers, rules.max_workers)
+        return (docs.add_waiting if len(now.participants) < rules.max_workers else docs.add_standby)(now, worker.id)
+    after = docs.add_participant(now, worker.id, rules.min_workers, rules.max_workers)
     return _completed(after) if len(after.participants) == rules.max_workers else after
 
 
 def _completed(now: Document) -> Document:
-    return docs.completed(now, len(now.participants))
+    return docs.complete_round(now, len(now.participants))
 
 
 def _closed(worker: Worker, now: Document) -> Worker:
@@ -178,9 +181,9 @@ def _decide_join_step(rules: Rules, worker: Worker, view: View) -> Worker:
         return _closed(worker, now)
     if not rules.bounds_agreed(worker, now):
         return Worker(me, "foreign", view)
-    inside = docs.inside(now)
-    if now.complete and me in inside and now.round != worker.version and rules.roster(now):
-        roster, rank = docs.members(now), dict(now.participants)[me]
+    inside = docs.participant_names(now)
+    if now.complete and me in inside and now.round != worker.version and rules.has_all_participants(now):
+        roster, rank = docs.members_by_rank(now), dict(now.participants)[me]
         pc = "confirm" if rank else "gather"
         return Worker(me, pc, view, now.round, rank, len(inside), roster, address=worker.address)
     expected = tuple(node for node in worker.expected if node not in view.lost)
@@ -196,7 +199,7 @@ def _decide_join_step(rules: Rules, worker: Worker, view: View) -> Worker:
 
 def _expected_nodes(me: str, members: tuple[str, ...]) -> tuple[str, ...]:
     """Return whom to expect in the next round. Our nodes ask as they leave, but PyTorch's are away briefly."""
-    return (me, *sorted(set(filter(docs.is_plain, members))))
+    return (me, *sorted(set(filter(docs.is_pytorch_node, members))))
 
 
 def _rejoin(rules: Rules, worker: Worker) -> Worker:
@@ -224,7 +227,7 @@ def _on_round_keys(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     now = _without_lost(rules, worker, reply.view)
     if now.closed:
         return _closed(worker, now)
-    if rules.watch(worker, now):
+    if rules.should_stop_waiting(worker, now):
         return _decide_join_step(rules, _rejoin(rules, worker), reply.view)
     if reply.value is None:
         return replace(worker, seen=reply.view)
@@ -235,7 +238,7 @@ def _on_round_keys(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 def _on_withdraw_reply(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     assert isinstance(reply, View)
-    if docs.without(reply.document, (worker.id,), rules.min_workers) == reply.document:
+    if docs.remove_nodes(reply.document, (worker.id,), rules.min_workers) == reply.document:
         return Worker(worker.id, worker.then, outcome=worker.outcome)
     return replace(worker, seen=reply)
 
@@ -246,7 +249,7 @@ def _on_close_reply(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     now = _without_lost(rules, worker, reply)
     if now.closed and (worker.outcome != FAILED or now.outcome == FAILED):
         return _closed(worker, now)
-    others = {*docs.inside(now), *now.waiting, *now.spares} - {worker.id}
+    others = {*docs.participant_names(now), *now.waiting, *now.spares} - {worker.id}
     goes_on = is_broken(worker, now) and len(others) >= rules.min_workers
     if worker.roster and not now.closed and goes_on:
         return Worker(worker.id, "withdraw", reply, then="overruled")
@@ -268,24 +271,26 @@ def _seen_document(rules: Rules, worker: Worker) -> Document:
 
 def _want_leave(rules: Rules, worker: Worker) -> Request:
     """Out of a round, and on the way into the next one in the same write: others can count on this node."""
-    left = docs.without(_seen_document(rules, worker), (worker.id,), rules.min_workers)
+    left = docs.remove_nodes(_seen_document(rules, worker), (worker.id,), rules.min_workers)
     return _swap(worker, _with_node(rules, worker, left))
 
 
 def _want_withdraw(rules: Rules, worker: Worker) -> Request:
     if worker.seen is None:
         return Await()
-    return _swap(worker, docs.without(_seen_document(rules, worker), (worker.id,), rules.min_workers))
+    return _swap(worker, docs.remove_nodes(_seen_document(rules, worker), (worker.id,), rules.min_workers))
 
 
 def _want_close(rules: Rules, worker: Worker) -> Request:
-    return Await() if worker.seen is None else _swap(worker, docs.closed(_seen_document(rules, worker), worker.outcome))
+    return (
+        Await() if worker.seen is None else _swap(worker, docs.close_run(_seen_document(rules, worker), worker.outcome))
+    )
 
 
 def _want_gather(rules: Rules, worker: Worker) -> Request:
     assert worker.version is not None
     assert worker.seen is not None
-    return Gather(worker.version, rules.confirmed(worker), worker.seen)
+    return Gather(worker.version, rules.ranks_to_confirm(worker), worker.seen)
 
 
 def _want_find(rules: Rules, worker: Worker) -> Request:
@@ -368,7 +373,7 @@ def owns_last_call(rules: Rules, worker: Worker) -> bool:
         return False
     now = worker.seen.document
     has_enough = len(now.participants) >= rules.min_workers
-    return not now.complete and now.last_call and worker.id in docs.inside(now) and has_enough
+    return not now.complete and now.last_call and worker.id in docs.participant_names(now) and has_enough
 
 
 def last_call_over(worker: Worker) -> Worker:
@@ -378,7 +383,7 @@ def last_call_over(worker: Worker) -> Worker:
 
 def awaits_others(worker: Worker) -> bool:
     """Nodes with other bounds may be dead; a plain rank 0 may keep an earlier address, and publish none."""
-    return worker.pc == "foreign" or (worker.pc == "find" and docs.is_plain(worker.roster[0]))
+    return worker.pc == "foreign" or (worker.pc == "find" and docs.is_pytorch_node(worker.roster[0]))
 
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
@@ -422,7 +427,7 @@ def notice(rules: Rules, worker: Worker, view: View) -> Worker:
 
 def _may_finish(worker: Worker, now: Document) -> bool:
     """Was the run closed for this member's own job, so that it may finish its work?"""
-    mine = now.round == worker.version and worker.id in docs.inside(now)
+    mine = now.round == worker.version and worker.id in docs.participant_names(now)
     return now.closed and now.outcome != FAILED and mine
 
 
@@ -438,16 +443,16 @@ def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipSta
         return MembershipStatus(1, True, f"the exchange of ranks in round {worker.version} was broken off")
     if worker.pc == "closed" or _may_finish(worker, now):
         return MembershipStatus(0, False, "")
-    if now.closed or rules.tell_loss(worker, now):
+    if now.closed or rules.must_rejoin(worker, now):
         return MembershipStatus(1, True, _describe_loss(worker, now))
-    waiting = rules.spares(now)
+    waiting = rules.count_admissible(now)
     return MembershipStatus(waiting, False, f"{count_nodes(waiting)} waiting to join" if waiting else "")
 
 
 def _describe_loss(worker: Worker, now: Document) -> str:
     if now.round != worker.version or not now.complete:
         return f"round {worker.version} is over"
-    inside = set(docs.inside(now))
+    inside = set(docs.participant_names(now))
     gone = [node for node in worker.roster if node not in inside]
     return f"round {worker.version} has lost {', '.join(gone[:3])}{' and others' * (len(gone) > 3)}"
 
@@ -455,7 +460,9 @@ def _describe_loss(worker: Worker, now: Document) -> str:
 def should_abort_wait(rules: Rules, worker: Worker, view: View) -> bool:
     """Return whether this member waits for peers that will not come, because its round is over."""
     now = view.document
-    return worker.then == "wait" or (not _may_finish(worker, now) if now.closed else rules.watch(worker, now))
+    return worker.then == "wait" or (
+        not _may_finish(worker, now) if now.closed else rules.should_stop_waiting(worker, now)
+    )
 
 
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
@@ -463,9 +470,9 @@ def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
     now = _without_lost(rules, worker, view)
     if worker.pc != MEMBER or now.closed:
         return None
-    if now.complete and not rules.spares(now):
+    if now.complete and not rules.count_admissible(now):
         for node in now.waiting:
-            now = docs.spared(now, node)
+            now = docs.add_standby(now, node)
     return None if now == view.document else Swap(view.document, now)
 
 

@@ -63,7 +63,7 @@ TRANSITIONS = (
 """The whole protocol, as seen from the document. Diagrams are drawn from it; the explorer is checked against it."""
 
 
-MOST = 10**18
+NUMBER_LIMIT = 10**18
 """Counts and version numbers are below: their decimal text is ``is_number``."""
 
 
@@ -96,7 +96,7 @@ def _broken(reason: str) -> BrokenDocumentError:
 
 def _int(fields: dict[str, Any], name: str) -> int | None:
     value = fields.pop(name, None)
-    if value is not None and (isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < MOST):
+    if value is not None and (isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < NUMBER_LIMIT):
         raise _broken(f"{name} is no count, or none below 10^18")
     return value
 
@@ -270,11 +270,11 @@ def confirm(document: Document, *keys: str, once: bool) -> Document:
     listed = document.keep_alives or ()
     added = tuple(key for key in keys if not (once and key in listed))
     confirmed = replace(document, keep_alives=(*listed, *added))
-    done = covered(confirmed) if once else len(confirmed.keep_alives or ()) == size(confirmed)
+    done = is_fully_confirmed(confirmed) if once else len(confirmed.keep_alives or ()) == size(confirmed)
     return replace(confirmed, status=FINAL, num_workers_waiting=0) if done else confirmed
 
 
-def covered(document: Document) -> bool:
+def is_fully_confirmed(document: Document) -> bool:
     """Every participant has confirmed: as many different keep-alives as participants."""
     return len(set(document.keep_alives or ())) == size(document)
 

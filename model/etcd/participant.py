@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import FINAL, FROZEN, JOINABLE, Document
-from rallypoint.model.etcd.rules import Rules, directory
+from rallypoint.model.etcd.rules import Rules, version_directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,19 +43,19 @@ READY = "ready"
 ENDED = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "fatal", "crashed")
 
 
-def keep_alive(rules: Rules, worker: Worker) -> str:
+def keep_alive_key(rules: Rules, worker: Worker) -> str:
     """Named by its id, so that it has one before it has a place: others notice if it dies."""
-    return f"{directory(rules, worker.version)}/alive_{worker.id}"
+    return f"{version_directory(rules, worker.version)}/alive_{worker.id}"
 
 
 def waiter_key(rules: Rules, worker: Worker) -> str:
-    return f"{directory(rules, worker.version)}/waiter_{worker.id}"
+    return f"{version_directory(rules, worker.version)}/waiter_{worker.id}"
 
 
-def address(rules: Rules, worker: Worker) -> str:
+def address_key(rules: Rules, worker: Worker) -> str:
     """Where rank 0 publishes its address if the final document does not have it; stands for the two keys in the
     version's store that torch's own function writes and reads."""
-    return f"{directory(rules, worker.version)}/address"
+    return f"{version_directory(rules, worker.version)}/address"
 
 
 def seen_text(worker: Worker) -> str:
@@ -81,12 +81,12 @@ def document_ttl(rules: Rules, document: Document) -> float | None:
 
 def rank_in(rules: Rules, worker: Worker, document: Document) -> int | None:
     """The worker's rank in this version, None if it does not take part (any more)."""
-    if worker.lease != keep_alive(rules, replace(worker, version=document.version)):
+    if worker.lease != keep_alive_key(rules, replace(worker, version=document.version)):
         return None
     return docs.rank_of(document, worker.id)
 
 
-def leads(worker: Worker, document: Document) -> bool:
+def is_leader(worker: Worker, document: Document) -> bool:
     """It lets others in, and confirms for all of them."""
     return docs.leader(document) == worker.id
 
@@ -97,12 +97,12 @@ def is_mixed(document: Document) -> bool:
 
 
 def has_confirmed(rules: Rules, worker: Worker, document: Document) -> bool:
-    return keep_alive(rules, worker) in (document.keep_alives or ())
+    return keep_alive_key(rules, worker) in (document.keep_alives or ())
 
 
 def owned_keys(rules: Rules, document: Document) -> tuple[str, ...]:
     """The keep-alives of all participants that lease one from the join on, by rank."""
-    return tuple(f"{directory(rules, document.version)}/alive_{owner}" for _, owner in document.owners or ())
+    return tuple(f"{version_directory(rules, document.version)}/alive_{owner}" for _, owner in document.owners or ())
 
 
 def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str, ...]:
@@ -120,7 +120,7 @@ def bounds(rules: Rules) -> tuple[int, int] | None:
     return rules.min_workers, rules.max_workers
 
 
-def is_foreign(rules: Rules, document: Document) -> bool:
+def has_other_bounds(rules: Rules, document: Document) -> bool:
     """The version was opened for other numbers of workers: nobody would know when it is full (L-Q, L-R)."""
     return document.bounds not in (None, bounds(rules))
 
@@ -130,6 +130,6 @@ def owns_last_call(rules: Rules, worker: Worker) -> bool:
     return worker.pc == "peers" and worker.rank == rules.min_workers - 1
 
 
-def introduce(worker: Worker) -> Worker:
+def start_address_exchange(worker: Worker) -> Worker:
     """A member goes on to agree on the address of rank 0."""
     return replace(worker, pc="publish_address" if worker.rank == 0 else "await_address")

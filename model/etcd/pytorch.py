@@ -12,18 +12,18 @@ from dataclasses import replace
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, Document
+from rallypoint.model.etcd.membership import Lease
 from rallypoint.model.etcd.participant import (
     ENDED,
     MEMBER,
     Worker,
-    address,
+    address_key,
     document_ttl,
-    introduce,
     owns_last_call,
     seen_text,
+    start_address_exchange,
 )
-from rallypoint.model.etcd.rules import Rules, active, counter, directory
-from rallypoint.model.etcd.standing import Lease
+from rallypoint.model.etcd.rules import Rules, active_version_key, version_counter_key, version_directory
 from rallypoint.model.etcd.store import (
     NOT_FOUND,
     Await,
@@ -41,7 +41,15 @@ from rallypoint.model.etcd.store import (
     Request,
     Snapshot,
 )
-from rallypoint.model.etcd.table import Row, at, is_expected, number_in, progress, read, value_in
+from rallypoint.model.etcd.table import (
+    Row,
+    at,
+    counter_value,
+    describe_progress,
+    document_text,
+    is_expected,
+    parse_optional,
+)
 from rallypoint.model.job import MembershipStatus
 from rallypoint.model.text import count_nodes
 
@@ -55,30 +63,32 @@ def _closed(worker: Worker) -> Worker:
     return Worker(worker.id, "closed")
 
 
-def _phase(worker: Worker, pc: str, seen: str | None = None) -> Worker:
+def _keep_rank(worker: Worker, pc: str, seen: str | None = None) -> Worker:
     """It remembers its place: the document does not tell whose it is."""
     return at(worker, pc, seen=seen, version=worker.version, rank=worker.rank)
 
 
-def _refused(worker: Worker, reply: Reply, phase: str) -> Worker:
+def _after_refusal(worker: Worker, reply: Reply, phase: str) -> Worker:
     """It reads again, also after its own success whose reply was lost (L-J, L-K, L-M)."""
-    return _start_over(worker) if reply == Failed(NOT_FOUND) else _phase(worker, phase)
+    return _start_over(worker) if reply == Failed(NOT_FOUND) else _keep_rank(worker, phase)
 
 
 # --- requests ------------------------------------------------------------------------------------------------------
 
 
 def _get(rules: Rules, worker: Worker) -> Request:
-    return Get(active(rules))
+    return Get(active_version_key(rules))
 
 
 def _swap(rules: Rules, worker: Worker, document: Document, ttl: float | None = None) -> Request:
-    return Cas(active(rules), seen_text(worker), docs.render(document), ttl)
+    return Cas(active_version_key(rules), seen_text(worker), docs.render(document), ttl)
 
 
 def _want_publish(rules: Rules, worker: Worker) -> Request:
     assert worker.version is not None
-    return Cas(active(rules), docs.render(docs.setup(None)), docs.render(docs.publish(worker.version, None)))
+    return Cas(
+        active_version_key(rules), docs.render(docs.setup(None)), docs.render(docs.publish(worker.version, None))
+    )
 
 
 def _want_join(rules: Rules, worker: Worker) -> Request:
@@ -87,7 +97,7 @@ def _want_join(rules: Rules, worker: Worker) -> Request:
 
 
 def _want_confirm(rules: Rules, worker: Worker) -> Request:
-    confirmed = docs.confirm(docs.parse(seen_text(worker)), keep_alive(rules, worker), once=False)
+    confirmed = docs.confirm(docs.parse(seen_text(worker)), keep_alive_key(rules, worker), once=False)
     return _swap(rules, worker, confirmed, None if confirmed.status == FINAL else rules.frozen_ttl)
 
 
@@ -96,24 +106,24 @@ def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str,
     return tuple(sorted(set(document.keep_alives or ()))) if document.status == FINAL else ()
 
 
-def _watched(rules: Rules, worker: Worker) -> Request:
-    return Await(active(rules), worker.seen, watched_keys(rules, worker, docs.parse(seen_text(worker))))
+def _want_change(rules: Rules, worker: Worker) -> Request:
+    return Await(active_version_key(rules), worker.seen, watched_keys(rules, worker, docs.parse(seen_text(worker))))
 
 
 # --- one function per reply ----------------------------------------------------------------------------------------
 
 
-def _init(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_init(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return at(worker, "create")
 
 
-def _create(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_create(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return at(worker, "counter" if isinstance(reply, Done) else "read")
 
 
-def _read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    document = read(text)
+def _on_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    document = parse_optional(text)
     if document is None:
         return _start_over(worker)
     if document.status == CLOSED:
@@ -125,200 +135,224 @@ def _read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return at(worker, "wait", seen=text)
 
 
-def _wait(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_wait(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _start_over(worker)
 
 
-def _counter(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_counter(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """Only the constructor makes the counter: nobody does once it is lost (L-A)."""
     if isinstance(reply, Failed):
         return at(worker, "fatal")
-    number = number_in(reply)
+    number = counter_value(reply)
     return at(worker, "bump", seen=str(number), version=number + 1)
 
 
-def _bump(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_bump(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """A lost race is fatal, and so is a lost reply (L-L, L-O)."""
     return at(worker, "mkdir", version=worker.version) if isinstance(reply, Done) else at(worker, "fatal")
 
 
-def _mkdir(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_mkdir(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _start_over(worker) if isinstance(reply, Failed) else at(worker, "publish", version=worker.version)
 
 
-def _publish(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_publish(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _start_over(worker) if isinstance(reply, Failed) else at(worker, "join_read", version=worker.version)
 
 
-def _join_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    document = read(text)
+def _on_join_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    document = parse_optional(text)
     if document is None or not is_expected(worker, document, JOINABLE) or docs.size(document) >= rules.max_workers:
         return _start_over(worker)
     return at(worker, "join", seen=text, version=worker.version)
 
 
-def _join(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_join(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if isinstance(reply, Done):
-        return _phase(replace(worker, rank=docs.size(docs.parse(seen_text(worker)))), "peers_read")
-    return _refused(worker, reply, "join_read")
+        return _keep_rank(replace(worker, rank=docs.size(docs.parse(seen_text(worker)))), "peers_read")
+    return _after_refusal(worker, reply, "join_read")
 
 
-def _peers(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    document = read(text)
+def _on_peers(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    document = parse_optional(text)
     if is_expected(worker, document, JOINABLE):
-        return _phase(worker, "peers", text)
-    return _phase(worker, "confirm_read") if is_expected(worker, document, FROZEN) else _start_over(worker)
+        return _keep_rank(worker, "peers", text)
+    return _keep_rank(worker, "confirm_read") if is_expected(worker, document, FROZEN) else _start_over(worker)
 
 
-def _freeze(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return _phase(worker, "peers_read") if isinstance(reply, Done) else _refused(worker, reply, "peers_read")
+def _on_freeze(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return _keep_rank(worker, "peers_read") if isinstance(reply, Done) else _after_refusal(worker, reply, "peers_read")
 
 
-def _confirm_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    return _phase(worker, "keep_alive", text) if is_expected(worker, read(text), FROZEN) else _start_over(worker)
+def _on_confirm_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    return (
+        _keep_rank(worker, "keep_alive", text)
+        if is_expected(worker, parse_optional(text), FROZEN)
+        else _start_over(worker)
+    )
 
 
-def _keep_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return _phase(worker, "confirm", worker.seen)
+def _on_keep_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return _keep_rank(worker, "confirm", worker.seen)
 
 
-def _confirm(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_confirm(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if isinstance(reply, Done):
-        return _phase(replace(worker, lease=keep_alive(rules, worker)), "final_read")
-    return _refused(worker, reply, "confirm_read")
+        return _keep_rank(replace(worker, lease=keep_alive_key(rules, worker)), "final_read")
+    return _after_refusal(worker, reply, "confirm_read")
 
 
-def _wait_final(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    document = read(text)
+def _on_wait_final(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    document = parse_optional(text)
     if document is not None and is_expected(worker, document, FINAL):
         member = at(worker, MEMBER, version=worker.version, rank=worker.rank, world=docs.size(document))
-        return introduce(member) if rules.bootstrap else member
-    return _phase(worker, "wait_final", text) if is_expected(worker, document, FROZEN) else _start_over(worker)
+        return start_address_exchange(member) if rules.bootstrap else member
+    return _keep_rank(worker, "wait_final", text) if is_expected(worker, document, FROZEN) else _start_over(worker)
 
 
-def _announce_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    if not is_expected(worker, read(text), FINAL):
+def _on_announce_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    if not is_expected(worker, parse_optional(text), FINAL):
         return _start_over(worker)
     return at(worker, "announce", seen=text, version=worker.version)
 
 
-def _announce(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_announce(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """The document only counts who waits: nobody can tell whether the worker is still there (L-B, L-C)."""
     if isinstance(reply, Done):
         return at(worker, "monitor_read", version=worker.version)
-    return _refused(worker, reply, "announce_read")
+    return _after_refusal(worker, reply, "announce_read")
 
 
-def _alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if not isinstance(reply, Listing):
         return _start_over(worker)
     lost = set(docs.parse(seen_text(worker)).keep_alives or ()) - set(reply.keys)
     return at(worker, "destroy" if lost else "monitor", seen=worker.seen, version=worker.version)
 
 
-def _monitor(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    text = value_in(reply)
-    if not is_expected(worker, read(text), FINAL):
+def _on_monitor(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    text = document_text(reply)
+    if not is_expected(worker, parse_optional(text), FINAL):
         return _start_over(worker)
     lost = isinstance(reply, Snapshot) and reply.missing
     return at(worker, "destroy" if lost else "alive", seen=text, version=worker.version)
 
 
-def _destroy(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_destroy(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _start_over(worker)
 
 
-def _publish_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_publish_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc=MEMBER)
 
 
-def _await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return worker if value_in(reply) is None else replace(worker, pc=MEMBER)
+def _on_await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return worker if document_text(reply) is None else replace(worker, pc=MEMBER)
 
 
-def _close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """A run that has no document yet cannot be closed (L-D)."""
-    text = value_in(reply)
+    text = document_text(reply)
     if text is None:
         return replace(worker, pc="fatal")
     return _closed(worker) if docs.parse(text).status == CLOSED else replace(worker, pc="close", seen=text)
 
 
-def _close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _closed(worker) if isinstance(reply, Done) else replace(worker, pc="close_read", seen=None)
 
 
 TABLE: dict[str, Row] = {
-    "init": Row("InitCounter", lambda r, w: Create(counter(r), "0"), _init, "making the version counter"),
+    "init": Row(
+        "InitCounter", lambda r, w: Create(version_counter_key(r), "0"), _on_init, "making the version counter"
+    ),
     "create": Row(
         "Create",
-        lambda r, w: Create(active(r), docs.render(docs.setup(None)), r.setup_ttl),
-        _create,
+        lambda r, w: Create(active_version_key(r), docs.render(docs.setup(None)), r.setup_ttl),
+        _on_create,
         "trying to open a new round",
     ),
-    "read": Row("Read", _get, _read, "reading the current round"),
+    "read": Row("Read", _get, _on_read, "reading the current round"),
     "wait": Row(
         "Wait",
-        lambda r, w: Await(active(r), seen_text(w)),
-        _wait,
+        lambda r, w: Await(active_version_key(r), seen_text(w)),
+        _on_wait,
         "waiting until the new round can be joined",
     ),
-    "counter": Row("ReadCounter", lambda r, w: Get(counter(r)), _counter, "reading the version counter"),
+    "counter": Row("ReadCounter", lambda r, w: Get(version_counter_key(r)), _on_counter, "reading the version counter"),
     "bump": Row(
-        "Bump", lambda r, w: Cas(counter(r), seen_text(w), str(w.version)), _bump, "taking the next version number"
+        "Bump",
+        lambda r, w: Cas(version_counter_key(r), seen_text(w), str(w.version)),
+        _on_bump,
+        "taking the next version number",
     ),
     "mkdir": Row(
-        "MakeDirectory", lambda r, w: Mkdir(directory(r, w.version)), _mkdir, "making the version's directory"
+        "MakeDirectory",
+        lambda r, w: Mkdir(version_directory(r, w.version)),
+        _on_mkdir,
+        "making the version's directory",
     ),
-    "publish": Row("Publish", _want_publish, _publish, "opening the round"),
-    "join_read": Row("JoinRead", _get, _join_read, "reading before joining"),
-    "join": Row("Join", _want_join, _join, "joining"),
-    "peers_read": Row("PeersRead", _get, _peers, "looking for peers"),
-    "peers": Row("AwaitPeers", _watched, _peers, "waiting for nodes"),
+    "publish": Row("Publish", _want_publish, _on_publish, "opening the round"),
+    "join_read": Row("JoinRead", _get, _on_join_read, "reading before joining"),
+    "join": Row("Join", _want_join, _on_join, "joining"),
+    "peers_read": Row("PeersRead", _get, _on_peers, "looking for peers"),
+    "peers": Row("AwaitPeers", _want_change, _on_peers, "waiting for nodes"),
     "freeze": Row(
         "Freeze",
         lambda r, w: _swap(r, w, docs.freeze(docs.parse(seen_text(w))), r.frozen_ttl),
-        _freeze,
+        _on_freeze,
         "ending the last call",
     ),
-    "confirm_read": Row("ConfirmRead", _get, _confirm_read, "reading before confirming"),
+    "confirm_read": Row("ConfirmRead", _get, _on_confirm_read, "reading before confirming"),
     "keep_alive": Row(
         "KeepAlive",
-        lambda r, w: Put(keep_alive(r, w), "", r.keep_alive_ttl),
-        _keep_alive,
+        lambda r, w: Put(keep_alive_key(r, w), "", r.keep_alive_ttl),
+        _on_keep_alive,
         "leasing a keep-alive before confirming",
     ),
-    "confirm": Row("Confirm", _want_confirm, _confirm, "confirming"),
-    "final_read": Row("FinalRead", _get, _wait_final, "looking for the final state"),
-    "wait_final": Row("AwaitFinal", _watched, _wait_final, "waiting for confirmations"),
-    "announce_read": Row("AnnounceRead", _get, _announce_read, "reading before announcing"),
+    "confirm": Row("Confirm", _want_confirm, _on_confirm, "confirming"),
+    "final_read": Row("FinalRead", _get, _on_wait_final, "looking for the final state"),
+    "wait_final": Row("AwaitFinal", _want_change, _on_wait_final, "waiting for confirmations"),
+    "announce_read": Row("AnnounceRead", _get, _on_announce_read, "reading before announcing"),
     "announce": Row(
         "Announce",
         lambda r, w: _swap(r, w, docs.announce(docs.parse(seen_text(w)), None)),
-        _announce,
+        _on_announce,
         "asking the running round to admit this node",
     ),
-    "monitor_read": Row("MonitorRead", _get, _monitor, "looking at the running version"),
+    "monitor_read": Row("MonitorRead", _get, _on_monitor, "looking at the running version"),
     "alive": Row(
-        "CheckAlive", lambda r, w: List(directory(r, w.version)), _alive, "checking that all members are alive"
+        "CheckAlive",
+        lambda r, w: List(version_directory(r, w.version)),
+        _on_alive,
+        "checking that all members are alive",
     ),
-    "monitor": Row("Monitor", _watched, _monitor, "waiting for the running round to end"),
+    "monitor": Row("Monitor", _want_change, _on_monitor, "waiting for the running round to end"),
     "destroy": Row(
-        "Destroy", lambda r, w: Cad(active(r), seen_text(w)), _destroy, "removing a round that has lost a node"
+        "Destroy",
+        lambda r, w: Cad(active_version_key(r), seen_text(w)),
+        _on_destroy,
+        "removing a round that has lost a node",
     ),
     "publish_address": Row(
-        "PublishAddress", lambda r, w: Put(address(r, w), ""), _publish_address, "publishing the address of rank 0"
+        "PublishAddress",
+        lambda r, w: Put(address_key(r, w), ""),
+        _on_publish_address,
+        "publishing the address of rank 0",
     ),
     "await_address": Row(
-        "AwaitAddress", lambda r, w: Await(address(r, w), None), _await_address, "waiting for the address of rank 0"
+        "AwaitAddress",
+        lambda r, w: Await(address_key(r, w), None),
+        _on_await_address,
+        "waiting for the address of rank 0",
     ),
-    "close_read": Row("CloseRead", _get, _close_read, "reading the run to close it"),
-    "close": Row("Close", lambda r, w: _swap(r, w, docs.close(docs.parse(seen_text(w)))), _close, "closing the run"),
+    "close_read": Row("CloseRead", _get, _on_close_read, "reading the run to close it"),
+    "close": Row("Close", lambda r, w: _swap(r, w, docs.close(docs.parse(seen_text(w)))), _on_close, "closing the run"),
 }
 
 
@@ -338,7 +372,7 @@ def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def reason(rules: Rules, worker: Worker) -> str:
-    return progress(rules, worker, TABLE)
+    return describe_progress(rules, worker, TABLE)
 
 
 def fresh(rules: Rules, new_id: str) -> Worker:
@@ -363,8 +397,8 @@ def notice(rules: Rules, worker: Worker, text: str | None) -> Worker:
     return worker
 
 
-def keep_alive(rules: Rules, worker: Worker) -> str:
-    return f"{directory(rules, worker.version)}/rank_{worker.rank}"
+def keep_alive_key(rules: Rules, worker: Worker) -> str:
+    return f"{version_directory(rules, worker.version)}/rank_{worker.rank}"
 
 
 def bounds(rules: Rules) -> None:
@@ -380,24 +414,28 @@ def has_room(rules: Rules, document: Document) -> bool:
     return True
 
 
-def held(rules: Rules, worker: Worker) -> str | None:
+def held_key(rules: Rules, worker: Worker) -> str | None:
     """It renews its keep-alive once it has confirmed; one that was written just now lives for its TTL, too."""
-    return keep_alive(rules, worker) if worker.pc == "confirm" else worker.lease
+    return keep_alive_key(rules, worker) if worker.pc == "confirm" else worker.lease
 
 
 def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     own = () if worker.lease is None else (Lease(worker.lease, rules.keep_alive_ttl),)
-    return (*own, Lease(active(rules), rules.joinable_ttl, worker.seen)) if owns_last_call(rules, worker) else own
+    return (
+        (*own, Lease(active_version_key(rules), rules.joinable_ttl, worker.seen))
+        if owns_last_call(rules, worker)
+        else own
+    )
 
 
 def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
     """It counts who waits behind whatever version is current, room or not, and is told nothing else (L-W, R63)."""
-    document = read(text)
+    document = parse_optional(text)
     if worker.pc == "closed" or document is None or document.status != FINAL:
         return MembershipStatus(0, False, "")
-    count = waiting(rules, document, keys)
+    count = count_waiting(rules, document, keys)
     return MembershipStatus(count, False, f"{count_nodes(count)} waiting to join" if count else "")
 
 
-def waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
+def count_waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
     return document.num_workers_waiting or 0

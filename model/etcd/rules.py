@@ -77,13 +77,13 @@ def upstream(rules: Rules) -> Rules:
     return Rules(**{**asdict(rules), **dict.fromkeys(HARDENING, False), "reread": True})
 
 
-def active(rules: Rules) -> str:
+def active_version_key(rules: Rules) -> str:
     return rules.root + "/active_version"
 
 
-def counter(rules: Rules) -> str:
+def version_counter_key(rules: Rules) -> str:
     return rules.root + "/version_counter"
 
 
-def directory(rules: Rules, version: int | None) -> str:
+def version_directory(rules: Rules, version: int | None) -> str:
     return f"{rules.root}/v_{version}"

@@ -111,14 +111,16 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
     found: list[Move] = []
     if worker.pc == machine.MEMBER:
         found.append(Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), "rejoins"))
-        noticed = machine.notice(rules, worker, store.value(machine.active(rules)))
+        noticed = machine.notice(rules, worker, store.value(machine.active_version_key(rules)))
         if noticed != worker:
             found.append(Move("SeeClosed", store, noticed))
-        found.extend(_decisions(rules, store, worker))
+        found.extend(_closing_moves(rules, store, worker))
     elif worker.pc in machine.ENDED:
-        return () if store.get(machine.active(rules)) is None else tuple(_decisions(rules, store, worker))
+        return (
+            () if store.get(machine.active_version_key(rules)) is None else tuple(_closing_moves(rules, store, worker))
+        )
     else:
-        found.extend(_requests(rules, store, worker))
+        found.extend(_request_moves(rules, store, worker))
         if machine.owns_last_call(rules, worker):
             found.append(Move("LastCallOver", store, machine.last_call_over(worker)))
         if machine.awaits_others(worker):
@@ -135,13 +137,13 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
     return tuple(found)
 
 
-def _decisions(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+def _closing_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
     for outcome in machine.outcomes(rules, worker):
         action = {SUCCEEDED: "Succeed", FAILED: "FailForGood", "": "CloseForAll"}[outcome]
         yield Move(action, store, machine.start_closing(worker, outcome), "closes" if outcome else None)
 
 
-def _requests(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+def _request_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
     request = machine.want(rules, worker)
     after, reply = etcd.apply(store, request)
     if not etcd.enabled(store, request):
@@ -149,16 +151,16 @@ def _requests(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
         if woken != worker:
             yield Move("WakeEarly", store, woken, "early_wakes", request, reply)
         return
-    after = _forget(rules, store, after)
+    after = _normalize(rules, store, after)
     action = machine.table(rules)[worker.pc].action
     yield Move(action, after, machine.step(rules, worker, reply), None, request, reply)
     if isinstance(request, etcd.WRITES) and after != store:
         yield Move("LoseReply", after, worker, "lost_replies", request, reply)
 
 
-def _forget(rules: Rules, before: Store, after: Store) -> Store:
+def _normalize(rules: Rules, before: Store, after: Store) -> Store:
     """The store without indices, but for one thing that is known of etcd's: it is never below a version number."""
-    count = int(after.value(machine.counter(rules)) or 0)
+    count = int(after.value(machine.version_counter_key(rules)) or 0)
     return etcd.forget_indices(after, max(before.index, count))
 
 
@@ -167,19 +169,19 @@ def reason(config: Config, worker: Worker) -> str:
 
 
 def keys_of(config: Config, state: State, version: int | None) -> tuple[str, ...]:
-    below = machine.directory(config.rules, version) + "/"
+    below = machine.version_directory(config.rules, version) + "/"
     return tuple(key for key, _ in state.store.nodes if key.startswith(below))
 
 
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
-    text, keys = state.store.value(machine.active(config.rules)), keys_of(config, state, worker.version)
+    text, keys = state.store.value(machine.active_version_key(config.rules)), keys_of(config, state, worker.version)
     return machine.membership_status(rules_of(config, worker), worker, text, keys).waiting > 0
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """The keys that do not expire unless a lease is lost early."""
-    key = machine.held(rules_of(config, worker), worker)
+    key = machine.held_key(rules_of(config, worker), worker)
     return () if key is None else (key,)
 
 
@@ -189,8 +191,8 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event
     for key, node in store.nodes:
         if not node.ttl:
             continue
-        after = _forget(rules, store, etcd.expire(store, key))
-        if key == machine.active(rules):
+        after = _normalize(rules, store, etcd.expire(store, key))
+        if key == machine.active_version_key(rules):
             found.append(Event("ExpireDocument", after, "expiries", key))
         elif key in held:
             found.append(Event("LoseLease", after, "lost_leases", key))
@@ -202,7 +204,7 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event
 
 
 def document(rules: Rules, store: Store) -> docs.Document | None:
-    text = store.value(machine.active(rules))
+    text = store.value(machine.active_version_key(rules))
     return None if text is None else docs.parse(text)
 
 
@@ -212,7 +214,7 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
     if new == old:
         return history
     if new is None:
-        mark = before.get(machine.active(rules))
+        mark = before.get(machine.active_version_key(rules))
         ran_out = mark is not None and mark.ttl and old is not None and old.status == docs.CLOSED
         return replace(history, closed=False) if ran_out else history
     if new.status == docs.CLOSED:

@@ -31,7 +31,7 @@ def at(worker: Worker, pc: str, **fields: object) -> Worker:
     return Worker(worker.id, pc, lease=worker.lease, **fields)  # type: ignore[arg-type]
 
 
-def value_in(reply: Reply) -> str | None:
+def document_text(reply: Reply) -> str | None:
     """The document text in a reply, None when the key is absent."""
     if reply == Done(None):
         raise BrokenDocumentError("not a rendezvous document: a directory is in its place")
@@ -42,17 +42,17 @@ def value_in(reply: Reply) -> str | None:
     return None
 
 
-def number_in(reply: Reply) -> int:
+def counter_value(reply: Reply) -> int:
     """What the version counter holds."""
     value = reply.value if isinstance(reply, Done) else None
     if value is None or not is_number(value) or value != str(int(value)):
         raise BrokenDocumentError(f"not a rendezvous document: the version counter holds {value!r}")
-    if int(value) + 1 >= docs.MOST:
+    if int(value) + 1 >= docs.NUMBER_LIMIT:
         raise BrokenDocumentError(f"not a rendezvous document: the version counter is at its end, {value}")
     return int(value)
 
 
-def read(text: str | None) -> Document | None:
+def parse_optional(text: str | None) -> Document | None:
     return None if text is None else docs.parse(text)
 
 
@@ -61,7 +61,7 @@ def is_expected(worker: Worker, document: Document | None, *statuses: str) -> bo
     return document is not None and document.status in statuses and document.version == worker.version
 
 
-def progress(rules: Rules, worker: Worker, table: Mapping[str, Row]) -> str:
+def describe_progress(rules: Rules, worker: Worker, table: Mapping[str, Row]) -> str:
     """What the worker does at its line, and how far the others are."""
     if worker.pc in ENDED:
         return worker.pc

@@ -12,9 +12,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from rallypoint.model.etcd import document as docs
-from rallypoint.model.etcd import participant, pytorch, standing, wants
+from rallypoint.model.etcd import membership, participant, pytorch, requests
 from rallypoint.model.etcd import worker as ours
-from rallypoint.model.etcd.participant import Worker, keep_alive, seen_text
+from rallypoint.model.etcd.participant import Worker, keep_alive_key, seen_text
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Done, Reply
 from rallypoint.model.etcd.table import at
@@ -29,22 +29,24 @@ def _mkdir(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 def _join_and_remember(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     rank = docs.size(docs.parse(seen_text(worker))) if isinstance(reply, Done) else worker.rank
-    return ours._swapped(rules, replace(worker, rank=rank), reply)
+    return ours._on_swap(rules, replace(worker, rank=rank), reply)
 
 
 def _confirm_and_renew(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    after = replace(worker, lease=keep_alive(rules, worker)) if isinstance(reply, Done) else replace(worker, pc="read")
-    return ours._swapped(rules, after, reply)
+    after = (
+        replace(worker, lease=keep_alive_key(rules, worker)) if isinstance(reply, Done) else replace(worker, pc="read")
+    )
+    return ours._on_swap(rules, after, reply)
 
 
 def _held_or_written(rules: Rules, worker: Worker) -> str | None:
-    return worker.lease or (keep_alive(rules, worker) if worker.pc == "confirm" else None)
+    return worker.lease or (keep_alive_key(rules, worker) if worker.pc == "confirm" else None)
 
 
 def _fatal_deadline(rules: Rules, worker: Worker) -> Worker:
     if worker.pc in ("await_address", "withdraw"):
         return pytorch.deadline(rules, worker)
-    return ours._leaving(worker, "withdraw", "timed_out")
+    return ours._release_lease(worker, "withdraw", "timed_out")
 
 
 TABLE = {
@@ -53,60 +55,63 @@ TABLE = {
     "keep_alive": pytorch.TABLE["keep_alive"],
 }
 
-_RENEWED_FROM_CONFIRM: Instead = {ours._confirm: _confirm_and_renew, standing.held: _held_or_written}
+_RENEWED_FROM_CONFIRM: Instead = {ours._on_confirm: _confirm_and_renew, membership.held_key: _held_or_written}
 _LEADERLESS: Instead = {
     **_RENEWED_FROM_CONFIRM,
     docs.leader: lambda document: None,
     ours.table: lambda rules: TABLE,
-    ours._numbered: lambda worker: at(worker, "mkdir", version=worker.version),
-    ours._to_confirm: lambda worker, document: "confirm",
-    wants._opened: lambda rules, worker: docs.publish(worker.version, participant.bounds(rules)),
-    wants._vouched: lambda rules, worker: (keep_alive(rules, worker),),
+    ours._after_numbering: lambda worker: at(worker, "mkdir", version=worker.version),
+    ours._next_confirm_state: lambda worker, document: "confirm",
+    requests._first_document: lambda rules, worker: docs.publish(worker.version, participant.bounds(rules)),
+    requests._keys_to_confirm: lambda rules, worker: (keep_alive_key(rules, worker),),
 }
 """Each joins and confirms for itself: a leader needs the first three hardenings (``Rules.led``)."""
 
 VARIANTS: dict[str, Instead] = {
     "idempotent_confirm": {
         **_LEADERLESS,
-        wants._confirmed: lambda document, keys: docs.confirm(document, *keys, once=False),
+        requests._add_confirmations: lambda document, keys: docs.confirm(document, *keys, once=False),
         participant.has_confirmed: lambda rules, worker, document: worker.pc in ("confirm", "wait_final"),
         ours._all_confirmed: lambda *_: True,
     },
     "early_lease": {
         **_LEADERLESS,
-        participant.keep_alive: pytorch.keep_alive,
+        participant.keep_alive_key: pytorch.keep_alive_key,
         participant.watched_keys: pytorch.watched_keys,
         participant.rank_in: lambda rules, worker, document: docs.rank_of(document, worker.id),
-        ours._to_join: lambda *_: "join",
-        ours._to_confirm: lambda worker, document: "keep_alive",
+        ours._next_join_state: lambda *_: "join",
+        ours._next_confirm_state: lambda worker, document: "keep_alive",
     },
     "owned_slots": {
         participant.owner_name: lambda worker: None,
         participant.rank_in: lambda rules, worker, now: worker.rank if worker.version == now.version else None,
         participant.is_mixed: lambda document: False,
-        ours._join: _join_and_remember,
-        standing._is_set_back: lambda worker, document: False,
+        ours._on_join: _join_and_remember,
+        membership._is_set_back: lambda worker, document: False,
     },
-    "counted_once": {ours._to_announce: lambda worker: "announce", wants.announce: pytorch.TABLE["announce"].want},
-    "races_not_fatal": {ours._overtaken: lambda worker: at(worker, "fatal"), _mkdir: pytorch._mkdir},
-    "leave_at_once": {ours._leaving: lambda worker, pc, otherwise: Worker(worker.id, otherwise)},
-    "told_when_stale": {standing._stale: lambda *_: ""},
-    "spares_parked": {standing.has_room: pytorch.has_room},
+    "counted_once": {
+        ours._next_announce_state: lambda worker: "announce",
+        requests.announce: pytorch.TABLE["announce"].want,
+    },
+    "races_not_fatal": {ours._after_lost_race: lambda worker: at(worker, "fatal"), _mkdir: pytorch._on_mkdir},
+    "leave_at_once": {ours._release_lease: lambda worker, pc, otherwise: Worker(worker.id, otherwise)},
+    "told_when_stale": {membership._why_stale: lambda *_: ""},
+    "spares_parked": {membership.has_room: pytorch.has_room},
     "tireless_leases": {**_RENEWED_FROM_CONFIRM, ours.cut_off: lambda rules, worker: replace(worker, lease=None)},
-    "counter_restored": {ours._counter: pytorch._counter},
-    "bounds_agreed": {participant.bounds: pytorch.bounds, participant.is_foreign: lambda rules, document: False},
+    "counter_restored": {ours._on_counter: pytorch._on_counter},
+    "bounds_agreed": {participant.bounds: pytorch.bounds, participant.has_other_bounds: lambda rules, document: False},
     "address_watched": {
-        wants.await_address: pytorch.TABLE["await_address"].want,
-        ours._await_address: pytorch._await_address,
+        requests.await_address: pytorch.TABLE["await_address"].want,
+        ours._on_await_address: pytorch._on_await_address,
         ours.deadline: _fatal_deadline,
     },
     "closing_always_closes": {ours._nothing_to_close: lambda worker: replace(worker, pc="fatal")},
-    "closed_expires": {wants.closed_ttl: lambda rules: None, ours.notice: pytorch.notice},
+    "closed_expires": {requests.closed_ttl: lambda rules: None, ours.notice: pytorch.notice},
     "members_decide": {ours.outcomes: pytorch.outcomes},
 }
 """A hardening -> the functions that hold it, each with what is done without it. Of two for one, the later counts."""
 
-_MODULES = (ours, wants, standing, participant, docs, sys.modules[__name__])
+_MODULES = (ours, requests, membership, participant, docs, sys.modules[__name__])
 
 
 def machine_of(rules: Rules) -> ModuleType:

@@ -34,7 +34,7 @@ class Document:
     waiting: int = 0
 
 
-def opened(leader: str, low: int, high: int) -> Document:
+def open_round(leader: str, low: int, high: int) -> Document:
     return Document(JOINABLE, leader, low, high)
 
 
@@ -50,7 +50,7 @@ def finalise(document: Document, address: str) -> Document:
     return replace(document, status=FINAL, address=address)
 
 
-def tell_of(document: Document, waiting: int) -> Document:
+def set_waiting(document: Document, waiting: int) -> Document:
     return replace(document, waiting=waiting)
 
 
@@ -64,7 +64,7 @@ def parse(text: str) -> Document:
     try:
         fields = json.loads(text)
         document = Document(**{**fields, "members": tuple(fields["members"])})
-        sound = _is_sound(document)
+        sound = _is_valid(document)
     except (ValueError, TypeError, KeyError, RecursionError):
         sound = False
     if not sound:
@@ -72,7 +72,7 @@ def parse(text: str) -> Document:
     return document
 
 
-def _is_sound(document: Document) -> bool:
+def _is_valid(document: Document) -> bool:
     numbers = (document.min, document.max, document.waiting)
     texts = (document.leader, document.address, *document.members)
     return (

@@ -52,7 +52,7 @@ BETWEEN = ("leave", *CLOSING)
 """Lines that are not part of the wait for a rendezvous."""
 
 
-def within(view: View, prefix: str) -> View:
+def keys_below(view: View, prefix: str) -> View:
     """The part of a view, which is in the order of its keys, below a prefix."""
     return view[bisect_left(view, (prefix,)) : bisect_left(view, (prefix + "\U0010ffff",))]
 
@@ -62,13 +62,13 @@ def _find(view: View, key: str) -> Node | None:
     return view[place] if view[place : place + 1] and view[place].key == key else None
 
 
-def document(rules: Rules, view: View) -> tuple[Node, Document] | None:
+def find_document(rules: Rules, view: View) -> tuple[Node, Document] | None:
     """The version that is there, with its key. Raises BrokenDocumentError."""
     node = _find(view, version_key(rules))
     return None if node is None else (node, docs.parse(node.value))
 
 
-def number(rules: Rules, node: Node) -> int:
+def round_number(rules: Rules, node: Node) -> int:
     """The version's number: the revision at which etcd created its document never returns."""
     return node.created
 
@@ -77,7 +77,7 @@ def is_closed(rules: Rules, view: View) -> bool:
     return _find(view, closed_key(rules)) is not None
 
 
-class Mark(NamedTuple):
+class ClosedMarker(NamedTuple):
     """What the key of a closed run says: the job's outcome, and the version's number as text ("0": there was none).
     Both are "" if an older release closed it."""
 
@@ -85,10 +85,10 @@ class Mark(NamedTuple):
     version: str
 
 
-def mark(rules: Rules, view: View) -> Mark | None:
+def closed_marker(rules: Rules, view: View) -> ClosedMarker | None:
     """None: the run is not closed."""
     node = _find(view, closed_key(rules))
-    return None if node is None else Mark(*node.value.partition(" ")[::2])
+    return None if node is None else ClosedMarker(*node.value.partition(" ")[::2])
 
 
 @lru_cache(maxsize=256)
@@ -96,12 +96,12 @@ def bounds_text(low: int, high: int) -> str:
     return json.dumps({"min": low, "max": high}, separators=(",", ":"))
 
 
-def is_foreign(rules: Rules, document: Document) -> bool:
+def has_other_bounds(rules: Rules, document: Document) -> bool:
     """The version was opened for other numbers of workers."""
     return (document.min, document.max) != (rules.min_workers, rules.max_workers)
 
 
-def _agreeing(rules: Rules, workers: View) -> list[Node]:
+def _with_same_bounds(rules: Rules, workers: View) -> list[Node]:
     mine = bounds_text(rules.min_workers, rules.max_workers)
     return [node for node in workers if node.value == mine]
 
@@ -113,35 +113,35 @@ def _opened_at(rules: Rules, view: View) -> int:
     return 0 if version is None else version.created
 
 
-def others(rules: Rules, view: View, leader: str) -> list[Node]:
+def other_candidates(rules: Rules, view: View, leader: str) -> list[Node]:
     """The keys of those that want to meet within the same bounds, without the leader's."""
     opened, mine = _opened_at(rules, view), worker_key(rules, leader)
-    workers = _agreeing(rules, within(view, worker_key(rules, "")))
+    workers = _with_same_bounds(rules, keys_below(view, worker_key(rules, "")))
     return [node for node in workers if node.key != mine and node.modified > opened]
 
 
 def candidates(rules: Rules, view: View, leader: str) -> tuple[str, ...]:
     """Who could meet: the leader, then the others by create revision."""
-    ordered = sorted(others(rules, view, leader), key=lambda node: node.created)
+    ordered = sorted(other_candidates(rules, view, leader), key=lambda node: node.created)
     return (leader, *(node.key.rpartition("/")[2] for node in ordered))
 
 
-def lost(rules: Rules, view: View, document: Document) -> tuple[str, ...]:
+def lost_members(rules: Rules, view: View, document: Document) -> tuple[str, ...]:
     """The members that are no longer there."""
     below = worker_key(rules, "")
-    there = {node.key for node in within(view, below)}
+    there = {node.key for node in keys_below(view, below)}
     return tuple(name for name in document.members if below + name not in there)
 
 
-def unconfirmed(rules: Rules, view: View, document: Document, revision: int) -> tuple[str, ...]:
+def unconfirmed_members(rules: Rules, view: View, document: Document, revision: int) -> tuple[str, ...]:
     """The members that have not confirmed the list of this revision; the leader does by making it final."""
     below, list_of_now = confirmed_key(rules, ""), str(revision)
-    confirmed = {node.key for node in within(view, below) if node.value == list_of_now}
+    confirmed = {node.key for node in keys_below(view, below) if node.value == list_of_now}
     return tuple(name for name in document.members[1:] if below + name not in confirmed)
 
 
 def seen_document(rules: Rules, worker: Worker) -> tuple[Node, Document]:
     assert worker.seen is not None
-    found = document(rules, worker.seen)
+    found = find_document(rules, worker.seen)
     assert found is not None
     return found

@@ -43,12 +43,12 @@ class Rules:
 SWITCHES = tuple(field.name for field in fields(Rules) if field.type == "bool")
 
 
-def run(rules: Rules) -> str:
+def run_prefix(rules: Rules) -> str:
     """The prefix of what everybody watches."""
     return rules.root + "/run/"
 
 
-def everything(rules: Rules) -> str:
+def root_prefix(rules: Rules) -> str:
     """The prefix of what the leader watches."""
     return rules.root + "/"
 

@@ -98,44 +98,44 @@ def moves(config: Config, store: Etcd, worker: Worker) -> tuple[Move, ...]:
     if worker.pc == "crashed":
         return (Move("Restart", store, machine.fresh(next_id(worker)), "restarts"),)
     if worker.pc == machine.MEMBER:
-        found = list(_of_member(rules, store, worker))
+        found = list(_member_moves(rules, store, worker))
     elif worker.pc in machine.ENDED:
-        return tuple(_decisions(rules, store, worker))
+        return tuple(_closing_moves(rules, store, worker))
     else:
-        found = list(_of_seeker(rules, store, worker))
+        found = list(_joining_moves(rules, store, worker))
     if worker.pc == "grant":
         found.append(Move("StartClosing", store, machine.start_closing(worker), "closes"))
     found.append(Move("Crash", store, machine.crash(worker), "crashes"))
     return tuple(found)
 
 
-def _decisions(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+def _closing_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
     for outcome in machine.outcomes(rules, worker):
         action = {SUCCEEDED: "Succeed", FAILED: "FailForGood", "": "CloseForAll"}[outcome]
         yield Move(action, store, machine.start_closing(worker, outcome), "closes" if outcome else None)
 
 
-def _of_member(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+def _member_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
     yield Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), "rejoins")
-    yield from _decisions(rules, store, worker)
-    noticed = machine.notice(rules, worker, store.keys.below(machine.run(rules)))
+    yield from _closing_moves(rules, store, worker)
+    noticed = machine.notice(rules, worker, store.keys.below(machine.run_prefix(rules)))
     if noticed != worker:
         yield Move("SeeClosed", store, noticed)
-    request = machine.upkeep(rules, worker, store.keys.below(machine.everything(rules)))
+    request = machine.upkeep(rules, worker, store.keys.below(machine.root_prefix(rules)))
     if request is not None:
         after, reply = etcd.apply(store.keys, request)
-        yield Move("Tend", _settled(rules, store, after), worker, None, request, reply)
-        yield _lost(store, worker, request)
+        yield Move("Tend", _normalize(rules, store, after), worker, None, request, reply)
+        yield _lose_reply(store, worker, request)
 
 
-def _of_seeker(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+def _joining_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
     request = machine.want(rules, worker)
     if etcd.enabled(store.keys, request):
         after, reply = etcd.apply(store.keys, request)
         then = machine.step(rules, worker, reply)
-        yield Move(machine.TABLE[worker.pc].action, _settled(rules, store, after), then, None, request, reply)
+        yield Move(machine.TABLE[worker.pc].action, _normalize(rules, store, after), then, None, request, reply)
     if isinstance(request, Revoke | Txn):
-        yield _lost(store, worker, request)
+        yield _lose_reply(store, worker, request)
     if isinstance(request, Await) and request.seen is not None:
         forgotten = machine.step(rules, worker, Compacted())
         yield Move("Compact", store, forgotten, "compactions", request, Compacted())
@@ -151,12 +151,12 @@ def _of_seeker(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
         yield Move("Deadline", store, machine.deadline(rules, worker), "deadlines")
 
 
-def _lost(store: Etcd, worker: Worker, request: Request) -> Move:
+def _lose_reply(store: Etcd, worker: Worker, request: Request) -> Move:
     """No reply comes: the request may be under way for long, and the worker repeats it."""
     return Move("LoseReply", store._replace(late=store.late | {request}), worker, "lost_replies", request)
 
 
-def _settled(rules: Rules, before: Etcd, after: Store) -> Etcd:
+def _normalize(rules: Rules, before: Etcd, after: Store) -> Etcd:
     """Etcd without what no decision depends on: revisions count the writes of the document only, workers bear the
     order of their creation, and whether they have asked since the document was created."""
     if after == before.keys:
@@ -185,7 +185,7 @@ def reason(config: Config, worker: Worker) -> str:
 def told(config: Config, state: State, worker: Worker) -> bool:
     """What ``num_nodes_waiting() > 0`` says to a member."""
     rules = rules_of(config, worker)
-    return machine.membership_status(rules, worker, state.store.keys.below(machine.run(rules))).waiting > 0
+    return machine.membership_status(rules, worker, state.store.keys.below(machine.run_prefix(rules))).waiting > 0
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
@@ -197,15 +197,15 @@ def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> tuple[Event,
     """All steps that no worker takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
     found = []
     for lease in store.keys.leases:
-        after = _settled(rules, store, etcd.expire(store.keys, lease))
+        after = _normalize(rules, store, etcd.expire(store.keys, lease))
         if lease in held:
             found.append(Event("LoseLease", after, "lost_leases", lease))
-        elif lease.endswith(machine.CLOSED):
+        elif lease.endswith(machine.CLOSING_LEASE_SUFFIX):
             found.append(Event("ExpireClosed", after, "expiries", lease))
         else:
             found.append(Event("ExpireLease", after, None, lease))
     for request in sorted(store.late, key=repr):
-        after = _settled(rules, store, etcd.apply(store.keys, request)[0])
+        after = _normalize(rules, store, etcd.apply(store.keys, request)[0])
         found.append(Event("Arrive", after._replace(late=store.late - {request}), None, None, request))
     if store.keys.nodes:
         found.append(Event("LoseRun", store._replace(keys=replace(store.keys, nodes=())), "lost_runs"))
@@ -214,19 +214,19 @@ def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> tuple[Event,
 
 def remember(rules: Rules, history: History, before: Etcd, after: Etcd) -> History:
     """The history after a version became final."""
-    old, new = (machine.document(rules, etcd.keys.nodes) for etcd in (before, after))
+    old, new = (machine.find_document(rules, etcd.keys.nodes) for etcd in (before, after))
     if new is None or new[1].status != docs.FINAL or (old is not None and old[1].status == docs.FINAL):
         return history
-    now = machine.number(rules, new[0])
+    now = machine.round_number(rules, new[0])
     return History(
         max(history.published, now),
         history.reused or now <= history.published,
-        history.unconfirmed or old is None or not confirmed(rules, before.keys, *old),
+        history.unconfirmed or old is None or not all_confirmed(rules, before.keys, *old),
         history.reopened or machine.is_closed(rules, before.keys.nodes),
     )
 
 
-def confirmed(rules: Rules, store: Store, node: etcd.Node, document: docs.Document) -> bool:
+def all_confirmed(rules: Rules, store: Store, node: etcd.Node, document: docs.Document) -> bool:
     """All members but the leader, who is about to write, have confirmed this list, as far as they are there."""
     values = {node.key: node.value for node in store.nodes}
     return document.status == docs.FROZEN and all(

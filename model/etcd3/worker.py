@@ -25,8 +25,17 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from rallypoint.model.etcd3 import wants
+from rallypoint.model.etcd3 import requests
 from rallypoint.model.etcd3.document import FINAL, FROZEN, JOINABLE
+from rallypoint.model.etcd3.membership import (
+    Lease,
+    leases,
+    may_finish,
+    membership_status,
+    should_abort_wait,
+    upkeep,
+    watched_prefix,
+)
 from rallypoint.model.etcd3.participant import (
     BETWEEN,
     CLOSING,
@@ -34,54 +43,65 @@ from rallypoint.model.etcd3.participant import (
     MEMBER,
     Worker,
     candidates,
-    document,
+    closed_marker,
+    find_document,
+    has_other_bounds,
     is_closed,
-    is_foreign,
-    lost,
-    mark,
-    number,
-    others,
+    keys_below,
+    lost_members,
+    other_candidates,
+    round_number,
     seen_document,
-    unconfirmed,
-    within,
+    unconfirmed_members,
 )
+from rallypoint.model.etcd3.requests import CLOSING_LEASE_SUFFIX, closing_lease
 from rallypoint.model.etcd3.rules import (
     SWITCHES,
     Rules,
     closed_key,
     confirmed_key,
-    everything,
-    run,
+    root_prefix,
+    run_prefix,
     version_key,
     worker_key,
 )
-from rallypoint.model.etcd3.standing import (
-    Lease,
-    horizon,
-    leases,
-    may_finish,
-    membership_status,
-    should_abort_wait,
-    upkeep,
-)
 from rallypoint.model.etcd3.store import Await, Compacted, Done, Grant, NoLease, Reply, Request, View
-from rallypoint.model.etcd3.wants import CLOSED, closing_lease
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.text import count_nodes, describe_joined, describe_other_bounds
 
 # What the drivers call, and the names of the files beside this one that they need.
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
-__all__ += ["SWITCHES", "Rules", "closed_key", "confirmed_key", "everything", "run", "version_key", "worker_key"]
-__all__ += ["BETWEEN", "CLOSING", "ENDED", "MEMBER", "Worker", "candidates", "document", "is_closed", "mark", "number"]
 __all__ += [
-    "CLOSED",
+    "SWITCHES",
+    "Rules",
+    "closed_key",
+    "confirmed_key",
+    "root_prefix",
+    "run_prefix",
+    "version_key",
+    "worker_key",
+]
+__all__ += [
+    "BETWEEN",
+    "CLOSING",
+    "ENDED",
+    "MEMBER",
+    "Worker",
+    "candidates",
+    "closed_marker",
+    "find_document",
+    "is_closed",
+    "round_number",
+]
+__all__ += [
+    "CLOSING_LEASE_SUFFIX",
     "Lease",
-    "horizon",
     "leases",
     "membership_status",
     "owns_last_call",
     "should_abort_wait",
     "upkeep",
+    "watched_prefix",
 ]
 
 
@@ -93,45 +113,45 @@ def _at(worker: Worker, pc: str, **fields: object) -> Worker:
     return Worker(worker.id, pc, lease=worker.lease, address=worker.address, **fields)  # type: ignore[arg-type]
 
 
-def _leave(worker: Worker, then: str) -> Worker:
+def _revoke_lease_then(worker: Worker, then: str) -> Worker:
     """Give up the lease, so that nobody waits for a TTL, and go on at ``then``."""
     return _at(worker, then) if worker.lease is None else _at(worker, "leave", then=then)
 
 
 def _dispatch(rules: Rules, worker: Worker, view: View) -> Worker:
     """Decide by what is below ``run/`` now."""
-    if (closed := mark(rules, view)) is not None:
-        return replace(_leave(worker, "closed"), outcome=closed.outcome)
-    found = document(rules, view)
-    if found is None or worker.version not in (None, number(rules, found[0])):
+    if (closed := closed_marker(rules, view)) is not None:
+        return replace(_revoke_lease_then(worker, "closed"), outcome=closed.outcome)
+    found = find_document(rules, view)
+    if found is None or worker.version not in (None, round_number(rules, found[0])):
         return _at(worker, "join")  # again, whatever has become of this worker's key
     node, now = found
     if now.leader == worker.id and now.status != FINAL:
-        return _at(worker, "gather", version=number(rules, node))
+        return _at(worker, "gather", version=round_number(rules, node))
     if now.status == FINAL and worker.id in now.members:
         rank = now.members.index(worker.id)
-        met = _at(worker, MEMBER, version=number(rules, node), rank=rank, world=len(now.members))
+        met = _at(worker, MEMBER, version=round_number(rules, node), rank=rank, world=len(now.members))
         return replace(met, address=now.address)
-    if is_foreign(rules, now):
-        return _at(worker, "foreign", seen=view, version=number(rules, node))
+    if has_other_bounds(rules, now):
+        return _at(worker, "foreign", seen=view, version=round_number(rules, node))
     pc = "confirm" if now.status == FROZEN and worker.id in now.members else "wait"
-    return _at(worker, pc, seen=view, version=number(rules, node))
+    return _at(worker, pc, seen=view, version=round_number(rules, node))
 
 
-def _lead(rules: Rules, worker: Worker, view: View) -> Worker:
+def _decide_as_leader(rules: Rules, worker: Worker, view: View) -> Worker:
     """Decide by all that is there now, as the leader of a version in the making."""
-    found = document(rules, view)
+    found = find_document(rules, view)
     if is_closed(rules, view) or found is None or found[1].leader != worker.id or found[1].status == FINAL:
-        return _dispatch(rules, worker, within(view, run(rules)))
+        return _dispatch(rules, worker, keys_below(view, run_prefix(rules)))
     node, now = found
     pc = "gather"
-    if now.status == JOINABLE and 1 + len(others(rules, view, worker.id)) >= rules.max_workers:
+    if now.status == JOINABLE and 1 + len(other_candidates(rules, view, worker.id)) >= rules.max_workers:
         pc = "freeze"
-    elif now.status == FROZEN and lost(rules, view, now):
+    elif now.status == FROZEN and lost_members(rules, view, now):
         pc = "thaw"
-    elif now.status == FROZEN and not unconfirmed(rules, view, now, node.modified):
+    elif now.status == FROZEN and not unconfirmed_members(rules, view, now, node.modified):
         pc = "finalise"
-    return _at(worker, pc, seen=view, version=number(rules, node))
+    return _at(worker, pc, seen=view, version=round_number(rules, node))
 
 
 # --- one function per reply -------------------------------------------------------------------------------------
@@ -150,7 +170,7 @@ def _on_change(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if isinstance(reply, Compacted):
         return replace(worker, seen=None)
     assert isinstance(reply, Done)
-    return (_lead if worker.pc in ("gather", "look") else _dispatch)(rules, worker, reply.view)
+    return (_decide_as_leader if worker.pc in ("gather", "look") else _dispatch)(rules, worker, reply.view)
 
 
 def _on_confirmed(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -166,25 +186,25 @@ def _on_left(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc=worker.then, then="", lease=None)
 
 
-def _close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """A run is closed once, but for a failure. A member has no say in a job that goes on without it."""
     assert isinstance(reply, Done)
-    closed, found = mark(rules, reply.view), document(rules, reply.view)
+    closed, found = closed_marker(rules, reply.view), find_document(rules, reply.view)
     if closed is not None and (worker.outcome != FAILED or closed.outcome == FAILED):
-        return replace(_leave(worker, "closed"), outcome=closed.outcome)
-    if worker.outcome and found and found[1].status == FINAL and number(rules, found[0]) != worker.version:
-        return _leave(worker, "overruled")
+        return replace(_revoke_lease_then(worker, "closed"), outcome=closed.outcome)
+    if worker.outcome and found and found[1].status == FINAL and round_number(rules, found[0]) != worker.version:
+        return _revoke_lease_then(worker, "overruled")
     return replace(worker, pc="close_grant", seen=found[:1] if found else ())
 
 
-def _close_grant(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_close_grant(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return replace(worker, pc="close")
 
 
-def _close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+def _on_close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     assert isinstance(reply, Done)
     if reply.held:
-        return replace(_leave(worker, "closed"), outcome=worker.outcome)
+        return replace(_revoke_lease_then(worker, "closed"), outcome=worker.outcome)
     return replace(worker, pc="close_read", seen=None)
 
 
@@ -202,23 +222,23 @@ class Row(NamedTuple):
 
 TABLE: dict[str, Row] = {
     "grant": Row("Grant", lambda r, w: Grant(w.id, r.keep_alive_ttl), _on_granted, "getting a lease"),
-    "join": Row("Join", wants.join, _on_joined, "asking to join"),
-    "wait": Row("Wait", lambda r, w: Await(run(r), w.seen), _on_change, "waiting for the leader"),
+    "join": Row("Join", requests.join, _on_joined, "asking to join"),
+    "wait": Row("Wait", lambda r, w: Await(run_prefix(r), w.seen), _on_change, "waiting for the leader"),
     "foreign": Row(
-        "AwaitOthers", lambda r, w: Await(run(r), w.seen), _on_change, "checking whether the leader is alive"
+        "AwaitOthers", lambda r, w: Await(run_prefix(r), w.seen), _on_change, "checking whether the leader is alive"
     ),
-    "confirm": Row("Confirm", wants.confirm, _on_confirmed, "confirming"),
-    "gather": Row("Gather", lambda r, w: Await(everything(r), w.seen), _on_change, "waiting for nodes"),
-    "look": Row("Look", lambda r, w: Await(everything(r), w.seen), _on_change, "reading the state of the round"),
-    "freeze": Row("Freeze", wants.freeze, _on_written, "naming the members"),
-    "thaw": Row("Thaw", wants.thaw, _on_written, "looking for another member"),
-    "finalise": Row("Finalise", wants.finalise, _on_written, "telling the members that all have confirmed"),
-    "leave": Row("Leave", wants.leave, _on_left, "giving up the lease"),
-    "close_read": Row("CloseRead", lambda r, w: Await(run(r)), _close_read, "reading the run to close it"),
+    "confirm": Row("Confirm", requests.confirm, _on_confirmed, "confirming"),
+    "gather": Row("Gather", lambda r, w: Await(root_prefix(r), w.seen), _on_change, "waiting for nodes"),
+    "look": Row("Look", lambda r, w: Await(root_prefix(r), w.seen), _on_change, "reading the state of the round"),
+    "freeze": Row("Freeze", requests.freeze, _on_written, "naming the members"),
+    "thaw": Row("Thaw", requests.thaw, _on_written, "looking for another member"),
+    "finalise": Row("Finalise", requests.finalise, _on_written, "telling the members that all have confirmed"),
+    "leave": Row("Leave", requests.leave, _on_left, "giving up the lease"),
+    "close_read": Row("CloseRead", lambda r, w: Await(run_prefix(r)), _on_close_read, "reading the run to close it"),
     "close_grant": Row(
-        "CloseGrant", lambda r, w: Grant(closing_lease(w), r.closed_ttl), _close_grant, "closing the run"
+        "CloseGrant", lambda r, w: Grant(closing_lease(w), r.closed_ttl), _on_close_grant, "closing the run"
     ),
-    "close": Row("Close", wants.close, _close, "closing the run"),
+    "close": Row("Close", requests.close, _on_close, "closing the run"),
 }
 """The worker's table: state of the machine -> request, reaction, description."""
 
@@ -253,7 +273,7 @@ def owns_last_call(rules: Rules, worker: Worker) -> bool:
     if worker.pc != "gather" or worker.seen is None or is_closed(rules, worker.seen):
         return False
     _, now = seen_document(rules, worker)
-    return now.status == JOINABLE and 1 + len(others(rules, worker.seen, worker.id)) >= rules.min_workers
+    return now.status == JOINABLE and 1 + len(other_candidates(rules, worker.seen, worker.id)) >= rules.min_workers
 
 
 def last_call_over(worker: Worker) -> Worker:
@@ -268,7 +288,7 @@ def awaits_others(worker: Worker) -> bool:
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
     """Give up, because the nodes that ``awaits_others`` waits for have outlived a TTL."""
-    return replace(_leave(worker, "mismatch"), seen=worker.seen, version=worker.version)
+    return replace(_revoke_lease_then(worker, "mismatch"), seen=worker.seen, version=worker.version)
 
 
 def lease_lost(rules: Rules, worker: Worker) -> Worker:
@@ -280,12 +300,12 @@ def lease_lost(rules: Rules, worker: Worker) -> Worker:
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
     """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
-    return _leave(replace(worker, lease=None) if worker.pc == "leave" else worker, "timed_out")
+    return _revoke_lease_then(replace(worker, lease=None) if worker.pc == "leave" else worker, "timed_out")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     """Return the state in which a node starts to join the next round."""
-    return _leave(replace(worker, id=new_id, address=""), "grant")
+    return _revoke_lease_then(replace(worker, id=new_id, address=""), "grant")
 
 
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
@@ -300,7 +320,7 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 
 def notice(rules: Rules, worker: Worker, view: View) -> Worker:
     """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
-    if worker.pc == MEMBER and may_finish(worker, mark(rules, view)):
+    if worker.pc == MEMBER and may_finish(worker, closed_marker(rules, view)):
         return _at(worker, "closed", version=worker.version)
     return worker
 
@@ -311,7 +331,7 @@ def crash(worker: Worker) -> Worker:
 
 def reason(rules: Rules, worker: Worker) -> str:
     """Say what the node waits for, for logs, errors and status pages."""
-    found = None if worker.seen is None else document(rules, worker.seen)
+    found = None if worker.seen is None else find_document(rules, worker.seen)
     if worker.pc in ("foreign", "mismatch") and found:
         return describe_other_bounds((found[1].min, found[1].max), (rules.min_workers, rules.max_workers))
     if worker.pc in ENDED:
@@ -325,7 +345,7 @@ def reason(rules: Rules, worker: Worker) -> str:
     if worker.pc == "wait":
         return f"{about} {now.leader}: the round is {now.status}"
     if now.status == FROZEN:
-        late = unconfirmed(rules, worker.seen, now, node.modified)
+        late = unconfirmed_members(rules, worker.seen, now, node.modified)
         return f"waiting for {', '.join(late[:3])}{' and others' * (len(late) > 3)} to confirm"
-    count = 1 + len(others(rules, worker.seen, worker.id))
+    count = 1 + len(other_candidates(rules, worker.seen, worker.id))
     return f"{about}: {describe_joined(count, rules.min_workers, rules.max_workers)}"

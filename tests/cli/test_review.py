@@ -58,7 +58,7 @@ def test_a_name_that_leads_nowhere_is_a_failure(tmp_path: Path, monkeypatch: pyt
     broken = tmp_path / "clauses.toml"
     text = clauses.CLAUSES.read_text(encoding="utf-8")
     for planted in (
-        ("model/etcd/worker.py:_met", "model/etcd/worker.py:_nett"),
+        ("model/etcd/worker.py:_become_member", "model/etcd/worker.py:_nett"),
         ('"RankUnique"', '"RankUnik"'),
         ("::test_fixed_size", "::test_fixed_sice"),
         ('"L-W"', '"L-ZZ"'),

@@ -184,5 +184,5 @@ def test_pytorchs_own_classes_take_the_same_decisions() -> None:
 @pytest.mark.ci
 @pytest.mark.usefixtures("patient")
 def test_a_planted_difference_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(pytorch.CHANGES, "spare", lambda rules, now, me: docs.asked(now, me))
+    monkeypatch.setitem(pytorch.CHANGES, "spare", lambda rules, now, me: docs.add_waiting(now, me))
     assert differences(decisions(SPACES[-2]))

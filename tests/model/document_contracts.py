@@ -297,7 +297,7 @@ def confirm_twice_is_once(size: int, confirmed: list[int], key: int) -> None:
 
 
 def covered_counts_different_keys(size: int, confirmed: list[int]) -> None:
-    assert docs.covered(frozen(size, confirmed)) == (len(set(confirmed)) == size)
+    assert docs.is_fully_confirmed(frozen(size, confirmed)) == (len(set(confirmed)) == size)
 
 
 def announce_counts_once(waiting: list[int], me: int) -> None:

@@ -39,31 +39,31 @@ def a_node_is_in_one_place(places: Places, node: int, low: int) -> None:
     if places[node] == INSIDE:
         return
     before, name = document_of(places), NAMES[node]
-    assert docs.asked(before, name) == document_of(moved(places, node, WAITING))
-    assert docs.spared(before, name) == document_of(moved(places, node, SPARE))
+    assert docs.add_waiting(before, name) == document_of(moved(places, node, WAITING))
+    assert docs.add_standby(before, name) == document_of(moved(places, node, SPARE))
     is_enough = len(before.participants) + 1 == low
-    assert docs.joined(before, name, low, 3) == document_of(moved(places, node, INSIDE), last_call=is_enough)
+    assert docs.add_participant(before, name, low, 3) == document_of(moved(places, node, INSIDE), last_call=is_enough)
 
 
 def who_leaves_is_forgotten(places: Places, node: int, low: int) -> None:
     """Below min nodes, the last call is off. Removing a node that is not there changes nothing at all."""
     goes_on = places[node] == ABSENT or len(having(moved(places, node, ABSENT), INSIDE)) >= low
-    left = docs.without(document_of(places, last_call=True), (NAMES[node],), low)
+    left = docs.remove_nodes(document_of(places, last_call=True), (NAMES[node],), low)
     assert left == document_of(moved(places, node, ABSENT), last_call=goes_on)
 
 
 def ranks_follow_the_names(places: Places, size: int) -> None:
     names = having(places, INSIDE)
-    document = docs.completed(document_of(places, last_call=True), size)
+    document = docs.complete_round(document_of(places, last_call=True), size)
     ranked = tuple((name, rank) for rank, name in enumerate(names))
     assert document == document_of(places, complete=True, size=size)._replace(participants=ranked)
-    assert docs.inside(document) == names
+    assert docs.participant_names(document) == names
 
 
 def members_are_listed_by_rank(first: int) -> None:
     """PyTorch's nodes may order the names in another way than we do."""
     document = Document(participants=tuple((name, (n - first) % 3) for n, name in enumerate(NAMES)))
-    assert docs.members(document) == (*NAMES[first:], *NAMES[:first])
+    assert docs.members_by_rank(document) == (*NAMES[first:], *NAMES[:first])
 
 
 def a_round_ends_with_its_last_participant(size: int, gone: int, number: int) -> None:
@@ -71,17 +71,17 @@ def a_round_ends_with_its_last_participant(size: int, gone: int, number: int) ->
     ranked = tuple((name, rank) for rank, name in enumerate(NAMES[:size]))
     before = Document(number, True, participants=ranked, beating=NAMES[:size], size=size)
     rest = before._replace(participants=ranked[gone:], beating=NAMES[gone:size])
-    assert docs.without(before, NAMES[:gone], 1) == (rest if gone < size else Document(number + 1))
+    assert docs.remove_nodes(before, NAMES[:gone], 1) == (rest if gone < size else Document(number + 1))
 
 
 def closing_keeps_the_nodes(places: Places, has_failed: bool) -> None:
     outcome = "failed" if has_failed else ""
-    assert docs.closed(document_of(places), outcome) == document_of(places, closed=True, outcome=outcome)
+    assert docs.close_run(document_of(places), outcome) == document_of(places, closed=True, outcome=outcome)
 
 
 def plain_nodes_are_known_by_their_suffix(node: int) -> None:
-    assert docs.is_plain(NAMES[node] + docs.PLAIN)
-    assert not docs.is_plain(docs.PLAIN + NAMES[node])
+    assert docs.is_pytorch_node(NAMES[node] + docs.PYTORCH_SUFFIX)
+    assert not docs.is_pytorch_node(docs.PYTORCH_SUFFIX + NAMES[node])
 
 
 def a_swap_compares(seen: int, keeps_lost: bool) -> None:
@@ -148,32 +148,34 @@ CONTRACTS = (
 
 _PLACE, _RANKS = "a_node_is_in_one_place", "ranks_follow_the_names"
 PLANTS = (
-    Plant(docs, "joined", "starts no last call", after(lambda it: it._replace(last_call=False)), _PLACE),
-    Plant(docs, "asked", "has no heartbeat", after(lambda it: it._replace(beating=())), _PLACE),
-    Plant(docs, "spared", "goes on waiting", after(lambda it: it._replace(waiting=it.spares)), _PLACE),
+    Plant(docs, "add_participant", "starts no last call", after(lambda it: it._replace(last_call=False)), _PLACE),
+    Plant(docs, "add_waiting", "has no heartbeat", after(lambda it: it._replace(beating=())), _PLACE),
+    Plant(docs, "add_standby", "goes on waiting", after(lambda it: it._replace(waiting=it.spares)), _PLACE),
     Plant(
         docs,
-        "without",
+        "remove_nodes",
         "leaves the last call on",
         after(lambda it: it._replace(last_call=True)),
         "who_leaves_is_forgotten",
     ),
     Plant(
         docs,
-        "without",
+        "remove_nodes",
         "reuses the round's number",
         after(lambda it: it._replace(round=0)),
         "a_round_ends_with_its_last_participant",
     ),
-    Plant(docs, "completed", "leaves no size", after(lambda it: it._replace(size=0)), _RANKS),
-    Plant(docs, "inside", "names all that live", instead(lambda it: it.beating), _RANKS),
-    Plant(docs, "members", "goes by name", after(lambda names: tuple(sorted(names))), "members_are_listed_by_rank"),
-    Plant(docs, "closed", "drops the outcome", after(lambda it: it._replace(outcome="")), "closing_keeps_the_nodes"),
+    Plant(docs, "complete_round", "leaves no size", after(lambda it: it._replace(size=0)), _RANKS),
+    Plant(docs, "participant_names", "names all that live", instead(lambda it: it.beating), _RANKS),
+    Plant(
+        docs, "members_by_rank", "goes by name", after(lambda names: tuple(sorted(names))), "members_are_listed_by_rank"
+    ),
+    Plant(docs, "close_run", "drops the outcome", after(lambda it: it._replace(outcome="")), "closing_keeps_the_nodes"),
     Plant(
         docs,
-        "is_plain",
+        "is_pytorch_node",
         "looks anywhere",
-        instead(lambda node: docs.PLAIN in node),
+        instead(lambda node: docs.PYTORCH_SUFFIX in node),
         "plain_nodes_are_known_by_their_suffix",
     ),
     Plant(
@@ -185,7 +187,7 @@ PLANTS = (
     ),
     Plant(
         stores,
-        "also",
+        "add_rank",
         "keeps only the last",
         instead(lambda ranks, rank: (rank,)),
         "confirmations_count_in_their_round",

@@ -21,14 +21,14 @@ STATUSES = (JOINABLE, FROZEN, FINAL, "other")
 def each_transition_changes_its_own_fields(size: int, low: int, waiting: int) -> None:
     """The leader and the bounds stay for the life of a version, and thawing takes back all that freezing did."""
     members = NAMES[:size]
-    opened = docs.opened("a", low, 3)
+    opened = docs.open_round("a", low, 3)
     assert opened == Document(JOINABLE, "a", low, 3, (), "", 0)
     frozen = docs.freeze(opened, list(members))
     assert frozen == Document(FROZEN, "a", low, 3, members, "", 0)
     assert docs.thaw(frozen) == opened
     final = docs.finalise(frozen, "host:1")
     assert final == Document(FINAL, "a", low, 3, members, "host:1", 0)
-    assert docs.tell_of(final, waiting) == Document(FINAL, "a", low, 3, members, "host:1", waiting)
+    assert docs.set_waiting(final, waiting) == Document(FINAL, "a", low, 3, members, "host:1", waiting)
 
 
 def documents_survive_their_text(size: int, low: int, waiting: int) -> None:
@@ -151,11 +151,13 @@ CONTRACTS = (
 
 _TRANSITIONS = "each_transition_changes_its_own_fields"
 PLANTS = (
-    Plant(docs, "opened", "swaps the bounds", after(lambda it: replace(it, min=it.max, max=it.min)), _TRANSITIONS),
+    Plant(docs, "open_round", "swaps the bounds", after(lambda it: replace(it, min=it.max, max=it.min)), _TRANSITIONS),
     Plant(docs, "freeze", "reverses the ranks", after(lambda it: replace(it, members=it.members[::-1])), _TRANSITIONS),
     Plant(docs, "thaw", "keeps the members", instead(lambda it: replace(it, status=JOINABLE)), _TRANSITIONS),
     Plant(docs, "finalise", "has no address", after(lambda it: replace(it, address="")), _TRANSITIONS),
-    Plant(docs, "tell_of", "counts to one", after(lambda it: replace(it, waiting=min(it.waiting, 1))), _TRANSITIONS),
+    Plant(
+        docs, "set_waiting", "counts to one", after(lambda it: replace(it, waiting=min(it.waiting, 1))), _TRANSITIONS
+    ),
     Plant(docs, "render", "adds spaces", after(lambda text: text.replace(",", ", ")), "documents_survive_their_text"),
     Plant(docs, "parse", "checks nothing", instead(json.loads), "only_what_a_leader_writes_is_read"),
     Plant(etcd, "_write", "takes no revision", after(lambda it: replace(it, revision=2)), "a_write_changes_one_key"),

@@ -159,7 +159,7 @@ PLANTS = (
     Plant(docs, "confirm", "repetitions count", _counts_repetitions, "confirm_once"),
     Plant(
         docs,
-        "covered",
+        "is_fully_confirmed",
         "repetitions count",
         lambda right: lambda d: len(d.keep_alives or ()) == docs.size(d),
         "covered_counts_different_keys",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -83,13 +84,14 @@ def test_each_rule_is_needed(rule: str) -> None:
 
 
 def test_each_rule_can_be_taken_away_and_all_that_must_be_violated_is_in_the_manifest() -> None:
-    assert {name for name, it in vars(Rules).items() if callable(it) and name[0] != "_"} == set(VARIANTS)
+    methods = {name for name, value in vars(Rules).items() if inspect.isfunction(value) and name[0] != "_"}
+    assert methods == {variants.METHODS.get(name, name) for name in VARIANTS}
     assert {*NEVER, *LIVENESS} <= {it.expected.property for it in MANIFEST}
 
 
 def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     config = Config(Rules(1, 2), 2, Budget(failures=1, rejoins=1))
-    completed, tidied = docs.completed, machine._without_lost
+    completed, tidied = docs.complete_round, machine._without_lost
 
     def all_first(document: Document, size: int) -> Document:
         return completed(document, size)._replace(participants=document.participants)
@@ -141,7 +143,9 @@ def every_state(config: Config, note: Callable[[State], None]) -> None:
 def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
     reached: set[str] = set()
     for config in SMALL.values():
-        every_state(config, lambda state: reached.update(it.pc for it in state.workers if not docs.is_plain(it.id)))
+        every_state(
+            config, lambda state: reached.update(it.pc for it in state.workers if not docs.is_pytorch_node(it.id))
+        )
     assert reached == {*machine.TABLE, *machine.ENDED, *agent.HERE}
 
 
@@ -177,14 +181,18 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 
 def test_two_nodes_meet_request_by_request() -> None:
     rules, one, two = Rules(2, 2), machine.fresh("a"), machine.fresh("b")
-    alone = docs.joined(Document(bounds=(2, 2)), "a", 2, 2)
-    both = docs.completed(docs.joined(alone, "b", 2, 2), 2)
+    alone = docs.add_participant(Document(bounds=(2, 2)), "a", 2, 2)
+    both = docs.complete_round(docs.add_participant(alone, "b", 2, 2), 2)
     assert both.participants == (("a", 0), ("b", 1))
     dialogue: Sequence[tuple[str, object, object]] = (
         ("a", Await(None), View(Document())),
         ("a", Swap(Document(), alone), View(alone)),
         ("b", Await(None), View(Document())),
-        ("b", Swap(Document(), docs.joined(Document(bounds=(2, 2)), "b", 2, 2)), View(alone)),  # refused: a was first
+        (
+            "b",
+            Swap(Document(), docs.add_participant(Document(bounds=(2, 2)), "b", 2, 2)),
+            View(alone),
+        ),  # refused: a was first
         ("b", Swap(alone, both), View(both)),
         ("b", Confirm(0, 1), Done()),
         ("a", Await(View(alone)), View(both)),

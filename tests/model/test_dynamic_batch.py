@@ -19,9 +19,9 @@ def after_own_write(rules, now, node, pc):
 
 
 def one_by_one(rules, now, nodes):
-    leaving = sorted(nodes.intersection(docs.inside(now))) if now.complete else []
-    others = sorted(nodes.difference(docs.inside(now)))
-    now = docs.without(now, leaving, rules.min_workers)
+    leaving = sorted(nodes.intersection(docs.participant_names(now))) if now.complete else []
+    others = sorted(nodes.difference(docs.participant_names(now)))
+    now = docs.remove_nodes(now, leaving, rules.min_workers)
     for node in (*leaving, *others):
         now = after_own_write(rules, now, node, "enter")
     return now
@@ -33,24 +33,26 @@ def test_a_batch_is_its_nodes_one_by_one(low, more, batches):
     rules, now = Rules(low, low + more), Document()
     for nodes, last_call_ends in batches:
         expected = one_by_one(rules, now, nodes)
-        assert batch.batched(rules, now, nodes) == expected
+        assert batch.apply_batch(rules, now, nodes) == expected
         now = (
-            docs.completed(expected, len(expected.participants)) if last_call_ends and expected.last_call else expected
+            docs.complete_round(expected, len(expected.participants))
+            if last_call_ends and expected.last_call
+            else expected
         )
 
 
 def test_one_write_ends_a_round_and_completes_the_next_with_its_members_first():
     rules = Rules(2, 2)
-    first = batch.batched(rules, Document(), "bc")
-    second = batch.batched(rules, first, "abc")
-    assert (second.round, second.complete, docs.members(second), second.spares) == (1, True, ("b", "c"), ("a",))
+    first = batch.apply_batch(rules, Document(), "bc")
+    second = batch.apply_batch(rules, first, "abc")
+    assert (second.round, second.complete, docs.members_by_rank(second), second.spares) == (1, True, ("b", "c"), ("a",))
 
 
 def test_the_batch_that_ends_a_round_takes_those_along_that_have_left_before():
     rules = Rules(2, 2)
-    broken = batch.batched(rules, batch.batched(rules, Document(), "ab"), "a")
-    after = batch.batched(rules, broken, batch.company(broken, "b"))
-    assert (broken.waiting, after.round, after.complete, docs.members(after)) == (("a",), 1, True, ("a", "b"))
+    broken = batch.apply_batch(rules, batch.apply_batch(rules, Document(), "ab"), "a")
+    after = batch.apply_batch(rules, broken, batch.batch_members(broken, "b"))
+    assert (broken.waiting, after.round, after.complete, docs.members_by_rank(after)) == (("a",), 1, True, ("a", "b"))
 
 
 @pytest.mark.parametrize(
@@ -69,7 +71,7 @@ def test_a_batch_is_due_when_it_is_full_or_old_or_has_stopped_growing(count, ope
 
 
 def test_a_member_that_has_withdrawn_since_it_listed_itself_is_left_out():
-    assert batch.company(Document(beating=("a",)), newcomers="n", named="ab") == {"a", "n"}
+    assert batch.batch_members(Document(beating=("a",)), newcomers="n", named="ab") == {"a", "n"}
 
 
 @pytest.mark.parametrize(("roster", "is_broken"), [("", False), ("a", True), ("ab", False)])

@@ -81,7 +81,7 @@ def test_what_a_node_says_that_it_waits_for(pc: str, document: Document | None, 
 )
 def test_what_is_said_of_a_plain_node(pc: str, then: str, reason: str) -> None:
     config = Config(RULES, 1, Budget())
-    assert system.reason(config, Worker("0.0" + docs.PLAIN, pc, then=then)) == reason
+    assert system.reason(config, Worker("0.0" + docs.PYTORCH_SUFFIX, pc, then=then)) == reason
 
 
 def test_a_node_sends_heartbeats_until_it_has_ended() -> None:
@@ -98,7 +98,7 @@ def test_a_plain_member_is_never_told_that_its_round_is_stale() -> None:
 
 
 def test_the_bounds_of_a_run_do_not_count_once_only_plain_nodes_are_left() -> None:
-    left = Document(beating=("a", "x" + docs.PLAIN), bounds=(1, 3))
+    left = Document(beating=("a", "x" + docs.PYTORCH_SUFFIX), bounds=(1, 3))
     assert RULES.bounds_agreed(Worker("a"), left)
     assert not RULES.bounds_agreed(Worker("b"), left)
 
@@ -115,8 +115,8 @@ def test_only_a_member_of_an_open_run_removes_lost_nodes() -> None:
 
 
 def test_who_waits_behind_a_full_round_is_made_a_standby() -> None:
-    asked = docs.asked(round_of("ab"), "x")
-    assert machine.upkeep(Rules(2, 2), member(), View(asked)) == Swap(asked, docs.spared(asked, "x"))
+    asked = docs.add_waiting(round_of("ab"), "x")
+    assert machine.upkeep(Rules(2, 2), member(), View(asked)) == Swap(asked, docs.add_standby(asked, "x"))
 
 
 def test_a_plain_node_that_waits_writes_with_its_heartbeat_who_is_dead() -> None:
@@ -129,17 +129,17 @@ def test_a_plain_node_that_waits_writes_with_its_heartbeat_who_is_dead() -> None
 
 def test_each_stage_of_a_round_has_a_list_of_its_own() -> None:
     workers = (Worker("a", "enter", View(round_of("b", complete=it))) for it in (True, False))
-    assert [batch.stage(RULES, worker) for worker in workers] == ["4-complete-2-6", "4-open-2-6"]
+    assert [batch.list_name(RULES, worker) for worker in workers] == ["4-complete-2-6", "4-open-2-6"]
 
 
 def test_a_batch_starts_the_last_call_only_by_reaching_the_minimum() -> None:
     """A node with another minimum may have left a round with enough nodes and no last call."""
-    assert not batch.batched(RULES, round_of("ab", complete=False), "c").last_call
-    assert batch.batched(RULES, round_of("a", complete=False), "c").last_call
+    assert not batch.apply_batch(RULES, round_of("ab", complete=False), "c").last_call
+    assert batch.apply_batch(RULES, round_of("a", complete=False), "c").last_call
 
 
 def test_a_batch_gives_no_ranks_before_the_round_is_complete() -> None:
-    assert batch.batched(RULES, Document(), "ab").participants == (("a", 0), ("b", 0))
+    assert batch.apply_batch(RULES, Document(), "ab").participants == (("a", 0), ("b", 0))
 
 
 def test_a_round_that_is_too_full_has_no_room_for_a_batch() -> None:
@@ -182,7 +182,7 @@ def test_a_lease_stands_for_all_of_its_ticks() -> None:
 def test_a_new_heartbeat_is_dated_between_the_earliest_time_and_now(
     before: Heard | None, age: float, at: float
 ) -> None:
-    assert heartbeats.hear(before, b"1", age, now=50, earliest=48) == Heard(b"1", at)
+    assert heartbeats.date_heartbeat(before, b"1", age, now=50, earliest=48) == Heard(b"1", at)
 
 
 def test_a_heartbeat_that_is_read_for_the_first_time_is_half_a_ttl_old_at_most() -> None:
@@ -190,7 +190,7 @@ def test_a_heartbeat_that_is_read_for_the_first_time_is_half_a_ttl_old_at_most()
 
 
 def test_a_node_is_silent_after_exactly_one_ttl() -> None:
-    assert heartbeats.silent({"a": Heard(b"", 40), "b": Heard(b"", 41)}, now=50, ttl=10) == {"a"}
+    assert heartbeats.silent_nodes({"a": Heard(b"", 40), "b": Heard(b"", 41)}, now=50, ttl=10) == {"a"}
 
 
 # --- the system ---------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ def test_a_node_with_other_bounds_has_both_of_them() -> None:
 def test_a_batch_of_the_model_takes_along_any_nodes_of_ours_with_the_same_bounds() -> None:
     config = Config(RULES, 5, Budget(), theirs=(3,), others=(4,), batches=True)
     moves = system.moves(config, Store(), Worker("0.0", "enter", View(Document())))
-    batches = [docs.inside(move.store.document) for move in moves if move.action == "Batch"]
+    batches = [docs.participant_names(move.store.document) for move in moves if move.action == "Batch"]
     assert batches == [("0.0", "1.0"), ("0.0", "2.0"), ("0.0", "1.0", "2.0")]
 
 
@@ -248,7 +248,7 @@ def test_the_history_notices_an_address_before_all_have_confirmed(confirmed: tup
 def test_each_node_that_comes_or_goes_is_a_reason_for_one_more_round() -> None:
     """A pause is both."""
     reasons = {"restarts": 1, "pauses": 2, "crashes": 1, "rejoins": 1, "deadlines": 1, "lost_runs": 1, "hangs": 1}
-    assert {name: fair.most_rounds(Config(RULES, 3, Budget(**{name: 1}))) - 2 for name in reasons} == reasons
+    assert {name: fair.max_round(Config(RULES, 3, Budget(**{name: 1}))) - 2 for name in reasons} == reasons
 
 
 @pytest.mark.parametrize(
@@ -280,4 +280,4 @@ def test_the_wait_of_a_plain_node_times_out_when_nothing_else_is_owed() -> None:
     state = start = system.initial(config)
     for action in ("Sync", "Write", "TimesOut"):
         [state] = [step.state for _, step in fair.steps(config, state, True) if (step.slot, step.action) == (1, action)]
-    assert state.workers == (start.workers[0], Worker("1.0" + docs.PLAIN, "sync", then="late"))
+    assert state.workers == (start.workers[0], Worker("1.0" + docs.PYTORCH_SUFFIX, "sync", then="late"))

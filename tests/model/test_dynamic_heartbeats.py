@@ -60,8 +60,8 @@ def first_loss(last_beat, skew, takeover, in_contact_since):
     while True:
         written = min(last_beat, now)
         earliest = heartbeats.earliest_unseen(now, in_contact_since, TTL) if heard is None else now - TICK
-        heard = heartbeats.hear(heard, repr(written).encode(), now - written - skew, now, earliest)
-        if heartbeats.silent({"node": heard}, now + 1e-9, TTL):
+        heard = heartbeats.date_heartbeat(heard, repr(written).encode(), now - written - skew, now, earliest)
+        if heartbeats.silent_nodes({"node": heard}, now + 1e-9, TTL):
             return now
         now = min(now + TICK, heard.at + TTL)
 
@@ -83,4 +83,4 @@ def test_a_new_leader_gives_everyone_half_a_ttl_and_a_whole_one_after_an_outage(
 
 
 def test_a_heartbeat_that_does_not_change_keeps_its_date():
-    assert heartbeats.hear(Heard(b"1", 3), b"1", 0, 50, 49) == Heard(b"1", 3)
+    assert heartbeats.date_heartbeat(Heard(b"1", 3), b"1", 0, 50, 49) == Heard(b"1", 3)

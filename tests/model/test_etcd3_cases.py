@@ -56,10 +56,10 @@ def test_a_watch_waits_for_a_difference() -> None:
 
 
 def test_a_document_survives_its_text() -> None:
-    frozen = docs.freeze(docs.opened("a", 1, 2), ["a", "b"])
-    for document in (docs.opened("a", 1, 2), frozen, docs.tell_of(docs.finalise(frozen, "host:1"), 3)):
+    frozen = docs.freeze(docs.open_round("a", 1, 2), ["a", "b"])
+    for document in (docs.open_round("a", 1, 2), frozen, docs.set_waiting(docs.finalise(frozen, "host:1"), 3)):
         assert docs.parse(docs.render(document)) == document
-    assert docs.thaw(frozen) == docs.opened("a", 1, 2)
+    assert docs.thaw(frozen) == docs.open_round("a", 1, 2)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_document_survives_its_text() -> None:
     ids=str,
 )
 def test_what_no_leader_writes_is_refused(changes: dict[str, Any]) -> None:
-    text = json.dumps({**json.loads(docs.render(docs.freeze(docs.opened("a", 1, 2), ["a"]))), **changes})
+    text = json.dumps({**json.loads(docs.render(docs.freeze(docs.open_round("a", 1, 2), ["a"]))), **changes})
     with pytest.raises(BrokenDocumentError, match="not a rendezvous document"):
         docs.parse(text)
 
@@ -96,20 +96,20 @@ def test_other_texts_are_refused(text: str) -> None:
 
 def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too() -> None:
     rules, finished = Rules(1, 2), machine.Worker("a", machine.MEMBER, version=4)
-    final = docs.render(docs.finalise(docs.freeze(docs.opened("a", 1, 2), ("a", "b")), "h:1"))
+    final = docs.render(docs.finalise(docs.freeze(docs.open_round("a", 1, 2), ("a", "b")), "h:1"))
 
     def run(version: int, mark: str | None = None, text: str = final) -> etcd3.View:
         closed = () if mark is None else (Node(machine.closed_key(rules), mark, 9, 9),)
         return (*closed, Node(machine.version_key(rules), text, version, version))
 
-    useful = [(), run(4), run(4, ""), run(4, "succeeded 4"), run(5, text=docs.render(docs.opened("b", 1, 2)))]
+    useful = [(), run(4), run(4, ""), run(4, "succeeded 4"), run(5, text=docs.render(docs.open_round("b", 1, 2)))]
     vain = [run(5), run(5, "succeeded 5"), run(4, "failed 4")]
     assert not any(machine.should_abort_wait(rules, finished, view) for view in useful)
     assert all(machine.should_abort_wait(rules, finished, view) for view in vain)
 
 
 RULES = Rules(2, 6)
-OPENED = docs.opened("a", 2, 6)
+OPENED = docs.open_round("a", 2, 6)
 PAIR = docs.finalise(docs.freeze(OPENED, "ab"), "h:1")
 
 
@@ -131,7 +131,7 @@ def member(name: str = "b", rank: int = 1, version: int = 4) -> machine.Worker:
     ("worker", "view", "status"),
     [
         (member(), view_of(PAIR), (0, False, "")),
-        (member("a", 0), view_of(docs.tell_of(PAIR, 2)), (2, False, "2 nodes waiting to join")),
+        (member("a", 0), view_of(docs.set_waiting(PAIR, 2)), (2, False, "2 nodes waiting to join")),
         (member(), view_of(PAIR, mark="failed 4"), (1, True, "a node has failed permanently")),
         (member(), view_of(None, mark="succeeded 4"), (0, False, "")),
         (replace(member(), pc="closed"), view_of(None), (0, False, "")),
@@ -145,7 +145,7 @@ def test_what_a_member_is_told(worker: machine.Worker, view: etcd3.View, status:
 
 
 def test_only_rank_0_watches_the_keys_of_the_others() -> None:
-    assert [machine.horizon(RULES, it) for it in (member("a", 0), member("b", 1))] == ["/", "/run/"]
+    assert [machine.watched_prefix(RULES, it) for it in (member("a", 0), member("b", 1))] == ["/", "/run/"]
 
 
 def test_a_member_that_a_late_registration_has_put_into_the_next_version_leaves() -> None:
@@ -156,7 +156,7 @@ def test_a_member_that_a_late_registration_has_put_into_the_next_version_leaves(
 @pytest.mark.parametrize(
     ("pc", "view", "reason"),
     [
-        ("mismatch", view_of(docs.opened("a", 1, 3)), describe_other_bounds((1, 3), (2, 6))),
+        ("mismatch", view_of(docs.open_round("a", 1, 3)), describe_other_bounds((1, 3), (2, 6))),
         ("foreign", None, "checking whether the leader is alive"),
         ("timed_out", None, "timed_out"),
         ("gather", None, "waiting for nodes"),

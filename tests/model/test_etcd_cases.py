@@ -8,8 +8,8 @@ import pytest
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
+from rallypoint.model.etcd import requests, system
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd import system, wants
 from rallypoint.model.etcd.rules import Rules, upstream, without
 from rallypoint.model.etcd.store import Done
 from rallypoint.model.etcd.system import Budget, Config
@@ -58,7 +58,7 @@ def test_rank_0_publishes_in_the_store_for_members_that_look_there() -> None:
 def by_hand(document: docs.Document, worker: Worker) -> system.State:
     """One worker, and etcd with nothing but this document."""
     start = system.initial(Config(ONE_OR_TWO, 1, Budget()))
-    store, _ = etcd.apply(start.store, etcd.Create(machine.active(ONE_OR_TWO), docs.render(document)))
+    store, _ = etcd.apply(start.store, etcd.Create(machine.active_version_key(ONE_OR_TWO), docs.render(document)))
     return start._replace(store=store, workers=(worker,))
 
 
@@ -78,10 +78,10 @@ def test_CountMatchesWaiters_tells_one_too_few_and_one_too_many(counted: int, ri
 def test_members_count_the_waiters_whose_lease_stands() -> None:
     document = docs.Document("final", 1, (0,), ("k",), 3, waiters=("1.0", "2.0"))
     dead, both = ("/v_1/waiter_2.0",), ("/v_1/waiter_1.0", "/v_1/waiter_2.0")
-    assert machine.waiting(ONE_OR_TWO, document, both) == 3  # one of PyTorch's workers waits, too
-    assert machine.waiting(ONE_OR_TWO, document, dead) == 2
-    assert machine.waiting(ONE_OR_TWO, document, ()) == 1
-    assert machine.waiting(upstream(ONE_OR_TWO), document, ()) == 3
+    assert machine.count_waiting(ONE_OR_TWO, document, both) == 3  # one of PyTorch's workers waits, too
+    assert machine.count_waiting(ONE_OR_TWO, document, dead) == 2
+    assert machine.count_waiting(ONE_OR_TWO, document, ()) == 1
+    assert machine.count_waiting(upstream(ONE_OR_TWO), document, ()) == 3
 
 
 # --- what no invariant and no graph shows -------------------------------------------------------------------------
@@ -92,7 +92,7 @@ TIMED = Rules(1, 2, setup_ttl=1, joinable_ttl=2, frozen_ttl=3, keep_alive_ttl=4,
 
 def kind_of(rules: Rules, request: etcd.Create | etcd.Put | etcd.Cas) -> str | None:
     """Which TTL a write is to carry, None for none."""
-    if request.key == machine.active(rules):
+    if request.key == machine.active_version_key(rules):
         document = docs.parse(request.value)
         enough = document.status == "joinable" and docs.size(document) >= rules.min_workers
         late = document.status in ("final", "joinable") and not enough
@@ -185,9 +185,9 @@ def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too(
 
 @pytest.mark.parametrize(("before_the_end", "fits"), [(2, True), (1, False)])
 def test_the_last_version_number_is_the_last(before_the_end: int, fits: bool) -> None:
-    counter, reply = Worker("0.0", "counter"), Done(str(docs.MOST - before_the_end))
+    counter, reply = Worker("0.0", "counter"), Done(str(docs.NUMBER_LIMIT - before_the_end))
     if fits:
-        assert machine.step(BOTH, counter, reply).version == docs.MOST - 1
+        assert machine.step(BOTH, counter, reply).version == docs.NUMBER_LIMIT - 1
         return
     with pytest.raises(BrokenDocumentError, match="at its end"):
         machine.step(BOTH, counter, reply)
@@ -225,4 +225,4 @@ def test_PyTorchs_worker_renews_its_lease_once_it_has_one() -> None:
 
 def test_a_key_that_is_confirmed_already_is_not_listed_again() -> None:
     frozen = docs.Document("frozen", 1, (0, 1, 2), ("a",))
-    assert wants._confirmed(frozen, ("a", "b")).keep_alives == ("a", "b")
+    assert requests._add_confirmations(frozen, ("a", "b")).keep_alives == ("a", "b")

@@ -18,8 +18,8 @@ from rallypoint.tla.tools import manifest, twin_etcd
 
 Constants = Mapping[str, manifest.Constant]
 
-NOT_MUTATED = ("variants", "outlook")
-"""The variants are planted mistakes themselves, and the outlook only describes a run for ``rallypoint status``."""
+NOT_MUTATED = ("variants", "forecast")
+"""The variants are planted mistakes themselves, and the forecast only describes a run for ``rallypoint status``."""
 
 
 @dataclass(frozen=True)
@@ -162,13 +162,13 @@ def _job_spaces() -> list[manifest.Config]:
 
 ETCD_THOROUGH = frozenset(
     {
-        "etcd.system._forget",  # the floor of the version numbers
-        "etcd.participant.is_foreign",  # bounds
-        "etcd.wants.await_address",
+        "etcd.system._normalize",  # the floor of the version numbers
+        "etcd.participant.has_other_bounds",  # bounds
+        "etcd.requests.await_address",
         "etcd.worker._on_foreign",
-        "etcd.worker._counter",
+        "etcd.worker._on_counter",
         "etcd.pytorch.cut_off",
-        "etcd.participant.introduce",
+        "etcd.participant.start_address_exchange",
         "etcd.worker.notice",  # a member that sees its version closed
         "etcd.worker.reenter",  # mixed groups
         "etcd.system.told",

@@ -34,12 +34,12 @@ SAMPLES = {
     },
     "etcd3": {
         "graph": "etcd3.participant.is_closed comparison 1",
-        "contracts": "etcd3.document._is_sound and-or 1",
-        "tests": "etcd3.standing.horizon branches 1",
+        "contracts": "etcd3.document._is_valid and-or 1",
+        "tests": "etcd3.membership.watched_prefix branches 1",
     },
     "dynamic": {
-        "graph": "dynamic.document.completed constant 1",
-        "contracts": "dynamic.document.without guard 1",
+        "graph": "dynamic.document.complete_round constant 1",
+        "contracts": "dynamic.document.remove_nodes guard 1",
         "tests": "dynamic.worker.is_leaving comparison 1",
     },
     "job": {

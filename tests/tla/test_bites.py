@@ -89,7 +89,7 @@ def by_predicate(members: Pair, document: Document, closed: bool) -> set[str]:
     """Which predicates the same state breaks."""
     config = Config(Rules(LOWEST, HIGHEST), 2, Budget())
     start = system.initial(config)
-    store, _ = etcd.apply(start.store, etcd.Create(machine.active(config.rules), render(document)))
+    store, _ = etcd.apply(start.store, etcd.Create(machine.active_version_key(config.rules), render(document)))
     workers = tuple(
         Worker(f"{slot}.0", machine.MEMBER, version=1, rank=rank, world=world)
         for slot, (rank, world) in enumerate(members)

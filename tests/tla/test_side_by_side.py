@@ -126,7 +126,10 @@ def agreed(module, sides, membership_status):
 @pytest.mark.ci
 def test_both_sides_say_the_same_of_each_state(sides):
     def membership_status(space, state, worker):
-        text, keys = state.store.value(machine.active(space.rules)), tuple(key for key, _ in state.store.nodes)
+        text, keys = (
+            state.store.value(machine.active_version_key(space.rules)),
+            tuple(key for key, _ in state.store.nodes),
+        )
         return machine.membership_status(system.rules_of(space, worker), worker, text, keys)
 
     seen = agreed("Rendezvous", sides, membership_status)

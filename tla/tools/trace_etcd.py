@@ -14,7 +14,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.rules import active, counter
+from rallypoint.model.etcd.rules import active_version_key, version_counter_key
 from rallypoint.model.etcd.system import Budget
 from rallypoint.model.text import is_number
 from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace, bounds, generous
@@ -33,7 +33,7 @@ class _Translation:
     def __init__(self, trace: Trace, tables: Tables) -> None:
         self._trace = trace
         self._tables = tables
-        self._active, self._counter = active(trace.rules), counter(trace.rules)
+        self._active, self._counter = active_version_key(trace.rules), version_counter_key(trace.rules)
         self._root = trace.rules.root
         self._versions: dict[int, int] = {}
         self._next: dict[int, int] = {}  # by worker: the number that follows from what it was told of the counter

@@ -51,7 +51,7 @@ class _Translation:
 
     def _name(self, live: str) -> str:
         """Of a worker, and of a lease."""
-        own = live.removesuffix(machine.CLOSED)
+        own = live.removesuffix(machine.CLOSING_LEASE_SUFFIX)
         return self._names.get(own, UNKNOWN) + live[len(own) :]
 
     def _key(self, live: str) -> str:
@@ -71,7 +71,7 @@ class _Translation:
         try:
             document = docs.parse(value)
         except BrokenDocumentError:
-            return docs.render(docs.opened(UNKNOWN, 1, 1))  # as good as any that nobody can have written
+            return docs.render(docs.open_round(UNKNOWN, 1, 1))  # as good as any that nobody can have written
         members = tuple(map(self._name, document.members))
         return docs.render(replace(document, leader=self._name(document.leader), members=members))
 
@@ -125,7 +125,7 @@ class _Translation:
             "frees": frees,
             "counted": self._revision(reached),
             "ask": self._asked(item.request),
-            "all": isinstance(item.request, Await) and item.request.prefix == machine.everything(self.rules),
+            "all": isinstance(item.request, Await) and item.request.prefix == machine.root_prefix(self.rules),
             "held": getattr(item.reply, "held", False),
             "unleased": isinstance(item.reply, NoLease),
             "view": canonical(self._seen(getattr(item.reply, "view", ()))),

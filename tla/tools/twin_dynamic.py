@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from rallypoint.model.dynamic.document import PLAIN, Document
+from rallypoint.model.dynamic.document import PYTORCH_SUFFIX, Document
 from rallypoint.model.dynamic.store import Round, Store, View
 from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import without
@@ -35,7 +35,7 @@ def model_config(config: manifest.Config) -> Config:
 
 
 def _id(name: str) -> tuple[int, ...]:
-    return tuple(map(int, name.removesuffix(PLAIN).split(".")))
+    return tuple(map(int, name.removesuffix(PYTORCH_SUFFIX).split(".")))
 
 
 def _address(address: str) -> tuple[object, ...]:

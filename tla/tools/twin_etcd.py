@@ -84,8 +84,12 @@ def _worker(worker: Worker) -> Value:
 
 
 def _store(rules: Rules, store: Store) -> Value:
-    active, count = store.get(machine.active(rules)), store.value(machine.counter(rules))
-    names = [key for key, _ in store.nodes if key not in (machine.active(rules), machine.counter(rules))]
+    active, count = store.get(machine.active_version_key(rules)), store.value(machine.version_counter_key(rules))
+    names = [
+        key
+        for key, _ in store.nodes
+        if key not in (machine.active_version_key(rules), machine.version_counter_key(rules))
+    ]
     return canonical(
         {
             "doc": _document(system.document(rules, store)),

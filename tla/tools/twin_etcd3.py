@@ -47,8 +47,8 @@ def _id(name: str | None) -> tuple[int, ...]:
     """A worker's id, and its lease; that of a closed mark has a third part."""
     if name is None:
         return ()
-    slot, incarnation = name.removesuffix(machine.CLOSED).split(".")
-    return (int(slot), int(incarnation), *((0,) if name.endswith(machine.CLOSED) else ()))
+    slot, incarnation = name.removesuffix(machine.CLOSING_LEASE_SUFFIX).split(".")
+    return (int(slot), int(incarnation), *((0,) if name.endswith(machine.CLOSING_LEASE_SUFFIX) else ()))
 
 
 def _document(node: Node | None, document: Document | None) -> dict[str, object]:
@@ -68,7 +68,7 @@ def _view(rules: Rules, view: View) -> dict[str, object]:
     """What the specification tells apart of the keys that are there."""
     workers, confirmed = machine.worker_key(rules, ""), machine.confirmed_key(rules, "")
     registered = sorted((node for node in view if node.key.startswith(workers)), key=lambda node: node.created)
-    version, document = machine.document(rules, view) or (None, None)
+    version, document = machine.find_document(rules, view) or (None, None)
     return {
         "doc": _document(version, document),
         "workers": [_id(node.key[len(workers) :]) for node in registered],
@@ -86,7 +86,7 @@ def _worker(rules: Rules, worker: Worker) -> Value:
 
 def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
     """What the closed mark says: the job's outcome, and the version; () if there is none."""
-    mark = machine.mark(rules, view)
+    mark = machine.closed_marker(rules, view)
     if mark is None:
         return ()
     return (mark.outcome, int(mark.version)) if mark.version else (UNTOLD, -1)
@@ -103,7 +103,7 @@ def _request(rules: Rules, request: Request) -> Value:
     if isinstance(first, Delete):
         return canonical({**named, "what": "drop", "by": (), "rev": rev})
     assert isinstance(last, Put)
-    written = machine.document(rules, (Node(last.key, last.value, 0, 0),))
+    written = machine.find_document(rules, (Node(last.key, last.value, 0, 0),))
     document = _document(None, written[1]) if written else NO_DOCUMENT
     kinds = {machine.version_key(rules): "write", machine.closed_key(rules): "close"}
     what = "join" if len(request.then) > 1 else kinds.get(first.key, "confirm")

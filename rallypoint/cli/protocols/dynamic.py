@@ -24,7 +24,7 @@ from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, Node, bracketed
 from rallypoint.model.dynamic import store as stores
-from rallypoint.model.dynamic.document import NOTHING, Document, is_plain
+from rallypoint.model.dynamic.document import NOTHING, Document, is_pytorch_node
 from rallypoint.model.dynamic.system import Config, State
 from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.errors import Unavailable, UnusableError
@@ -318,7 +318,7 @@ def _then(now: Document, ends: str, *, alive: bool) -> str:
         return f"the round starts with the most nodes that --nnodes allows, or after the last call{ends}"
     if not now.complete:
         return "the nodes wait for more, and time out after join_timeout"
-    if any(is_plain(node) for node, _ in now.participants):
+    if any(is_pytorch_node(node) for node, _ in now.participants):
         return "nodes with PyTorch's handler start a new round if a node joins, but not if one is lost"
     return ""
 

@@ -18,9 +18,9 @@ from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
-from rallypoint.model.etcd import outlook as future
+from rallypoint.model.etcd import forecast as future
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd.rules import Rules, active
+from rallypoint.model.etcd.rules import Rules, active_version_key
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.text import is_number
@@ -90,7 +90,7 @@ def is_theirs(config: Config, slot: int) -> bool:
 
 def state_text(rules: Rules, state: State) -> str:
     """The document of a state."""
-    return document_text(state.store.value(active(rules)))
+    return document_text(state.store.value(active_version_key(rules)))
 
 
 def keys(state: State) -> list[tuple[str, str, bool]]:
@@ -158,7 +158,9 @@ def judged(rules: Rules, store: Store, seen: Report) -> Report:
     rules = future.rules_for(rules, document, expires=seen.key in seen.left)
     odd = doubts(rules, store)
     if not odd:
-        seen = replace(seen, awaited=future.awaited(rules, store), prospects=partial(future.outlook, rules, store))
+        seen = replace(
+            seen, awaited=future.describe_awaited(rules, store), prospects=partial(future.forecast, rules, store)
+        )
     if document is None:
         return replace(seen, doubts=odd)
     actors = future.actors(rules, store)
@@ -186,13 +188,13 @@ def _collected(http: EtcdHttp, read: Read, directory: str, name: str, remove: bo
     if (store := leases(read, directory)) is None:
         return Found(name, KEPT, "no run: a key is in its place")
     try:
-        if why := future.kept_by(rules, store):
+        if why := future.why_in_use(rules, store):
             return Found(name, KEPT, why)
     except BrokenDocumentError as error:
         return Found(name, KEPT, f"another program has written there: {error}")
     if not remove:
         return Found(name, CAN_GO, "no node is alive")
-    return _removed(http, directory, name, rules, store.value(active(rules)))
+    return _removed(http, directory, name, rules, store.value(active_version_key(rules)))
 
 
 def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str | None) -> Found:
@@ -200,12 +202,12 @@ def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str 
     began, mine = time.monotonic(), docs.render(docs.setup(new_identity()))
     guard = {"prevExist": "false"} if text is None else {"prevValue": text}
     take = {"value": mine, "ttl": str(int(rules.setup_ttl)), **guard}
-    if not isinstance(http.call("PUT", active(rules), take, began + PATIENCE), Answer):
+    if not isinstance(http.call("PUT", active_version_key(rules), take, began + PATIENCE), Answer):
         return Found(name, KEPT, "a node has just joined")
     store = leases(asking(http), directory)
-    others = store is None or any(node.ttl for key, node in store.nodes if key != active(rules))
+    others = store is None or any(node.ttl for key, node in store.nodes if key != active_version_key(rules))
     if others or time.monotonic() > began + PATIENCE / 2:
-        http.call("DELETE", active(rules), {"prevValue": mine}, time.monotonic() + PATIENCE)
+        http.call("DELETE", active_version_key(rules), {"prevValue": mine}, time.monotonic() + PATIENCE)
         return Found(name, KEPT, "a node has just joined" if others else "etcd answers too slowly to be sure")
     http.call("DELETE", directory, {"recursive": "true"}, began + PATIENCE)
     return Found(name, REMOVED, "no node was alive")
@@ -314,7 +316,7 @@ def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, st
     """Request, reply and document of each item in words; the document is the one that was seen last."""
     text = None
     for item in items:
-        if item.request is not None and item.request.key == active(rules):
+        if item.request is not None and item.request.key == active_version_key(rules):
             if isinstance(item.reply, etcd.Done | etcd.Snapshot):
                 text = item.reply.value
             elif item.reply == etcd.Failed(etcd.NOT_FOUND):

@@ -80,7 +80,7 @@ def document_text(document: Document) -> str:
 
 def run_text(rules: Rules, view: View) -> str:
     """The document as it is there, and whether the run is closed."""
-    found = machine.document(rules, view)
+    found = machine.find_document(rules, view)
     text = "absent" if found is None else f"version {found[0].created} {document_text(found[1])}"
     return text + ", closed" * machine.is_closed(rules, view)
 
@@ -151,11 +151,11 @@ def report_of(directory: str, seen: Look3) -> Report:
     keys = tuple(node.key for node in seen.view)
     report = Report(directory, key, ABSENT, text or "", text, keys, seen.revision, met=seen.met)
     try:
-        found = machine.document(rules, seen.view)
+        found = machine.find_document(rules, seen.view)
     except BrokenDocumentError as error:
         return replace(report, status="broken", doubts=(str(error),), broken=str(error))
     report = replace(report, document=run_text(rules, seen.view))
-    if mark := machine.mark(rules, seen.view):
+    if mark := machine.closed_marker(rules, seen.view):
         key = machine.closed_key(rules)
         return replace(report, status=CLOSED, key=key, left={key: seen.left.get(key, (0, 0))[0]}, outcome=mark.outcome)
     if found is None:

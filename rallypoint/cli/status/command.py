@@ -26,7 +26,7 @@ from rallypoint.cli.shared.sight import RunInspector, inspector_options
 from rallypoint.cli.status.report import Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd.outlook import Prospect
+from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.text import printable
 
 PERIOD = 0.5  # seconds between two looks
@@ -177,7 +177,7 @@ def _lease(one: Member) -> str:
     return f"{ago}{one.ttl_left} s left"
 
 
-def _next(report: Report, prospects: Sequence[Prospect]) -> Iterator[tuple[str, str, str]]:
+def _next(report: Report, prospects: Sequence[PossibleStep]) -> Iterator[tuple[str, str, str]]:
     """Who would do the same shares a row; of leases only the first to run out is told."""
     told = set()
     timed = [one for one in prospects if one.key is not None]

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from rallypoint.impl.core.identity import RoundMembers, host_of, join_time_of, process_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
-from rallypoint.model.etcd.outlook import Prospect
+from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.roster import Roster
@@ -77,7 +77,7 @@ class Report:
     met: tuple[int, RoundMembers] | None = None
     outcome: str = ""
     awaited: str = ""
-    prospects: Callable[[], Sequence[Prospect]] = tuple
+    prospects: Callable[[], Sequence[PossibleStep]] = tuple
     doubts: tuple[str, ...] | None = None
     broken: str = ""
     nameless: int = 0

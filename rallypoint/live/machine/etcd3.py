@@ -38,10 +38,10 @@ class Etcd3(Backend):
 
     def sight(self) -> RunSnapshot:
         rules = machine.Rules(1, 1, root=f"/torchelastic/p2p/run_{self.run_id}/rdzv3")
-        view = self._view(machine.everything(rules))
-        if (closed := machine.mark(rules, view)) is not None:
+        view = self._view(machine.root_prefix(rules))
+        if (closed := machine.closed_marker(rules, view)) is not None:
             return RunSnapshot(CLOSED, int(closed.version), text=str(closed))
-        if (found := machine.document(rules, view)) is None:
+        if (found := machine.find_document(rules, view)) is None:
             return RunSnapshot(ABSENT)
         node, document = found
         kept = {machine.worker_key(rules, name) for name in document.members} & {one.key for one in view}

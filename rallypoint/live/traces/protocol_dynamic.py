@@ -203,7 +203,9 @@ class Dynamic(Protocol):
     def noticed(self, rules: Rules, worker: Worker, record: Record) -> Worker:
         if not isinstance(record.reply, Told):
             return worker
-        return machine.notice(rules, rules.let_go(worker) if record.request.let_go else worker, record.reply.view)
+        return machine.notice(
+            rules, rules.mark_for_rejoin(worker) if record.request.let_go else worker, record.reply.view
+        )
 
     def instead(self, rules: Rules, worker: Worker, record: Record) -> str:
         """It looks, is told how many wait, tends the state, or withdraws. Whom it removes, it has taken for lost."""

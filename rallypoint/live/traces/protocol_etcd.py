@@ -66,7 +66,7 @@ class _Past(InferredStore):
                 self.expiries += 1
         if self.same(record, self.answer(store, record)[1]):
             return store
-        document = machine.active(self.rules)
+        document = machine.active_version_key(self.rules)
         node = store.get(document)
         bases = [store, etcd.expire(store, document)] if node is not None and node.ttl else [store]
         for lost, base in ((lost, base) for lost in self.lost for base in bases):
@@ -145,7 +145,7 @@ class Etcd(Protocol):
         """It may have seen its version closed, or have left."""
         if record.request == etcd.Delete(worker.lease or "") and record.reply is not None:
             return replace(worker, lease=None)
-        if record.request == etcd.Get(machine.active(rules)) and isinstance(record.reply, etcd.Done):
+        if record.request == etcd.Get(machine.active_version_key(rules)) and isinstance(record.reply, etcd.Done):
             return machine.notice(rules, worker, record.reply.value)
         return worker
 
@@ -167,7 +167,7 @@ class Etcd(Protocol):
             return "lost" if record.reply is None else "meet"
         if record.reply is None:
             return ""
-        if request.key == machine.active(rules):
+        if request.key == machine.active_version_key(rules):
             return "extend" if isinstance(request, etcd.Cas) else "look" if isinstance(request, etcd.Get) else ""
         if isinstance(request, etcd.Refresh | etcd.Delete) and _LEASED.fullmatch(below):
             return "key"

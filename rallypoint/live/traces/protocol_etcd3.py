@@ -217,7 +217,7 @@ class Etcd3(Protocol):
         return "" if not meets else "grant" if isinstance(record.request, Grant) else "await"
 
     def named(self, rules: Rules, request: Request, reply: Reply | None) -> set[str]:
-        found = machine.document(rules, getattr(reply, "view", ()))
+        found = machine.find_document(rules, getattr(reply, "view", ()))
         return set() if found is None else {found[1].leader, *found[1].members}
 
 

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.model.etcd.store import Create, Store, apply
-from rallypoint.model.etcd.worker import Rules, active, counter, directory
+from rallypoint.model.etcd.worker import Rules, active_version_key, version_counter_key, version_directory
 
 Make: TypeAlias = Callable[..., EtcdRendezvousHandler]
 Status: TypeAlias = Callable[..., tuple[int, dict[str, Any], str]]
@@ -21,10 +21,10 @@ FINAL = (
 
 def stored(text: str, *more: str, ttl: bool = False, count: str = "1", rules: Rules = FIXED) -> Store:
     store = Store()
-    for key in (directory(rules, 1) + "/x", *more):
+    for key in (version_directory(rules, 1) + "/x", *more):
         store, _ = apply(store, Create(key, "", 1))
-    store, _ = apply(store, Create(counter(rules), count))
-    store, _ = apply(store, Create(active(rules), text, 1 if ttl else None))
+    store, _ = apply(store, Create(version_counter_key(rules), count))
+    store, _ = apply(store, Create(active_version_key(rules), text, 1 if ttl else None))
     return store
 
 

@@ -6,10 +6,10 @@ import pytest
 from staged import ELASTIC, FINAL, FIXED, stored
 
 from rallypoint.model.etcd import document as docs
-from rallypoint.model.etcd.outlook import actors, awaited, kept_by, outlook, rules_for
+from rallypoint.model.etcd.forecast import actors, describe_awaited, forecast, rules_for, why_in_use
 from rallypoint.model.etcd.store import Create, Store, apply, expire
 from rallypoint.model.etcd.system import Budget, Config, State
-from rallypoint.model.etcd.worker import ENDED, MEMBER, Rules, directory, upstream
+from rallypoint.model.etcd.worker import ENDED, MEMBER, Rules, upstream, version_directory
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec.etcd_shape import doubts
 
@@ -35,13 +35,13 @@ def test_nothing_speaks_against_a_state_that_the_model_reaches(config: Config) -
     def kept(config: Config, state: State) -> bool:
         """`rallypoint gc` leaves every run alone in which a worker that lives takes part."""
         inside = [w for w in state.workers if w.rank is not None and (w.pc == MEMBER or w.pc not in ENDED)]
-        return not inside or kept_by(config.rules, state.store) != ""
+        return not inside or why_in_use(config.rules, state.store) != ""
 
     def sound(config: Config, state: State) -> bool:
         if state.store not in known:
             known.add(state.store)
-            outlook(config.rules, state.store)
-            awaited(config.rules, state.store)
+            forecast(config.rules, state.store)
+            describe_awaited(config.rules, state.store)
         return not doubts(config.rules, state.store)
 
     honoured = not (config.budget.lost_leases or config.budget.lost_runs)
@@ -87,16 +87,16 @@ def test_what_the_model_cannot_reach_is_named(text: str, ttl: bool, count: str, 
 
 def test_a_healthy_final_state_is_not_doubted() -> None:
     assert doubts(FIXED, stored(FINAL)) == ()
-    store, _ = apply(stored(FINAL), Create(directory(FIXED, 1) + "/alive_w", ""))
+    store, _ = apply(stored(FINAL), Create(version_directory(FIXED, 1) + "/alive_w", ""))
     assert doubts(FIXED, store) == ("the lease alive_w has no TTL: it never runs out",)
 
 
 def test_the_outlook_of_a_version_that_is_filling() -> None:
     text = '{"status":"joinable","version":"1","participants":[0],"owners":{"0":"w"}}'
     store = stored(text, "/v_1/alive_w")
-    assert awaited(FIXED, store) == "1 more node to join"
+    assert describe_awaited(FIXED, store) == "1 more node to join"
     assert [one.role for one in actors(FIXED, store)] == ["participant 0"]
-    told = {(one.who, one.what): one.after for one in outlook(FIXED, store)}
+    told = {(one.who, one.what): one.after for one in forecast(FIXED, store)}
     assert told["w", "waiting for nodes: 1 of 2 nodes joined"] == text
     joined = told["a newcomer", "joining"]
     assert joined is not None
@@ -111,9 +111,9 @@ def test_the_outlook_of_a_version_that_is_filling() -> None:
 def test_who_is_awaited_in_a_final_version() -> None:
     waiting = FINAL.replace('waiting":0', 'waiting":1')
     elastic = Rules(2, 3)
-    assert awaited(elastic, stored(waiting, rules=elastic)) == "the running nodes, to admit 1 more"
-    assert awaited(FIXED, stored(waiting)) == "", "it is full: who waits is a spare"
-    assert awaited(FIXED, stored(FINAL)) == ""
+    assert describe_awaited(elastic, stored(waiting, rules=elastic)) == "the running nodes, to admit 1 more"
+    assert describe_awaited(FIXED, stored(waiting)) == "", "it is full: who waits is a spare"
+    assert describe_awaited(FIXED, stored(FINAL)) == ""
 
 
 def test_the_numbers_of_workers_come_from_the_document() -> None:

@@ -20,7 +20,7 @@ from rallypoint.impl.core.identity import RoundMembers, host_of, new_identity
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.model.etcd.worker import Rules, directory
+from rallypoint.model.etcd.worker import Rules, version_directory
 
 
 def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) -> None:
@@ -145,7 +145,7 @@ def test_the_missing_are_found_by_process_and_then_by_host() -> None:
         {"status": "joinable", "version": "2", "participants": [0, 1, 2], "owners": dict(zip("012", now, strict=True))}
     )
     rules = Rules(5, 5, root="")
-    store = stored(text, *(f"{directory(rules, 2)}/alive_{name}" for name in now), count="2", rules=rules)
+    store = stored(text, *(f"{version_directory(rules, 2)}/alive_{name}" for name in now), count="2", rules=rules)
     seen = Report("", "/active_version", "(absent)", text, text, (), 0, met=(1, RoundMembers(0, old)))
     missing = [one.partition(",")[0] for one in judged(rules, store, seen).missing]
     assert missing == ["c (had rank 2 in protocol version 1", "d (had rank 3 in protocol version 1"]

@@ -23,7 +23,7 @@ from rallypoint.live.traces.record import ASK, Met, Record
 from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd.rules import Rules, active
+from rallypoint.model.etcd.rules import Rules, active_version_key
 from rallypoint.model.etcd.worker import Worker
 
 pytestmark = pytest.mark.ci
@@ -188,7 +188,7 @@ def test_what_is_no_trace_is_one_line_with_file_and_line(
 
 
 def test_a_broken_document_is_a_rejection(job: Run) -> None:
-    look = etcd.Get(active(job.rules))
+    look = etcd.Get(active_version_key(job.rules))
     history, at = next(
         (list(source.history), place)
         for source in job.sources

@@ -28,7 +28,7 @@ from rallypoint.live.traces.generated import traces
 from rallypoint.live.traces.record import Attempt, Met
 from rallypoint.live.traces.validation import judge_runs
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd.rules import active
+from rallypoint.model.etcd.rules import active_version_key
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.tla.tools import trace as tlc_trace
 from rallypoint.tla.tools.toolchain import Java
@@ -67,7 +67,7 @@ def test_random_runs_of_the_model_are_accepted() -> None:
 
 def test_who_has_left_may_still_look() -> None:
     [one] = traces(1, 10, seed=7)
-    look = Item(7, "look", etcd.Get(active(one.rules)), etcd.Failed(etcd.NOT_FOUND))
+    look = Item(7, "look", etcd.Get(active_version_key(one.rules)), etcd.Failed(etcd.NOT_FOUND))
     validated = validate([replace(one, items=[look, *one.items])], ETCD)
     assert (validated.failure, validated.refusals) == ("", (None,))
 

@@ -25,7 +25,7 @@ from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, _Reader
 from rallypoint.live.traces.record import ASK, LEASE, MEET, Attempt, History, Met, Record
 from rallypoint.live.traces.replay import asking, ways
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd.rules import Rules, active, counter
+from rallypoint.model.etcd.rules import Rules, active_version_key, version_counter_key
 from rallypoint.model.etcd.store import Reply, Request
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
@@ -139,7 +139,7 @@ class _Reading:
         kind = LEASE if is_renewal(wire.exchange) or _same_value(request) else ASK
         if kind == ASK and self._worker.pc not in machine.ENDED:
             kind, request = self._wanted(request)
-            if kind == ASK and self._before_read is not None and request == etcd.Get(active(self._rules)):
+            if kind == ASK and self._before_read is not None and request == etcd.Get(active_version_key(self._rules)):
                 kind = self._read_again()
         reply, index = reply_of(self._rules, request, wire)
         self.history.append(Record(self._records, kind, request, reply, index))
@@ -167,7 +167,7 @@ class _Reading:
         """The request as the machine wants it, or as it is."""
         if asking(self._rules, self._worker, request, cut=self._cut) is not None:
             return MEET, request
-        if request == etcd.Get(active(self._rules)) and self._watched:
+        if request == etcd.Get(active_version_key(self._rules)) and self._watched:
             for _, ready in ways(self._rules, self._worker, cut=self._cut):
                 wanted = machine.want(self._rules, ready)
                 if isinstance(wanted, etcd.Await):
@@ -194,7 +194,7 @@ def request_of(rules: Rules, exchange: Exchange) -> Request:
         return etcd.Mkdir(key)
     if "prevValue" in form:
         return etcd.Cas(key, form["prevValue"], value, ttl)
-    if "prevIndex" in form and key == counter(rules):  # of what was read, whose value is one less
+    if "prevIndex" in form and key == version_counter_key(rules):  # of what was read, whose value is one less
         return etcd.Cas(key, str(int(value) - 1), value, ttl)
     return etcd.Create(key, value, ttl) if form.get("prevExist") == "false" else etcd.Put(key, value, ttl)
 

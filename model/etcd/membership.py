@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, Document
-from rallypoint.model.etcd.participant import Worker, document_ttl, is_mixed, leads, owns_last_call, setup_text
-from rallypoint.model.etcd.rules import Rules, active, directory
+from rallypoint.model.etcd.participant import Worker, document_ttl, is_leader, is_mixed, owns_last_call, setup_text
+from rallypoint.model.etcd.rules import Rules, active_version_key, version_directory
 from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.text import count_nodes
 
@@ -31,20 +31,20 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     """What the worker must keep alive in this state: its own key, and the document while others wait for it."""
     own = () if worker.lease is None else (Lease(worker.lease, rules.keep_alive_ttl),)
     if owns_last_call(rules, worker):
-        return (*own, Lease(active(rules), rules.joinable_ttl, worker.seen))
+        return (*own, Lease(active_version_key(rules), rules.joinable_ttl, worker.seen))
     if worker.pc in CREATING and (worker.pc != "register" or worker.seen is None):
-        return (*own, Lease(active(rules), rules.setup_ttl, setup_text(worker)))
+        return (*own, Lease(active_version_key(rules), rules.setup_ttl, setup_text(worker)))
     if worker.rank is None or worker.seen is None:
         return own
     document = docs.parse(worker.seen)
     ttl = document_ttl(rules, document)
     # PyTorch's workers have no keep-alives yet: only the document's TTL tells that one of them is lost.
-    if ttl is None or not leads(worker, document) or is_mixed(document):
+    if ttl is None or not is_leader(worker, document) or is_mixed(document):
         return own
-    return (*own, Lease(active(rules), ttl, worker.seen))
+    return (*own, Lease(active_version_key(rules), ttl, worker.seen))
 
 
-def held(rules: Rules, worker: Worker) -> str | None:
+def held_key(rules: Rules, worker: Worker) -> str | None:
     """The key that does not run out, unless its lease is lost early."""
     return worker.lease
 
@@ -60,15 +60,15 @@ def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tupl
     document = None if text is None else docs.parse(text)
     if worker.pc == "closed":
         return MembershipStatus(0, False, "")
-    if reason := _stale(worker, document, keys):
+    if reason := _why_stale(worker, document, keys):
         return MembershipStatus(1, True, reason)
     if document is None or document.status != FINAL or not has_room(rules, document):
         return MembershipStatus(0, False, "")
-    count = waiting(rules, document, keys)
+    count = count_waiting(rules, document, keys)
     return MembershipStatus(count, False, f"{count_nodes(count)} waiting to join" if count else "")
 
 
-def _stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:
+def _why_stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:
     """Why the member's version is over, "" if it is not."""
     if document is not None and document.status == CLOSED and document.outcome == FAILED:
         return NODE_FAILED
@@ -92,9 +92,9 @@ def has_room(rules: Rules, document: Document) -> bool:
     return docs.size(document) < rules.max_workers
 
 
-def waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
+def count_waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
     """How many workers wait behind a final document, as a member counts them."""
     listed = document.waiters or ()
-    base = directory(rules, document.version)
+    base = version_directory(rules, document.version)
     dead = sum(f"{base}/waiter_{waiter}" not in keys for waiter in listed)
     return max(0, (document.num_workers_waiting or 0) - dead)

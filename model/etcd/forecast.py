@@ -19,7 +19,7 @@ from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 
 NEWCOMER = "a newcomer"
-MOST = 20  # requests of one worker between two changes of the document; the machine needs half of them
+MAX_REQUESTS = 20  # requests of one worker between two changes of the document; the machine needs half of them
 
 
 class Actor(NamedTuple):
@@ -35,7 +35,7 @@ class Actor(NamedTuple):
     ours: bool
 
 
-class Prospect(NamedTuple):
+class PossibleStep(NamedTuple):
     """One thing that can happen: who does it, what it is, and the document after it (None: absent).
 
     ``key``: it happens when this key's TTL runs out.
@@ -77,10 +77,10 @@ def actors(rules: Rules, store: Store) -> tuple[Actor, ...]:
     found = []
     for rank in document.participants:
         if rank in owners:
-            key: str | None = machine.keep_alive(rules, Worker(owners[rank], version=document.version))
+            key: str | None = machine.keep_alive_key(rules, Worker(owners[rank], version=document.version))
             found.append(_actor(store, owners[rank], f"{place} {rank}", key, ours=True))
         else:
-            key = f"{machine.directory(rules, document.version)}/rank_{rank}"
+            key = f"{machine.version_directory(rules, document.version)}/rank_{rank}"
             key = key if key in (document.keep_alives or ()) else None
             found.append(_actor(store, f"rank_{rank} (PyTorch's)", f"{place} {rank}", key, ours=False))
     for waiter in document.waiters or ():
@@ -93,7 +93,7 @@ def _actor(store: Store, name: str, role: str, key: str | None, *, ours: bool) -
     return Actor(name, role, key, key is None or store.get(key) is not None, ours)
 
 
-def awaited(rules: Rules, store: Store) -> str:
+def describe_awaited(rules: Rules, store: Store) -> str:
     """For whom or for what the run waits, in words; "" if for nobody."""
     document = system.document(rules, store)
     if document is None:
@@ -120,13 +120,13 @@ def _awaited_to_join(rules: Rules, document: Document) -> str:
     return f"more nodes, until {owner} ends the last call"
 
 
-def kept_by(rules: Rules, store: Store) -> str:
+def why_in_use(rules: Rules, store: Store) -> str:
     """Why the keys of a run must stay; "" if nobody lives in it and no closed mark stands.
 
     ``store`` needs the leases of all versions: members of older ones may live.
     """
-    node = store.get(machine.active(rules))
-    leases = [key for key, other in store.nodes if other.ttl and key != machine.active(rules)]
+    node = store.get(machine.active_version_key(rules))
+    leases = [key for key, other in store.nodes if other.ttl and key != machine.active_version_key(rules)]
     if leases:
         return f"{len(leases)} live lease{'s' if len(leases) > 1 else ''}"
     document = system.document(rules, store)
@@ -141,10 +141,10 @@ def kept_by(rules: Rules, store: Store) -> str:
     return ""
 
 
-def outlook(rules: Rules, store: Store) -> tuple[Prospect, ...]:
+def forecast(rules: Rules, store: Store) -> tuple[PossibleStep, ...]:
     """What can happen next: what each worker and a newcomer would do until the document changes, and what time does."""
     document = system.document(rules, store)
-    text = store.value(machine.active(rules))
+    text = store.value(machine.active_version_key(rules))
     found = []
     for one in actors(rules, store):
         if not one.ours or not one.alive:
@@ -157,13 +157,13 @@ def outlook(rules: Rules, store: Store) -> tuple[Prospect, ...]:
     found.append(_predict_next_step(rules, store, NEWCOMER, Worker("newcomer"), lets_in))
     found += _by_last_call(rules, store)
     if document is not None and document.status != CLOSED:
-        found.append(Prospect("anybody", "closes the run", docs.render(docs.close(document))))
+        found.append(PossibleStep("anybody", "closes the run", docs.render(docs.close(document))))
     for key, node in store.nodes:
-        if node.ttl and key == machine.active(rules):
-            found.append(Prospect("time", "the document's TTL runs out", None, key))
+        if node.ttl and key == machine.active_version_key(rules):
+            found.append(PossibleStep("time", "the document's TTL runs out", None, key))
     for one in actors(rules, store):
         if one.key is not None and one.alive and document is not None and document.status in (JOINABLE, FROZEN, FINAL):
-            found.append(Prospect("time", f"the lease of {one.name} runs out: {_loss(one)}", text, one.key))
+            found.append(PossibleStep("time", f"the lease of {one.name} runs out: {_loss(one)}", text, one.key))
     return tuple(found)
 
 
@@ -173,31 +173,31 @@ def _loss(one: Actor) -> str:
 
 def _predict_next_step(
     rules: Rules, store: Store, name: str, worker: Worker, lets_in: Worker | None = None
-) -> Prospect:
+) -> PossibleStep:
     """One worker alone, until it changes the document, ends, or has to wait; if for ``lets_in``, then with it."""
-    active = machine.active(rules)
+    active = machine.active_version_key(rules)
     before = store.value(active)
-    for _ in range(MOST):
+    for _ in range(MAX_REQUESTS):
         if worker.pc == machine.MEMBER:
-            return Prospect(name, "goes on, or leaves and joins again", before)
+            return PossibleStep(name, "goes on, or leaves and joins again", before)
         if worker.pc in machine.ENDED:
-            return Prospect(name, f"is turned away: {machine.reason(rules, worker)}", before)
+            return PossibleStep(name, f"is turned away: {machine.reason(rules, worker)}", before)
         request, about = machine.want(rules, worker), machine.table(rules)[worker.pc].about
         if not etcd.enabled(store, request):
             if worker.pc != "peers" or lets_in is None:
-                return Prospect(name, machine.reason(rules, worker), before)
+                return PossibleStep(name, machine.reason(rules, worker), before)
             worker, lets_in = lets_in, None
             continue
         store, reply = etcd.apply(store, request)
         worker = machine.step(rules, worker, reply)
         if store.value(active) != before:
-            return Prospect(name, about, store.value(active))
+            return PossibleStep(name, about, store.value(active))
     raise AssertionError(f"{name} goes round in circles from {before!r}")
 
 
-def _by_last_call(rules: Rules, store: Store) -> list[Prospect]:
+def _by_last_call(rules: Rules, store: Store) -> list[PossibleStep]:
     document = system.document(rules, store)
     if document is None or document.status != JOINABLE or docs.size(document) < rules.min_workers:
         return []
     owner = dict(document.owners or ()).get(rules.min_workers - 1, f"rank {rules.min_workers - 1}")
-    return [Prospect(owner, "ends the last call", docs.render(docs.freeze(document)))]
+    return [PossibleStep(owner, "ends the last call", docs.render(docs.freeze(document)))]

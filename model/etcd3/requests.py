@@ -8,15 +8,15 @@ from rallypoint.model.etcd3.participant import (
     Worker,
     bounds_text,
     candidates,
-    document,
-    number,
+    find_document,
+    round_number,
     seen_document,
 )
 from rallypoint.model.etcd3.rules import (
     Rules,
     closed_key,
     confirmed_key,
-    run,
+    run_prefix,
     version_key,
     worker_key,
 )
@@ -35,15 +35,20 @@ from rallypoint.model.job import FAILED
 def join(rules: Rules, worker: Worker) -> Request:
     """Register, and open a version if there is none; with the answer comes all that a follower needs."""
     mine = Put(worker_key(rules, worker.id), bounds_text(rules.min_workers, rules.max_workers), worker.lease)
-    text = docs.render(docs.opened(worker.id, rules.min_workers, rules.max_workers))
-    return Txn((*_no_document(rules), *_open(rules)), (mine, _put(rules, worker, text)), (mine,), run(rules))
+    text = docs.render(docs.open_round(worker.id, rules.min_workers, rules.max_workers))
+    return Txn(
+        (*_no_document(rules), *_not_closed(rules)),
+        (mine, _put_document(rules, worker, text)),
+        (mine,),
+        run_prefix(rules),
+    )
 
 
 def _no_document(rules: Rules) -> tuple[Created, ...]:
     return (Created(version_key(rules), 0),)
 
 
-def _open(rules: Rules) -> tuple[Created, ...]:
+def _not_closed(rules: Rules) -> tuple[Created, ...]:
     """The run is not closed."""
     return (Created(closed_key(rules), 0),)
 
@@ -53,13 +58,13 @@ def unchanged(node: Node) -> tuple[Modified, ...]:
     return (Modified(node.key, node.modified),)
 
 
-def _put(rules: Rules, worker: Worker, text: str) -> Put:
+def _put_document(rules: Rules, worker: Worker, text: str) -> Put:
     """The document goes when its leader does."""
     return Put(version_key(rules), text, worker.lease)
 
 
 def rewrite(rules: Rules, worker: Worker, node: Node, after: Document) -> Request:
-    return Txn((*unchanged(node), *_open(rules)), (_put(rules, worker, docs.render(after)),))
+    return Txn((*unchanged(node), *_not_closed(rules)), (_put_document(rules, worker, docs.render(after)),))
 
 
 def confirm(rules: Rules, worker: Worker) -> Request:
@@ -89,15 +94,15 @@ def leave(rules: Rules, worker: Worker) -> Request:
     return Revoke(worker.lease)
 
 
-CLOSED = "/closed"
+CLOSING_LEASE_SUFFIX = "/closed"
 
 
 def closing_lease(worker: Worker) -> str:
     """The lease of the closed mark: nobody renews it."""
-    return worker.id + CLOSED
+    return worker.id + CLOSING_LEASE_SUFFIX
 
 
-def _close_unseen(rules: Rules, worker: Worker) -> Request:
+def _close_without_reading(rules: Rules, worker: Worker) -> Request:
     """Workers of older releases do not look before they close."""
     return Txn((), (Put(closed_key(rules), "", closing_lease(worker)),))
 
@@ -105,9 +110,9 @@ def _close_unseen(rules: Rules, worker: Worker) -> Request:
 def close(rules: Rules, worker: Worker) -> Request:
     """The mark says which version is closed, and how its job has ended."""
     if worker.seen is None:
-        return _close_unseen(rules, worker)
-    found = document(rules, worker.seen)
-    version, modified = (0, 0) if found is None else (number(rules, found[0]), found[0].modified)
+        return _close_without_reading(rules, worker)
+    found = find_document(rules, worker.seen)
+    version, modified = (0, 0) if found is None else (round_number(rules, found[0]), found[0].modified)
     first = () if worker.outcome == FAILED else (Created(closed_key(rules), 0),)
     mark = Put(closed_key(rules), f"{worker.outcome} {version}", closing_lease(worker))
     return Txn((Modified(version_key(rules), modified), *first), (mark,))
