@@ -1,7 +1,8 @@
 """What NPU processes run on: real devices if there are any, else the emulation; and what every report says about it.
 
 May live here: finding torch_npu and the driver, and the environment of an NPU process. Must not live here: how the
-emulation is built (``build.py``), and what a worker does on a device (``worker.py``).
+emulation is built (``build.py``), which job gets which device (``pool.py``), and what a worker does on a device
+(``worker.py``).
 
 This module imports neither torch nor torch_npu: their processes get an environment of their own.
 """
@@ -10,27 +11,27 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import math
 import os
 import subprocess
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from packaging.version import InvalidVersion, Version
+
 from rallypoint.model.errors import UnusableError
-from rallypoint.npu import build
+from rallypoint.npu import build, pool
 
 DRIVER = Path("/dev/davinci_manager")  # there where Ascend's driver is loaded
 PLACE = "RALLYPOINT_NPU"
 CLASH = "Duplicated key"  # what libc10 says of the second of two equal names of allocator options
 REMEDY = f"pip install --no-deps --target DIRECTORY torch-npu pyyaml, and set {PLACE}=DIRECTORY"
-IMPORTING = 120.0  # seconds for torch and torch_npu on a busy machine
-# A group with a dead member must break soon, and as an error of its call; torch_npu would end the process.
-GROUPS = {
-    "HCCL_CONNECT_TIMEOUT": "120",
-    "HCCL_EXEC_TIMEOUT": "120",
-    "TORCH_HCCL_ASYNC_ERROR_HANDLING": "0",
-    "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
-}
+IMPORTING = 240.0  # seconds to import torch and torch_npu and to open a device, with the default time limit
+EMULATED_DEVICES = 8
+MIN_CONNECT_TIMEOUT_S = 120  # HCCL accepts no shorter one.
+# A collective with a dead member must raise an error; by default torch_npu would end the process.
+GROUPS = {"TORCH_HCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
 ASK = """
 import json, torch, torch_npu
 devices = torch.npu.device_count()
@@ -40,27 +41,56 @@ print("NPU " + json.dumps([devices, torch.npu.get_device_name(0) if devices else
 
 @dataclass(frozen=True, slots=True)
 class Cann:
-    """``text``: what reports say. ``environment``: of a process that uses the devices; only for such a process."""
+    """The NPUs that a command uses."""
 
     emulated: bool
     devices: int
+    """The number of devices in the pool."""
     text: str
+    """What reports say about CANN and the hardware."""
     environment: dict[str, str] = field(repr=False)
+    """Of a process that imports torch_npu. Pass it through ``pool.lease_devices`` before a device is used."""
 
 
-def find_cann(devices: int) -> Cann:
-    """At least ``devices`` NPUs: real ones where Ascend's driver is loaded, else emulated ones, as many as asked for.
+def find_cann(devices: int | None = None) -> Cann:
+    """Return a pool of so many NPUs: real ones where Ascend's driver is loaded, else emulated ones.
 
-    Raises UnusableError without torch_npu, without a C compiler where the emulation must be built, and when there are
-    fewer real devices.
+    The pool is the first of the visible devices. Without a number it is all of them, or eight emulated ones.
+    Raises UnusableError without torch_npu, without a C compiler where the emulation must be built, and when fewer
+    devices are visible.
     """
+    visible, variables = pool.visible_devices(os.environ), GROUPS | _hccl_timeouts()
     torch_npu, torch = find_torch_npu(), _package("torch", "install torch")
     _check_versions(torch, torch_npu)
-    if DRIVER.exists():
-        return _real(devices, torch_npu)
-    libraries = build.built(torch, torch_npu, version_of(torch_npu))
-    surroundings = build.environment(libraries, torch_npu) | GROUPS | {"RALLYPOINT_EMULATED_NPUS": str(devices)}
-    return Cann(True, devices, f"CANN: emulated ({devices} devices)", surroundings)
+    is_emulated = not DRIVER.exists()
+    if is_emulated:
+        chosen = _choose(visible or list(range(devices or EMULATED_DEVICES)), devices)
+        libraries = build.built(torch, torch_npu, version_of(torch_npu))
+        environment = build.environment(libraries, torch_npu) | {"RALLYPOINT_EMULATED_NPUS": str(chosen[-1] + 1)}
+        text = f"CANN: emulated ({len(chosen)} devices)"
+    else:
+        path = os.pathsep.join(filter(None, [str(torch_npu.parent), os.environ.get("PYTHONPATH")]))
+        environment = {**os.environ, "PYTHONPATH": path}
+        count, name = _ask_driver(environment | variables)
+        # CANN reads the list up to the first id that does not exist.
+        chosen = _choose(visible[:count] if visible else list(range(count)), devices)
+        text = f"CANN {_cann_version()}, {count} x {name}"
+    return Cann(is_emulated, len(chosen), text, environment | variables | pool.pool_variables(chosen))
+
+
+def _choose(visible: list[int], devices: int | None) -> list[int]:
+    if not visible:
+        raise UnusableError("no NPU is visible", str(DRIVER), f"see what `npu-smi info` and ${pool.VISIBLE} say")
+    if devices and len(visible) < devices:
+        where = f"visible: {','.join(map(str, visible))}"
+        raise UnusableError(f"{len(visible)} NPUs where {devices} are needed", where, "ask for fewer with --nproc")
+    return visible[:devices]
+
+
+def _hccl_timeouts() -> dict[str, str]:
+    """Return limits that replace those of the user's own jobs, with which a broken group may wait for hours."""
+    seconds = str(max(MIN_CONNECT_TIMEOUT_S, math.ceil(pool.start_timeout())))
+    return {"HCCL_CONNECT_TIMEOUT": seconds, "HCCL_EXEC_TIMEOUT": seconds}
 
 
 def find_torch_npu() -> Path:
@@ -78,10 +108,19 @@ def version_of(package: Path) -> str:
     return names[0].removeprefix(f"{package.name}-").removesuffix(".dist-info") if names else "unknown"
 
 
+def release_of(version: str) -> str | None:
+    """Return "2.9.0" for 2.9.0rc1, 2.9.0.post2, 2.9.0.dev20260101 and 2.9.0+git1a2b3c4, and None for no version."""
+    try:
+        parsed = Version(version)
+    except InvalidVersion:
+        return None
+    return f"{parsed.major}.{parsed.minor}.{parsed.micro}"
+
+
 def _check_versions(torch: Path, torch_npu: Path) -> None:
     """Raises UnusableError if torch_npu is built for another torch: its import would fail deep in a C++ library."""
-    wanted, found = version_of(torch_npu).partition(".post")[0], version_of(torch).partition("+")[0]
-    if wanted != found and "unknown" not in {wanted, found}:
+    wanted, found = release_of(version_of(torch_npu)), release_of(version_of(torch))
+    if wanted and found and wanted != found:
         todo = f"pip install --no-deps --target DIRECTORY torch-npu=={found} pyyaml, and set {PLACE}=DIRECTORY"
         raise UnusableError(f"torch_npu {wanted} does not fit torch {found}", str(torch_npu), todo)
 
@@ -93,13 +132,14 @@ def _package(name: str, remedy: str) -> Path:
     return Path(found.submodule_search_locations[0]).resolve()
 
 
-def _real(devices: int, torch_npu: Path) -> Cann:
-    path = os.pathsep.join(filter(None, [str(torch_npu.parent), os.environ.get("PYTHONPATH")]))
-    surroundings = {**os.environ, **GROUPS, "PYTHONPATH": path}
+def _ask_driver(environment: dict[str, str]) -> tuple[int, str]:
+    """Return the number of visible devices and their name."""
+    seconds = IMPORTING * pool.start_timeout() / pool.DEFAULT_TIMEOUT_S
     try:
-        ran = build.python(ASK, surroundings, IMPORTING)
+        ran = build.python(ASK, environment, seconds)
     except subprocess.TimeoutExpired:
-        raise UnusableError("the NPU does not answer", f"for {IMPORTING:g} s", "see what `npu-smi info` says") from None
+        todo = f"see what `npu-smi info` says, or raise {pool.TIMEOUT}"
+        raise UnusableError("the NPU does not answer", f"for {seconds:g} s", todo) from None
     answers = [line for line in ran.stdout.splitlines() if line.startswith("NPU ")]
     if ran.returncode or not answers:
         if CLASH in ran.stderr:
@@ -107,9 +147,7 @@ def _real(devices: int, torch_npu: Path) -> Cann:
         last = (ran.stderr.strip().splitlines() or ["no output"])[-1]
         raise UnusableError("the NPU cannot be used", last, "source CANN's set_env.sh, then try again")
     count, name = json.loads(answers[-1].removeprefix("NPU "))
-    if count < devices:
-        raise UnusableError(f"{count} NPUs where {devices} are needed", name, "ask for fewer with --nproc")
-    return Cann(False, count, f"CANN {_cann_version()}, {count} x {name}", surroundings)
+    return count, name
 
 
 def _cann_version() -> str:

@@ -37,10 +37,22 @@ def prepare(device: str) -> None:
         import torch_npu  # noqa: F401
 
 
+def select_device(rank: int) -> None:
+    """Open the NPU of this rank, in a process whose environment is that of a lease (``pool.lease_devices``).
+
+    Raises RuntimeError if the job has leased too few devices.
+    """
+    import torch_npu
+
+    if rank >= (count := torch_npu.npu.device_count()):
+        raise RuntimeError(f"rank {rank} has no NPU of its own: the job has {count}")
+    torch_npu.npu.set_device(rank)
+
+
 def prove(device: str, store: Store, rank: int, world: int, version: int, timeout: float) -> list[Given]:
     """All-gather (version, rank, world size) over the members of a version; what each of them gave, by rank.
 
-    ``device``: "cpu" or "npu"; on NPUs rank r uses device r, modulo the devices of its machine. ``store``: the one that
+    ``device``: "cpu" or "npu"; on NPUs rank r uses the r-th device of the job's lease. ``store``: the one that
     the rendezvous returned; for NPUs it must serve in a fork, as ours does. ``timeout``: seconds for all of it.
     On an NPU a fork of this process does it, as torchrun's agent leaves devices to its workers: a device on which a
     collective failed is of no more use to its process, and HCCL's own time limits are minutes.
@@ -72,8 +84,7 @@ def _gloo(store: Store, mine: Given, timeout: datetime.timedelta) -> tuple[Any, 
 def _hccl(store: Store, mine: Given, timeout: datetime.timedelta) -> tuple[Any, torch.device]:
     import torch_npu
 
-    place = torch.device("npu", mine.rank % torch_npu.npu.device_count())
-    torch_npu.npu.set_device(place)
+    select_device(mine.rank)
     kind = torch_npu._C._distributed_c10d.ProcessGroupHCCL
     options = kind.Options()
     options._timeout = timeout
@@ -82,7 +93,7 @@ def _hccl(store: Store, mine: Given, timeout: datetime.timedelta) -> tuple[Any, 
     # HCCL is asked only once all members are there.
     store.set(f"here/{mine.rank}", "yes")
     store.wait([f"here/{rank}" for rank in range(mine.world)], timeout)
-    return kind(store, mine.rank, mine.world, options), place
+    return kind(store, mine.rank, mine.world, options), torch.device("npu", mine.rank)
 
 
 def _in_fork(call: Callable[[], list[Given]], timeout: float) -> list[Given]:

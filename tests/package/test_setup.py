@@ -67,7 +67,8 @@ def test_the_set_up_names_the_pinned_torch() -> None:
 
 def test_base_dependencies_are_light() -> None:
     base = {Requirement(text).name for text in PROJECT["project"]["dependencies"]}
-    assert base == {"python-etcd", "httptools", "urllib3", "click", "rich", "prometheus-client", "networkx", "tomli"}
+    light = "python-etcd httptools urllib3 click rich prometheus-client networkx packaging tomli"
+    assert base == set(light.split())
 
 
 def test_one_version_everywhere() -> None:

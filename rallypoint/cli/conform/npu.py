@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import find_cann, find_torch_npu
 
-DEVICES = 2  # emulated ones; the tests use none, so that real ones are not needed either
+DEVICES = 1  # The tests use no device, so one is enough.
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
 from rallypoint.cli.shared.console import table
 from rallypoint.cli.shared.options import write_json
 from rallypoint.model.errors import UnusableError
+from rallypoint.npu.cann import release_of
 
 LONGEST = 180.0  # seconds for importing torch, its launcher and torch_npu on a busy machine
 
@@ -90,7 +91,7 @@ def find_patches(environment: Mapping[str, str]) -> Patches:
     if answer.verdict is not Verdict.OK:
         raise UnusableError("torch_npu cannot be imported", answer.found, "`rallypoint doctor` finds the cause")
     found = json.loads(answer.found)
-    release = found["torch_npu"].partition("+")[0].partition(".post")[0]
+    release = release_of(found["torch_npu"]) or ""
     on_path = tuple(change for change in found["changes"] if _on_path(change))
     beside = len(found["changes"]) - len(on_path)
     return Patches(found["torch"], found["torch_npu"], on_path, beside, EXPECTED.get(release))
