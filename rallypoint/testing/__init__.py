@@ -1,5 +1,27 @@
-"""Property tests of whole jobs, on a simulated cluster or on real torchrun agents."""
+"""Property tests for any rendezvous: derive a class from one of these, and run pytest.
+
+Most names are imported when they are first used, because ``BackendTests`` needs pytest and the commands do not.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from rallypoint.testing.cluster import Cluster, ClusterError, Fault, FaultKind, JobSpec, NodeSpec
 
-__all__ = ["Cluster", "ClusterError", "Fault", "FaultKind", "JobSpec", "NodeSpec"]
+if TYPE_CHECKING:
+    from rallypoint.testing.backends import BackendTests
+
+__all__ = ["BackendTests", "Cluster", "ClusterError", "Fault", "FaultKind", "JobSpec", "NodeSpec"]
+
+_MODULES = {"BackendTests": "backends"}
+
+
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name == "BackendTests" and f"{__name__}.backends" not in sys.modules:
+        import_module("pytest").register_assert_rewrite(f"{__name__}.backends")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

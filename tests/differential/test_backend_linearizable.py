@@ -14,7 +14,6 @@ import etcd
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from linearizable import BOUND, Call, Result, is_linearizable
 from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError
 
 from rallypoint.impl import etcd_rendezvous_backend
@@ -23,6 +22,7 @@ from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.testing.linearizability import Call, Result, is_linearizable
 
 CALLS = 8  # per client
 TIMEOUT = 1  # seconds for one call of the backend
@@ -108,6 +108,7 @@ def test_concurrent_clients_on_a_bad_network(etcd_server: EtcdServer) -> None:
         seen.extend(history)
         assert len(history) == clients * CALLS
         assert is_linearizable(history), sorted(history, key=lambda call: call.start)
+        assert all(call.result[1] > (call.token or 0) for call in history if call.result and call.result[-1] is True)
 
     every_history()
     results = [call.result for call in seen if call.kind == "set" and call.end is not None]
@@ -137,66 +138,3 @@ def test_a_wrong_backend_is_noticed(
     monkeypatch.setattr(etcd_rendezvous_backend, "write_once", planted)
     faults = [(Fault.DROP_REPLY, is_write, nth) for nth in (1, 3, 5)]
     assert not all(is_linearizable(played(etcd_server, 3, seed, faults, 0)) for seed in range(30))
-
-
-# --- the checker itself ---------------------------------------------------------------------------------------------
-
-
-def gets(start: float, end: float, result: Result) -> Call:
-    return Call("get", start, end, result)
-
-
-def sets(start: float, end: float | None, state: bytes, token: int | None, result: Result) -> Call:
-    return Call("set", start, end, result, state, token)
-
-
-CREATED = sets(0, 1, b"a", None, (b"a", 5, True))
-REPLACED = sets(2, 3, b"b", 5, (b"b", 6, True))
-LOST = sets(2, None, b"b", 5, None)
-
-GOOD: dict[str, list[Call]] = {
-    "nothing": [],
-    "absent": [gets(0, 1, None), sets(2, 3, b"a", 4, None)],
-    "one after the other": [CREATED, gets(1, 2, (b"a", 5)), REPLACED, gets(4, 5, (b"b", 6))],
-    "a stale token": [CREATED, REPLACED, sets(4, 5, b"c", 5, (b"b", 6, False))],
-    "created twice": [CREATED, sets(2, 3, b"b", None, (b"a", 5, False))],
-    "overlapping reads see old and new": [CREATED, REPLACED, gets(2, 2.5, (b"b", 6)), gets(2, 3, (b"a", 5))],
-    "a race": [CREATED, REPLACED, sets(2, 3, b"c", 5, (b"b", 6, False))],
-    "failed, without effect": [CREATED, LOST, gets(4, 5, (b"a", 5))],
-    "failed, with a late effect": [CREATED, LOST, gets(4, 5, (b"a", 5)), gets(6, 7, (b"b", 6))],
-    "failed, then built upon": [CREATED, LOST, gets(4, 5, (b"b", 6)), sets(6, 7, b"c", 6, (b"c", 7, True))],
-}
-BAD: dict[str, list[Call]] = {
-    "lost update": [CREATED, REPLACED, sets(2, 3, b"c", 5, (b"c", 7, True))],
-    "stale read": [CREATED, REPLACED, gets(4, 5, (b"a", 5))],
-    "reads go backwards": [CREATED, REPLACED, gets(2, 2.3, (b"b", 6)), gets(2.4, 2.9, (b"a", 5))],
-    "double apply": [CREATED, gets(2, 3, (b"a", 5)), gets(4, 5, (b"a", 9))],
-    "double apply after another": [CREATED, REPLACED, gets(4, 5, (b"b", 6)), gets(6, 7, (b"a", 9))],
-    "own write denied": [CREATED, sets(2, 3, b"b", 5, (b"b", 6, False))],
-    "denied without a reason": [CREATED, sets(2, 3, b"b", 5, (b"a", 5, False))],
-    "a token created": [sets(0, 1, b"a", 4, (b"a", 5, True))],
-    "never written": [CREATED, gets(2, 3, (b"z", 6))],
-    "read before it was written": [gets(0, 1, (b"a", 5)), sets(2, 3, b"a", None, (b"a", 5, True))],
-    "vanished": [CREATED, gets(2, 3, None)],
-    "failed, and effect undone": [CREATED, LOST, gets(4, 5, (b"b", 6)), gets(6, 7, (b"a", 5))],
-    "failed, though its token was stale": [CREATED, REPLACED, sets(4, None, b"c", 5, None), gets(6, 7, (b"c", 7))],
-    "another state than was set": [sets(0, 1, b"a", None, (b"b", 5, True))],
-    "an index that goes backwards": [CREATED, sets(2, 3, b"b", 5, (b"b", 4, True))],
-}
-
-
-@pytest.mark.parametrize("history", GOOD.values(), ids=GOOD)
-def test_histories_of_a_register(history: list[Call]) -> None:
-    assert is_linearizable(history)
-
-
-@pytest.mark.parametrize("history", BAD.values(), ids=BAD)
-def test_planted_violations(history: list[Call]) -> None:
-    assert not is_linearizable(history)
-
-
-def test_the_bounds_of_the_checker() -> None:
-    with pytest.raises(ValueError, match="at most"):
-        is_linearizable([gets(0, 1, None)] * (BOUND + 1))
-    with pytest.raises(ValueError, match="same state"):
-        is_linearizable([CREATED, replace(CREATED, start=2, end=3)])

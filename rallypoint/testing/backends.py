@@ -1,0 +1,222 @@
+"""Tests for any ``RendezvousBackend``: the contract that PyTorch documents, and linearizability under concurrency."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+from typing import Any, TypeAlias
+
+import pytest
+from hypothesis import HealthCheck, Phase, event, given, settings
+from hypothesis import strategies as st
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
+
+from rallypoint.model.verdicts import HARNESS_FAILED
+from rallypoint.testing.linearizability import Call, is_linearizable
+
+MakeBackend: TypeAlias = Callable[[str], RendezvousBackend]
+Programs: TypeAlias = tuple[tuple[str, ...], ...]
+"""The operations of each client."""
+_Turn: TypeAlias = tuple[str, threading.Barrier]
+
+SET, GET, SET_STALE, CREATE = "set", "get", "set with the previous token", "set without a token"
+HISTORY_TIMEOUT_S = 120
+RACES = 15
+INTERRUPT_PROBABILITY = 0.02
+INTERRUPT_S = 1e-4
+
+_PROGRAM = st.lists(st.sampled_from([SET, SET, SET, GET, SET_STALE, CREATE]), min_size=1, max_size=8).map(tuple)
+# Each example has its own run, so examples may share the fixture. All else comes from the user's profile.
+_with_shared_fixture = settings(
+    deadline=None,
+    phases=[phase for phase in settings().phases if phase is not Phase.explain],  # It would only explain the cache.
+    suppress_health_check=[
+        *settings().suppress_health_check,
+        HealthCheck.function_scoped_fixture,
+        HealthCheck.differing_executors,
+    ],
+)
+
+
+class BackendTests:
+    """Derive a class whose name begins with ``Test``, give it the fixture ``make_backend``, and run pytest."""
+
+    @pytest.fixture
+    def make_backend(self) -> MakeBackend:
+        """Return a function that takes a run id and returns a new client of that run's state.
+
+        It is called from several threads. Clients with the same run id must share their state.
+        """
+        raise NotImplementedError(f"{type(self).__name__} needs a fixture make_backend: run id -> RendezvousBackend")
+
+    def test_it_has_a_name(self, make_backend: MakeBackend) -> None:
+        name = make_backend(_new_run_id()).name
+        assert isinstance(name, str)
+        assert name
+
+    def test_a_new_run_has_no_state(self, make_backend: MakeBackend) -> None:
+        assert make_backend(_new_run_id()).get_state() is None
+
+    def test_the_first_state_is_set_without_a_token(self, make_backend: MakeBackend) -> None:
+        assert _set(make_backend(_new_run_id()), b"first") is not None
+
+    def test_the_current_token_replaces_the_state(self, make_backend: MakeBackend) -> None:
+        backend = make_backend(_new_run_id())
+        first = _set(backend, b"first")
+        second = _set(backend, b"second", first)
+        assert second != first
+        assert backend.get_state() == (b"second", second)
+
+    def test_a_stale_token_changes_nothing(self, make_backend: MakeBackend) -> None:
+        backend = make_backend(_new_run_id())
+        tokens = [None]
+        for number in range(5):
+            tokens.append(_set(backend, b"state %d" % number, tokens[-1]))
+        for stale in tokens[1:-1]:
+            assert backend.set_state(b"late", stale) == (b"state 4", tokens[-1], False)
+        assert backend.get_state() == (b"state 4", tokens[-1])
+
+    def test_a_state_is_not_replaced_without_a_token(self, make_backend: MakeBackend) -> None:
+        backend = make_backend(_new_run_id())
+        token = _set(backend, b"first")
+        assert backend.set_state(b"second") == (b"first", token, False)
+        assert backend.get_state() == (b"first", token)
+
+    def test_clients_share_the_state_and_its_tokens(self, make_backend: MakeBackend) -> None:
+        run_id = _new_run_id()
+        writer, reader = make_backend(run_id), make_backend(run_id)
+        first = _set(writer, b"first")
+        assert reader.get_state() == (b"first", first)
+        second = _set(make_backend(run_id), b"second", first)
+        assert [writer.get_state(), reader.get_state()] == [(b"second", second)] * 2
+
+    def test_runs_are_separate(self, make_backend: MakeBackend) -> None:
+        run_id = _new_run_id()
+        backend, other = make_backend(run_id), make_backend(f"{run_id}-2")
+        token = _set(backend, b"first")
+        assert other.get_state() is None
+        _set(other, b"other")
+        assert backend.get_state() == (b"first", token)
+
+    def test_a_large_binary_state_is_kept(self, make_backend: MakeBackend) -> None:
+        backend = make_backend(_new_run_id())
+        state = bytes(range(256)) * 400  # about the size of PyTorch's state for a thousand nodes
+        token = _set(backend, state)
+        assert backend.get_state() == (state, token)
+
+    def test_one_of_several_racing_writers_wins(self, make_backend: MakeBackend) -> None:
+        for _ in range(RACES):
+            if failure := _find_failure(make_backend, ((SET,) * 4,) * 4):
+                raise failure
+
+    @_with_shared_fixture
+    @given(programs=st.lists(_PROGRAM, min_size=1, max_size=4).map(tuple))
+    def test_concurrent_calls_are_linearizable(self, make_backend: MakeBackend, programs: Programs) -> None:
+        event("clients", len(programs))
+        # A race may not happen again, but hypothesis needs the same answer for the same example.
+        failures: dict[Programs, Exception] = vars(self).setdefault("_failures", {})
+        hung = next((error for error in failures.values() if isinstance(error, TimeoutError)), None)
+        if failure := hung or failures.get(programs) or _find_failure(make_backend, programs):
+            failures[programs] = failure
+            raise failure
+
+
+def _new_run_id() -> str:
+    return f"rallypoint-test-{uuid.uuid4().hex}"
+
+
+def _set(backend: RendezvousBackend, state: bytes, token: Any = None) -> Any:
+    """Make a write that must succeed, and return the new token."""
+    result = backend.set_state(state, token)
+    assert result is not None
+    assert (result[0], result[2]) == (state, True)
+    return result[1]
+
+
+class _Client(threading.Thread):
+    """Runs one program. All clients begin each operation together, which makes races likely."""
+
+    def __init__(self, name: str, connect: Callable[[], RendezvousBackend], turns: Sequence[_Turn]) -> None:
+        super().__init__(name=name, daemon=True)  # A backend that hangs must not keep pytest from ending.
+        self._connect = connect
+        self._turns = turns
+        self._random = Random()
+        self.calls: list[Call] = []
+        self.error: Exception | None = None
+
+    def run(self) -> None:
+        try:
+            self._run_program(self._connect())
+        except threading.BrokenBarrierError:
+            return  # Another client has the error.
+        except Exception as error:
+            self.error = error
+            for _, barrier in self._turns:
+                barrier.abort()
+
+    def _interrupt(self, *profile_event: object) -> None:
+        """Let other clients run at random function calls. On a busy machine, calls would hardly ever overlap."""
+        if self._random.random() < INTERRUPT_PROBABILITY:
+            time.sleep(INTERRUPT_S)
+
+    def _run_program(self, backend: RendezvousBackend) -> None:
+        sys.setprofile(self._interrupt)
+        previous = latest = None
+        for turn, (operation, barrier) in enumerate(self._turns):
+            barrier.wait()
+            call = Call("get", time.monotonic(), None, None)
+            if operation != GET:
+                token = {SET: latest, SET_STALE: previous, CREATE: None}[operation]
+                call = replace(call, kind="set", state=f"{self.name}{turn}".encode(), token=token)
+            with suppress(RendezvousConnectionError):
+                result = backend.get_state() if operation == GET else backend.set_state(call.state, call.token)
+                call = replace(call, end=time.monotonic(), result=result)
+            self.calls.append(call)
+            if call.result is not None and call.result[1] != latest:
+                previous, latest = latest, call.result[1]
+
+
+def _find_failure(make_backend: MakeBackend, programs: Programs) -> Exception | None:
+    """Run the programs concurrently on a new run, and return what is wrong with the outcome."""
+    run_id = _new_run_id()
+    turns = range(max(map(len, programs)))
+    barriers = [threading.Barrier(sum(turn < len(program) for program in programs)) for turn in turns]
+    clients = [
+        _Client(chr(ord("A") + index), lambda: make_backend(run_id), list(zip(program, barriers, strict=False)))
+        for index, program in enumerate(programs)
+    ]
+    for client in clients:
+        client.start()
+    deadline = time.monotonic() + HISTORY_TIMEOUT_S
+    for client in clients:
+        client.join(max(0.0, deadline - time.monotonic()))
+    for client in clients:
+        if client.error is not None:
+            return client.error
+    if any(client.is_alive() for client in clients):
+        return TimeoutError(f"{HARNESS_FAILED}: a call to the backend has not returned within {HISTORY_TIMEOUT_S} s")
+    history = [call for client in clients for call in client.calls]
+    if len(history) > len(clients) * 3 and all(call.end is None for call in history):
+        return RendezvousConnectionError(f"{HARNESS_FAILED}: every call to the backend has failed")
+    if not is_linearizable(history):
+        return AssertionError(f"not linearizable: no order of these calls explains their results\n{_describe(clients)}")
+    return None
+
+
+def _describe(clients: Sequence[_Client]) -> str:
+    calls = sorted(((call, client.name) for client in clients for call in client.calls), key=lambda pair: pair[0].start)
+    origin = calls[0][0].start
+
+    def milliseconds(moment: float | None) -> str:
+        return "      ?" if moment is None else f"{1000 * (moment - origin):7.3f}"
+
+    return "\n".join(
+        f"{milliseconds(call.start)} to {milliseconds(call.end)} ms  {name}: {call}" for call, name in calls
+    )
