@@ -103,7 +103,13 @@ class RallypointAgent(LocalElasticAgent):
             self._exit_barrier_timeout,
             self._exchange_as_pytorch,
             lambda: self._processes is not None and self._processes.killed,
+            stop_timeout=getattr(self, "_shutdown_timeout", 30),
+            limit_lifetime=self._limit_lifetime,
         )
+
+    def _limit_lifetime(self, seconds: float | None) -> None:
+        if (processes := self._processes) is not None:
+            processes.limit_lifetime(seconds)
 
     def _invoke_run(self, role: str = "default") -> RunResult:
         group = self.get_worker_group()
@@ -154,6 +160,7 @@ class RallypointAgent(LocalElasticAgent):
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         self._processes, self._result = WorkerProcesses(), RunResult(WorkerState.HEALTHY)
+        self._processes.limit_lifetime(self._round.lifetime)
         pids: dict[int, int] = super()._start_workers(worker_group)
         self._processes.watch(pids.values())
         return pids

@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import secrets
 import select
 import subprocess
+import sys
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import IO
 
+from rallypoint.impl.agent import guard
+from rallypoint.impl.agent.guard import GUARD_VARIABLE, ProcessFamily
+
 logger = logging.getLogger(__name__)
 
-GUARD_VARIABLE = "RALLYPOINT_GUARD"
 SHELL_SIGNAL_BASE = 128  # A wrapper script exits with this plus the number of the signal that ended its worker.
 
-# The guard reads lists of process ids until its input ends, which it does when the agent dies, and then kills those of
-# the last list with their process groups. It finds by their environment those that no list or group covers.
-_GUARD = """
-trap '' HUP INT QUIT TERM USR1 USR2
-pids=
-while read -r line; do pids=$line; done
-for pid in $pids; do kill -9 "-$pid" || kill -9 "$pid"; done
-kill -9 $(grep -lsF "$0" /proc/[0-9]*/environ | cut -d/ -f3)
-"""
 
 _guard_inputs: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
 
@@ -46,18 +41,18 @@ class WorkerProcesses:
     """
 
     def __init__(self) -> None:
-        token = secrets.token_hex(16)
-        self.environment = {GUARD_VARIABLE: token}
+        token = 2**61 + secrets.randbits(61)
+        self.environment = {GUARD_VARIABLE: str(token)}
         self.failed = self.killed = False
         self._pids: set[int] = set()
         self._descriptors: dict[int, int] = {}
         self._guard: subprocess.Popen[bytes] | None = None
         try:
             self._guard = subprocess.Popen(
-                ["/bin/sh", "-c", _GUARD, f"{GUARD_VARIABLE}={token}"],
+                [sys.executable, "-I", "-S", guard.__file__, str(os.getpid()), str(token)],
                 bufsize=0,
                 stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
@@ -65,11 +60,18 @@ class WorkerProcesses:
             _guard_inputs.add(self._guard.stdin)
         except OSError as error:
             logger.warning("the workers will keep running if this agent is killed: %s", error)
+        self._family = ProcessFamily(token, self._guard.pid if self._guard else 0)
+
+    def limit_lifetime(self, seconds: float | None) -> None:
+        """Have the guard kill the workers in so many seconds, or never. It is too late once it has done so."""
+        self._tell_guard("deadline", math.inf if seconds is None else guard.now() + seconds)
 
     def watch(self, pids: Iterable[int]) -> None:
         """Take note of the workers that were started."""
         self._pids = set(pids)
-        self._tell_guard()
+        self._tell_guard("workers", *self._pids)
+        for pid in self._family.find(self._pids):
+            self._family.mark(pid)
         for pid in self._pids:
             with suppress(AttributeError, OSError):  # Before Linux 5.3, an exit is seen at the end of a wait.
                 self._descriptors[pid] = os.pidfd_open(pid)
@@ -84,10 +86,11 @@ class WorkerProcesses:
             self._pids.remove(pid)
             if pid in self._descriptors:
                 os.close(self._descriptors.pop(pid))
-            self._tell_guard()
+            self._tell_guard("workers", *self._pids)
 
     def close(self) -> None:
-        """Dismiss the guard, after the workers were stopped."""
+        """Kill what is left of the round, and dismiss the guard."""
+        self._family.kill(())
         while self._descriptors:
             os.close(self._descriptors.popitem()[1])
         self._pids.clear()
@@ -106,7 +109,7 @@ class WorkerProcesses:
             self.killed |= status.si_code != os.CLD_EXITED or status.si_status > SHELL_SIGNAL_BASE
         return status is not None
 
-    def _tell_guard(self) -> None:
+    def _tell_guard(self, *words: object) -> None:
         if self._guard is not None and self._guard.stdin is not None:
-            with suppress(BrokenPipeError):
-                self._guard.stdin.write(" ".join(map(str, self._pids)).encode() + b"\n")
+            with suppress(BrokenPipeError, ValueError):
+                self._guard.stdin.write(" ".join(map(str, words)).encode() + b"\n")

@@ -1,0 +1,144 @@
+"""Finds the processes of a round, and kills them when their agent dies or their time is up.
+
+The agent runs this file as a script, with ``python -I -S``, so it may import the standard library only.
+
+Arguments: AGENT-PID TOKEN
+Standard input, one line each: ``workers PID...`` names the workers that run. ``deadline SECONDS`` sets the time, on
+the clock of ``now``, at which the processes are killed; it may be ``inf``. The input ends when the agent dies.
+Standard output: one byte, before the processes are killed because of the deadline.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+import select
+import signal
+import sys
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+
+GUARD_VARIABLE = "RALLYPOINT_GUARD"
+RLIMIT_LOCKS = 10
+CHECK_INTERVAL_S = 0.25  # The timeout of ``select`` stands still while the machine is suspended.
+KILL_TIMEOUT_S = 5.0  # A process that hangs in a device driver does not end on SIGKILL.
+KILL_INTERVAL_S = 0.01
+
+
+def now() -> float:
+    """Return the seconds since boot, including those in which the machine was suspended."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+class ProcessFamily:
+    """The workers of one round, and all processes that descend from them.
+
+    A process can leave its session, clear its environment and outlive its parent. But it inherits its resource limits,
+    so the family is marked by a unique value of RLIMIT_LOCKS, a limit that Linux does not enforce. ``token`` is that
+    value. Until a worker is marked, its environment identifies it.
+    """
+
+    def __init__(self, token: int, guard_pid: int) -> None:
+        self._token = token
+        self._guard_pid = guard_pid
+
+    def mark(self, pid: int) -> None:
+        with suppress(AttributeError, OSError, ValueError):
+            resource.prlimit(pid, RLIMIT_LOCKS, (self._token, resource.RLIM_INFINITY))
+
+    def find(self, workers: Collection[int]) -> set[int]:
+        """Return the members that are alive. ``workers`` are those that are known not to have been reaped."""
+        processes = list(_list_processes())
+        began = min((started for pid, _, _, started in processes if pid == self._guard_pid), default=0)
+        children: dict[int, list[int]] = {}
+        found = []
+        for pid, parent, session, started in processes:
+            children.setdefault(parent, []).append(pid)
+            is_known = pid in workers or session in workers or self._is_marked(pid)
+            if is_known or (started >= began and self._has_variable(pid)):
+                found.append(pid)
+        members = set()
+        while found:
+            members.add(pid := found.pop())
+            found += children.pop(pid, ())
+        return members
+
+    def kill(self, workers: Collection[int]) -> set[int]:
+        """Kill all members, also those that are started meanwhile. Return those that do not end."""
+        members = self.find(workers)
+        for pid in workers:
+            send_signal(pid, signal.SIGKILL)
+        deadline = time.monotonic() + KILL_TIMEOUT_S
+        while members and time.monotonic() < deadline:
+            for pid in members:
+                send_signal(pid, signal.SIGKILL)
+            time.sleep(KILL_INTERVAL_S)
+            members = self.find(members)
+        return members
+
+    def _is_marked(self, pid: int) -> bool:
+        with suppress(AttributeError, OSError):
+            return resource.prlimit(pid, RLIMIT_LOCKS)[0] == self._token
+        return False
+
+    def _has_variable(self, pid: int) -> bool:
+        with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as environment:
+            return f"{GUARD_VARIABLE}={self._token}".encode() in environment.read().split(b"\0")
+        return False
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Send a signal to a process, and to its process group if it leads one."""
+    with suppress(OSError):
+        if os.getpgid(pid) == pid:
+            os.killpg(pid, number)
+        else:
+            os.kill(pid, number)
+
+
+def _list_processes() -> Iterator[tuple[int, int, int, int]]:
+    """Yield the id, parent, session and start time of each living process."""
+    try:
+        if os.readlink("/proc/self") != str(os.getpid()):  # The ids are those of another namespace.
+            return
+    except OSError:
+        return
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb", buffering=0) as file:
+            fields = file.read().rpartition(b") ")[2].split()
+            state, threads = fields[0], int(fields[17])
+            if state not in b"ZX" or threads > 1:
+                yield int(name), int(fields[1]), int(fields[3]), int(fields[19])
+
+
+def main(agent_pid: int, token: int) -> None:
+    for name in "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2":
+        signal.signal(signal.Signals[name], signal.SIG_IGN)
+    family = ProcessFamily(token, os.getpid())
+    workers: list[int] = []
+    deadline, has_expired, unread = math.inf, False, b""
+    while os.getppid() == agent_pid:
+        wait_s = CHECK_INTERVAL_S if has_expired else min(CHECK_INTERVAL_S, max(0.0, deadline - now()))
+        if select.select([0], [], [], wait_s)[0]:
+            if not (data := os.read(0, 65536)):
+                break
+            *lines, unread = (unread + data).split(b"\n")
+            for command, *values in map(bytes.split, lines):
+                if command == b"workers":
+                    workers = [int(value) for value in values]
+                else:
+                    deadline = float(values[0])
+        if not has_expired and now() >= deadline:
+            has_expired = True
+            with suppress(OSError):
+                os.write(1, b"!")
+        if has_expired:  # This is repeated, because an agent that was paused may still start workers.
+            family.kill(workers)
+            workers = []
+    family.kill(workers)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]))

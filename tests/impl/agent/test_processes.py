@@ -1,0 +1,74 @@
+"""The guard: no process of a round outlives the round, its agent or its lifetime."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from rallypoint.impl.agent.processes import WorkerProcesses
+from rallypoint.live.processes.torchrun_agents import wait_until
+
+pytestmark = pytest.mark.ci
+
+# The daemon has no parent, session or variable in common with the worker.
+WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
+AGENT = f"""
+import os, signal, subprocess, sys
+from rallypoint.impl.agent.processes import WorkerProcesses
+processes = WorkerProcesses()
+worker = subprocess.Popen(["sh", "-c", {WORKER!r}], stdin=subprocess.PIPE, start_new_session=True)
+processes.watch([worker.pid])
+print(worker.pid, flush=True)
+worker.stdin.close()
+exec(sys.stdin.readline())
+sys.stdin.read()
+"""
+
+
+def is_alive(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        "processes.close()",
+        "os.kill(os.getpid(), signal.SIGKILL)",
+        "processes.limit_lifetime(0.2); os.kill(os.getpid(), signal.SIGSTOP)",
+    ],
+    ids=["the round ends", "the agent dies", "the agent is paused"],
+)
+def test_no_process_of_a_round_outlives_it(event):
+    bystander = subprocess.Popen(["sleep", "60"])
+    agent = subprocess.Popen([sys.executable, "-c", AGENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    try:
+        pids = [int(agent.stdout.readline()) for _ in range(2)]
+        assert all(map(is_alive, pids))
+        print(event, file=agent.stdin, flush=True)
+        assert wait_until(lambda: not any(map(is_alive, pids)), 30)
+        assert bystander.poll() is None
+    finally:
+        for process in agent, bystander:
+            process.kill()
+            process.communicate()
+
+
+@pytest.mark.parametrize("renewed", [60, None])
+def test_a_later_limit_replaces_the_earlier_one(renewed):
+    processes = WorkerProcesses()
+    processes.limit_lifetime(1)
+    processes.limit_lifetime(renewed)
+    worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment)
+    try:
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.wait(1.5)
+        processes.limit_lifetime(0)
+        assert worker.wait(30) == -signal.SIGKILL
+    finally:
+        processes.close()
