@@ -17,7 +17,7 @@ from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import NO_ID, Options, parse_options
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import rendezvous_errors
-from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.core.retry import retry_while_unavailable, wait_for_store
 from rallypoint.impl.dynamic.client import StateClient, StoreLocation
 from rallypoint.impl.dynamic.host import TcpStoreBackend, allow_connections
 from rallypoint.impl.dynamic.leader import LeaderClient
@@ -86,18 +86,22 @@ def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = 
 
     Raises ValueError for unusable options, RendezvousConnectionError if etcd cannot be reached or used.
     """
-    from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, create_backend
+    from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, open_backend
     from rallypoint.impl.transport.etcd_access import check_password
 
     with record_creation_failure(params, "create_etcd_v2_handler"):
         options = parse_options(params.config, "etcd-v2")
-        backend, store = create_backend(params)
+        backend, store = open_backend(params)
         with rendezvous_errors("cannot use etcd"):
+            wait_for_store(backend.check_access, options.timeout)
             check_password(store.client, STATE_PREFIX)
         backend.limit_timeout(POLL_TIMEOUT_S)  # longer outages are waited out between two questions
         rounds = store.clone()
         rounds.set_timeout(timedelta(seconds=POLL_TIMEOUT_S))
-        place = StoreLocation(backend, rounds, store, store.client.access.endpoints[0], "etcd", "is etcd running?")
+        endpoint = store.client.access.endpoints[0]
+        place = StoreLocation(
+            backend, rounds, store, endpoint, "etcd", "is etcd running?", slack=lambda: store.client.slack
+        )
         return _handler(params, options, place, StateClient, agent_store)
 
 

@@ -12,6 +12,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict
+from functools import partial
 from typing import Any, TypeVar
 
 from torch.distributed.elastic.rendezvous import (
@@ -21,7 +22,7 @@ from torch.distributed.elastic.rendezvous import (
 from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
-from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.core.retry import wait_for_store
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rendezvous_parameters
@@ -41,6 +42,7 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
+NO_ETCD_ADVICE = "if you run no etcd, use --rdzv-backend=rallypoint-c10d, which needs none"
 V2_UNPROTECTED_WARNING = (
     "run %r: etcd at %s asks for a user in its v3 API only. This run uses v2, where everybody can read and change it, "
     "and no password is checked: start etcd without --enable-v2, or give all nodes --rdzv-backend=rallypoint-etcd3"
@@ -97,8 +99,8 @@ def create_handler(
         options = parse_etcd_options(params.config)
         http, prefix = _connect(params, options, EtcdHttp), options.etcd_prefix
         with rendezvous_errors("cannot use etcd"), contextlib.closing(http):
+            offered = wait_for_store(partial(http.offers_v2, prefix), options.timeout, NO_ETCD_ADVICE)
             deadline = time.monotonic() + min(REQUEST_TIMEOUT_S, options.timeout)
-            offered = retry_while_unavailable(lambda: http.offers_v2(prefix, deadline), deadline)
             if offered and is_v2_unprotected(http, prefix, deadline):
                 logger.warning(V2_UNPROTECTED_WARNING, params.run_id, http.endpoint)
         return (_v2_handler if offered else _v3_handler)(params, options, agent_store)
@@ -126,7 +128,8 @@ def _connect(params: RendezvousParameters, options: Options, api: Callable[..., 
     access = access_to(params.endpoint, options.protocol, asdict(options))
     with rendezvous_errors("cannot use etcd"):
         # Endpoints that hang, or whose machines are off, leave time for the last one.
-        return api(access, attempt_timeout=REQUEST_TIMEOUT_S / (len(access.endpoints) + 1))
+        all_attempts = max(REQUEST_TIMEOUT_S, options.keep_alive_ttl)
+        return api(access, attempt_timeout=all_attempts / (len(access.endpoints) + 1))
 
 
 def _rendezvous(

@@ -8,6 +8,7 @@ own. Agents of ``--rdzv-backend=rallypoint-etcd-v2`` load only what ``dynamic/sa
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from base64 import b64decode, b64encode
@@ -87,12 +88,12 @@ class EtcdRendezvousBackend(RendezvousBackend):
         """ "etcd-v2"."""
         return "etcd-v2"
 
-    def check_access(self) -> None:
+    def check_access(self, deadline: float = math.inf) -> None:
         """Raises EtcdUnavailable or UnusableError unless etcd lets this client read the state."""
-        self._http.check(self._key, self._deadline())
+        self._http.check(self._key, min(deadline, self._deadline()))
 
     def limit_timeout(self, seconds: float) -> None:
-        """Let no later call take longer than this."""
+        """Let no later call take longer than this, unless etcd has lately been slow."""
         self._timeout = min(seconds, self._timeout)
 
     def get_state(self) -> Current | None:
@@ -142,7 +143,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
         return _decoded(reply.node.value), reply.node.modified
 
     def _deadline(self) -> float:
-        return time.monotonic() + self._timeout
+        return time.monotonic() + self._timeout + self._http.slack
 
 
 def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend, EtcdStore]:
@@ -164,18 +165,24 @@ def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend,
 
     Raises ValueError for unusable options, RendezvousConnectionError if etcd cannot be reached or used.
     """
-    http, ttl = _open(params), params.get_as_int("ttl")
-    if ttl is not None and not 0 < ttl <= LONGEST:
-        raise ValueError(f"The ttl must be a positive integer, and at most {LONGEST} s.")
-    backend = EtcdRendezvousBackend(http, params.run_id, STATE_PREFIX, ttl)
-    store = EtcdStore(http, STORE_PREFIX)
-    backend.before_creation = _old_key_remover(KeyValue(http, STORE_PREFIX), params.run_id)
+    backend, store = open_backend(params)
     with _rendezvous_errors():
         try:
             backend.check_access()
         except EtcdUnavailable as error:  # in upstream's words
             message = "The connection to etcd has failed. See inner exception for details."
             raise RendezvousConnectionError(message) from error
+    return backend, store
+
+
+def open_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend, EtcdStore]:
+    """Return what ``create_backend`` does, but make no request."""
+    http, ttl = _open(params), params.get_as_int("ttl")
+    if ttl is not None and not 0 < ttl <= LONGEST:
+        raise ValueError(f"The ttl must be a positive integer, and at most {LONGEST} s.")
+    backend = EtcdRendezvousBackend(http, params.run_id, STATE_PREFIX, ttl)
+    store = EtcdStore(http, STORE_PREFIX)
+    backend.before_creation = _old_key_remover(KeyValue(http, STORE_PREFIX), params.run_id)
     return backend, store
 
 

@@ -25,7 +25,7 @@ from rallypoint.impl.etcd.exactly_once import HistoryLostError
 from rallypoint.impl.etcd.kv import KeyValue, UnreadableError
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_http import Endpoints, EtcdHttp
 from rallypoint.impl.transport.etcd_keyspace import Slot
 from rallypoint.model.errors import UnusableError
 
@@ -52,15 +52,15 @@ class StoreTimeoutError(dist.DistStoreError, LookupError):
 
 
 class _Wait:
-    """One wait: how long it was to take, and when it ends. Its requests may take MIN_REQUEST_TIMEOUT_S even when it is
-    over."""
+    """One wait: how long it was to take, and when it ends. A request has time for its reply even when it is over."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, http: Endpoints) -> None:
+        self._http = http
         self.seconds = seconds
         self.end = time.monotonic() + seconds
 
     def deadline(self) -> float:
-        return max(self.end, time.monotonic() + MIN_REQUEST_TIMEOUT_S)
+        return max(self.end, time.monotonic() + MIN_REQUEST_TIMEOUT_S + self._http.slack)
 
 
 def cas_delay() -> None:
@@ -73,10 +73,11 @@ class EtcdStore(Store):
 
     ``etcd_client``: an ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``; an
     ``Etcd3Http`` for etcd's v3 API, whose keys v2 clients do not see; or the space that another store uses.
-    ``timeout``: how long a call may take, waiting or not; None: torch's default of 300 s. Keys and values are str,
-    bytes or bytearray. ``add``, ``append``, ``compare_set``, ``delete_key`` and the queues take effect once, even when
-    a reply is lost. ``check`` and ``wait`` see keys, not queues. Under a PrefixStore, torch forwards all calls to a
-    store that is written in Python but ``list_keys`` and those of queues.
+    ``timeout``: how long a call may take, waiting or not; None: torch's default of 300 s. While etcd answers slowly,
+    a call gets up to 20 s more. Keys and values are str, bytes or bytearray. ``add``, ``append``, ``compare_set``,
+    ``delete_key`` and the queues take effect once, even when a reply is lost. ``check`` and ``wait`` see keys, not
+    queues. Under a PrefixStore, torch forwards all calls to a store that is written in Python but ``list_keys`` and
+    those of queues.
 
     Raises, in all methods: StoreTimeoutError (a DistStoreError and a LookupError); DistNetworkError if etcd cannot be
     used (no v2 API, TLS, user refused); DistStoreError if a value is not base64, or if nobody can tell any more whether
@@ -192,7 +193,7 @@ class EtcdStore(Store):
             return rest if comma else None
 
         with self._translated_errors("queue_pop", key):
-            wait = _Wait(self._seconds())
+            wait = _Wait(self._seconds(), self._kv.http)
             while True:
                 slot = self._kv.read(names, wait.deadline())
                 if slot.value and self._kv.update(names, change, wait.deadline()) is not None and taken:
@@ -214,6 +215,7 @@ class EtcdStore(Store):
         """Another store on the same keys and connections, with a timeout of its own."""
         twin = EtcdStore(self._kv, self.prefix, self.timeout)
         twin.client = self.client
+        twin.should_abort = self.should_abort
         return twin
 
     # torch's C++ side asks a Python store for these two by their C++ names.
@@ -227,14 +229,14 @@ class EtcdStore(Store):
         return float(self.timeout.total_seconds())
 
     def _deadline(self) -> float:
-        return time.monotonic() + max(MIN_REQUEST_TIMEOUT_S, self._seconds())
+        return time.monotonic() + max(MIN_REQUEST_TIMEOUT_S, self._seconds()) + self._kv.http.slack
 
     def _update(self, what: str, key: Text, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
         with self._translated_errors(what, key):
             return self._kv.update(self._names(key), change, self._deadline())
 
     def _wait_for_values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
-        wanted, wait = _as_key_list(keys), _Wait(seconds)
+        wanted, wait = _as_key_list(keys), _Wait(seconds, self._kv.http)
         with self._translated_errors(what, *wanted):
             return [self._await(key, wait) for key in wanted]
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
+from rallypoint.impl.core.outage import OutageMemory
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import Unavailable
@@ -100,7 +101,14 @@ class ProtocolDriver(Generic[R, W]):
         self._logged_reason = ""
         self.cut_off = ""
         """Why nothing answers at the moment."""
+        self.outages = OutageMemory(rules.keep_alive_ttl)
+        self._entered_state_at = time.monotonic()
         self._pid = os.getpid()
+
+    @property
+    def slack(self) -> float:
+        """The seconds to add to a short deadline, because the store has lately been slow."""
+        return 0.0
 
     def run(self, worker: W, deadline: float, last_call: float, on_step: Callable[[W], None]) -> W:
         """Run the machine until it has ended, at most WITHDRAWAL_GRACE_S after ``deadline``.
@@ -109,6 +117,7 @@ class ProtocolDriver(Generic[R, W]):
         Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
         """
         machine = self.machine
+        self._entered_state_at = time.monotonic()
         last_call_ends: tuple[int | None, str, float] | None = None
         others_known: tuple[int | None, float] | None = None
         while worker.pc not in machine.ENDED:
@@ -116,7 +125,7 @@ class ProtocolDriver(Generic[R, W]):
             now = time.monotonic()
             if now >= deadline:
                 worker = self._enter_state(machine.deadline(self.rules, worker), on_step)
-                deadline += WITHDRAWAL_GRACE_S
+                deadline += WITHDRAWAL_GRACE_S + self.slack
                 continue
             if (interrupted := self._apply_local_event(worker)) is not None:
                 worker = self._enter_state(interrupted, on_step)
@@ -154,7 +163,8 @@ class ProtocolDriver(Generic[R, W]):
 
     def renew(self, lease: Any, deadline: float) -> bool:
         """Renew a lease, and return whether it is still alive."""
-        return self.client.renew(lease, deadline)
+        with self.outages.timing_renewal():
+            return self._send_renewal(lease, deadline)
 
     def prepare_worker_store(self, store: WorkerStore) -> None:
         """Close the previous workers' store, and use this one from now on."""
@@ -183,6 +193,9 @@ class ProtocolDriver(Generic[R, W]):
         """Say what the node waits for, or why it has ended."""
         return self.machine.reason(self.rules, worker)
 
+    def _send_renewal(self, lease: Any, deadline: float) -> bool:
+        return self.client.renew(lease, deadline)
+
     def _count_joined(self, worker: W) -> int:
         """Return how many nodes are in during the last call, or 0 if the protocol knows by itself whom to expect."""
         return 0
@@ -203,6 +216,7 @@ class ProtocolDriver(Generic[R, W]):
             if not self.cut_off:
                 logger.warning("%s, while %s; trying again", error, self.reason(worker))
             self.cut_off = str(error)
+            self.outages.note_failure()
             sleep_within(RETRY_PAUSE_S, until)
             return None
         self.cut_off = ""
@@ -212,18 +226,20 @@ class ProtocolDriver(Generic[R, W]):
         return self.client.perform(self.machine.want(self.rules, worker), until)
 
     def _enter_state(self, worker: W, on_step: Callable[[W], None]) -> W:
-        self._hold_leases(self.machine.leases(self.rules, worker))
+        # The TTL of a new lease may have begun with the first attempt of the request whose reply has come only now.
+        self._hold_leases(self.machine.leases(self.rules, worker), age=time.monotonic() - self._entered_state_at)
         self.worker = worker
         on_step(worker)
+        self._entered_state_at = time.monotonic()
         return worker
 
-    def _hold_leases(self, leases: tuple[Any, ...]) -> None:
+    def _hold_leases(self, leases: tuple[Any, ...], age: float = 0.0) -> None:
         self.reset_after_fork()
         for lease in set(self._tickets) - set(leases):
             KEEPER.release(self._tickets.pop(lease))
         for lease in leases:
             if lease not in self._tickets:
-                self._tickets[lease] = KEEPER.hold(self, lease)
+                self._tickets[lease] = KEEPER.hold(self, lease, age)
 
     def _log_wait(self, worker: W) -> None:
         """Log what the node waits for, whenever that changes."""

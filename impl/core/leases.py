@@ -4,7 +4,7 @@ May live here: when a lease is renewed. Must not live here: what is leased, whic
 or how etcd is asked (``EtcdV2.renew``, ``EtcdV3.renew``).
 
 A lease is renewed three times per TTL; after a failure the keeper tries again at once and then every
-``RENEWAL_RETRY_S`` seconds, for as long as it is held. It is lost only when etcd says that the key is gone.
+``RENEWAL_RETRY_S`` seconds, for as long as it is held. It is lost only when the store says that the key is gone.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from rallypoint.model.errors import Unavailable, UnusableError
 logger = logging.getLogger(__name__)
 
 MAX_WAIT_S = 3600.0  # seconds; what a Condition can wait is limited, and a TTL need not be
-RENEWAL_RETRY_S = 0.5  # seconds between two attempts to renew while etcd cannot be reached
+RENEWAL_RETRY_S = 0.5  # seconds between two attempts to renew while the store cannot be reached
 
 
 class Lease(Protocol):
@@ -43,7 +43,7 @@ class LeaseRenewer(Protocol):
 
 @dataclass
 class _HeldLease:
-    """A lease in hand. ``client``: the etcd that it lives on; ``due``: its next renewal, in monotonic seconds."""
+    """A lease in hand. ``client``: the store that it lives on; ``due``: its next renewal, in monotonic seconds."""
 
     client: LeaseRenewer
     lease: Lease
@@ -65,11 +65,11 @@ class LeaseKeeper:
         self._held: dict[int, _HeldLease] = {}
         self._thread: threading.Thread | None = None
 
-    def hold(self, client: LeaseRenewer, lease: Lease) -> int:
-        """Keep ``lease`` alive from now on; the key was written just now. Returns a ticket for ``release``."""
+    def hold(self, client: LeaseRenewer, lease: Lease, age: float = 0.0) -> int:
+        """Keep ``lease`` alive, whose TTL began at most ``age`` seconds ago. Returns a ticket for ``release``."""
         with self._condition:
             ticket = next(self._numbers)
-            self._held[ticket] = _HeldLease(client, lease, time.monotonic() + lease.ttl / 3)
+            self._held[ticket] = _HeldLease(client, lease, time.monotonic() - age + lease.ttl / 3)
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="rallypoint-leases", daemon=True)
                 self._thread.start()
@@ -112,7 +112,7 @@ class LeaseKeeper:
         """
         lease = held.lease
         if held.lost:
-            logger.warning("lease of %s is lost: etcd says that it is gone", lease[0])
+            logger.warning("lease of %s is lost: the store says that it is gone", lease[0])
             return math.inf
         began = time.monotonic()
         try:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
@@ -19,7 +21,7 @@ _T = TypeVar("_T")
 class OutageTolerance:
     """Tolerates connection errors of the store called ``where`` for ``limit`` seconds in a row."""
 
-    def __init__(self, limit: float, where: str = "etcd") -> None:
+    def __init__(self, limit: float, where: str = "the store") -> None:
         self._limit = limit
         self._where = where
         self._since: float | None = None
@@ -44,3 +46,36 @@ class OutageTolerance:
             logger.warning("%s is back after %.1f s", self._where, time.monotonic() - self._since)
             self._since = None
         return answer
+
+
+class OutageMemory:
+    """Remembers that this node could not keep its heartbeat, because the other nodes may have had the same trouble.
+
+    A renewal counts as trouble if it fails, or takes more than a third of the ``heartbeat_timeout``.
+    """
+
+    def __init__(self, heartbeat_timeout: float) -> None:
+        self._heartbeat_timeout = heartbeat_timeout
+        self._trouble_at = -math.inf
+        self._slow_at = math.inf
+        self._has_failed = False
+
+    def is_recent(self) -> bool:
+        """Return whether there is trouble now, or has been within one heartbeat timeout."""
+        now = time.monotonic()
+        return now > self._slow_at or now < self._trouble_at + self._heartbeat_timeout
+
+    def note_failure(self) -> None:
+        self._trouble_at = time.monotonic()
+
+    @contextmanager
+    def timing_renewal(self) -> Iterator[None]:
+        had_failed, self._has_failed = self._has_failed, True
+        self._slow_at = time.monotonic() + self._heartbeat_timeout / 3
+        try:
+            yield
+            self._has_failed = False
+        finally:
+            if had_failed or self._has_failed or time.monotonic() > self._slow_at:
+                self.note_failure()
+            self._slow_at = math.inf

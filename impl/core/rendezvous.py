@@ -61,10 +61,13 @@ class JoinPolicy(Protocol):
 
 
 class ChangeBell(Protocol):
-    """Call ``listen``, then read a value: until ``has_rung``, no writer that rings has changed it."""
+    """Call ``listen``, then read a value: until ``has_rung``, no writer that rings has changed it.
+
+    ``has_rung`` waits for a ring for ``timeout`` seconds at most.
+    """
 
     def listen(self) -> None: ...
-    def has_rung(self) -> bool: ...
+    def has_rung(self, timeout: float = 0.0) -> bool: ...
     def ring(self) -> None: ...
 
 
@@ -102,6 +105,25 @@ class Rendezvous(ABC, Generic[W]):
     def timeout(self) -> float:
         """How long joining, or an outage of the store, may take."""
         return self._timeout
+
+    @property
+    def heartbeat_timeout(self) -> float:
+        """How long it takes until a silent node is lost."""
+        return float(self._driver.rules.keep_alive_ttl)
+
+    @property
+    def slack(self) -> float:
+        """The seconds to add to a short deadline, because the store has lately been slow."""
+        return self._driver.slack
+
+    @property
+    def store_outlives_job(self) -> bool:
+        """Whether the store is a server of its own. A TCPStore ends with the node that hosts it."""
+        return True
+
+    def had_outage_recently(self) -> bool:
+        """Return whether this node has had trouble with the store within one heartbeat timeout. It makes no request."""
+        return self._driver.outages.is_recent()
 
     @property
     def bounds(self) -> tuple[int, int]:
@@ -176,7 +198,7 @@ class Rendezvous(ABC, Generic[W]):
         """
         with self._translated_errors():
             ended = self._side_driver.run(
-                self._closing_state(outcome), time.monotonic() + self._request_timeout, 0, lambda _: None
+                self._closing_state(outcome), self._deadline_after(self._request_timeout), 0, lambda _: None
             )
         if ended.pc == "overruled":
             logger.info("run %r: it goes on without this node, and stays open", self._run_id)
@@ -252,6 +274,10 @@ class Rendezvous(ABC, Generic[W]):
     def _worker(self) -> W:
         return self._driver.worker
 
+    def _deadline_after(self, seconds: float) -> float:
+        """Return the deadline for a few requests that a fast store answers well within so many seconds."""
+        return time.monotonic() + seconds + self.slack
+
     def _translated_errors(self) -> AbstractContextManager[None]:
         return rendezvous_errors(f"run {self._run_id!r}")
 
@@ -320,7 +346,7 @@ class Rendezvous(ABC, Generic[W]):
 
     def _revoke_lease(self, lease: str, request: object) -> None:
         try:
-            self._side_driver.request(request, time.monotonic() + LEAVE_TIMEOUT_S)
+            self._side_driver.request(request, self._deadline_after(LEAVE_TIMEOUT_S))
         except (Unavailable, UnusableError) as error:
             logger.warning("run %r: %s is left to its TTL: %s", self._run_id, lease, error)
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from rallypoint.model.errors import Unavailable
+
+logger = logging.getLogger(__name__)
 
 RETRY_PAUSE_S = 0.2  # seconds between two attempts of a worker while its store cannot be reached
 BACKOFF_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5)  # and of an operation on keys; the last one from then on
@@ -32,3 +35,21 @@ def retry_while_unavailable(ask: Callable[[], _T], deadline: float) -> _T:
             sleep_within(RETRY_PAUSE_S, deadline)
             if time.monotonic() >= deadline:
                 raise
+
+
+def wait_for_store(ask: Callable[[float], _T], timeout: float, advice: str = "") -> _T:
+    """Repeat a node's first request, which is given its deadline, and log why the node waits.
+
+    Raises Unavailable with the reason and the ``advice`` if the store has not answered within ``timeout`` seconds.
+    """
+    deadline, reason = time.monotonic() + timeout, ""
+    while True:
+        try:
+            return ask(deadline)
+        except Unavailable as error:
+            if not reason:
+                reason = f"{error}; {advice}" if advice else str(error)
+                logger.warning("%s; trying again for %g s (join_timeout)", reason, timeout)
+            sleep_within(RETRY_PAUSE_S, deadline)
+            if time.monotonic() >= deadline:
+                raise Unavailable(reason) from None

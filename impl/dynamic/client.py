@@ -50,6 +50,7 @@ class StoreLocation(NamedTuple):
     """Where a run is. ``rounds`` and ``agents``: the store of all rounds, for the handler and for its agent.
 
     ``name`` and ``todo`` are for messages: what it is called, and what to do if it cannot be reached.
+    ``slack`` returns the seconds to add to a short deadline, because the store has lately been slow.
     """
 
     backend: Backend
@@ -61,6 +62,7 @@ class StoreLocation(NamedTuple):
     is_kept_here: Callable[[], bool] = lambda: False
     stop_hosting: Callable[[], None] = lambda: None
     first_node_number: int = wire.FIRST_RALLYPOINT_ID
+    slack: Callable[[], float] = lambda: 0.0
 
 
 class Heartbeat(NamedTuple):

@@ -63,10 +63,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
 
-    def renew(self, lease: machine.Lease, deadline: float) -> bool:
+    def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
         """Evict expired nodes and send a heartbeat, for the ``LeaseKeeper``."""
         self.evict_expired_nodes()
-        return super().renew(lease, deadline)
+        return super()._send_renewal(lease, deadline)
 
     def evict_expired_nodes(self) -> View:
         """Remove lost nodes from the state, and return a view that is at most a second old."""
@@ -198,6 +198,14 @@ class DynamicRendezvous(Rendezvous[Worker]):
     @property
     def hosts_store(self) -> bool:
         return self._place.is_kept_here()
+
+    @property
+    def store_outlives_job(self) -> bool:
+        return not isinstance(self._place.rounds, TcpStore)
+
+    @property
+    def slack(self) -> float:
+        return self._place.slack()
 
     def setup_kv_store(self, rdzv_version: str | int) -> RoundStore:
         store = RoundStore(round_key(self._run_id, int(rdzv_version)), self._place.agents)

@@ -28,7 +28,7 @@ from rallypoint.impl.core.identity import encode_members, host_of, new_identity
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezvous_errors
-from rallypoint.impl.core.retry import sleep_within
+from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
@@ -58,6 +58,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def __init__(self, client: EtcdV2, rules: Rules) -> None:
         super().__init__(client, rules, machine, Worker(""))
         self._refusals = 0
+
+    @property
+    def slack(self) -> float:
+        return self.client.http.slack
 
     def revoke_leases(self) -> None:
         """Revoke the node's leases because its process ends, so that nobody waits for them to expire."""
@@ -134,7 +138,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         weakref.finalize(self, self._driver.revoke_leases)
         with contextlib.ExitStack() as unfinished, self._translated_errors():
             unfinished.callback(self._http.close)
-            self._read_document(time.monotonic() + self._request_timeout)
+            wait_for_store(self._check_document, self._timeout)
             unfinished.pop_all()
 
     def _attempt_join(self) -> Worker:
@@ -159,7 +163,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         return EtcdStore(self._http, f"{self._directory}/job", timedelta(seconds=POLL_TIMEOUT_S))
 
     def living_nodes(self) -> frozenset[str]:
-        deadline = time.monotonic() + POLL_TIMEOUT_S
+        deadline = self._deadline_after(POLL_TIMEOUT_S)
         with self._translated_errors():
             own = self._side_driver.request(
                 requests.List(machine.version_directory(self.rules, self.round_number)), deadline
@@ -171,10 +175,10 @@ class EtcdRendezvous(Rendezvous[Worker]):
     def expire(self, node_id: str) -> None:
         key = machine.keep_alive_key(self.rules, replace(self._worker, id=node_id))
         with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
-            self._http.call("DELETE", key, {}, time.monotonic() + POLL_TIMEOUT_S)
+            self._http.call("DELETE", key, {}, self._deadline_after(POLL_TIMEOUT_S))
 
     def membership_status(self) -> MembershipStatus:
-        text, document, keys = self._read_round(time.monotonic() + POLL_TIMEOUT_S)
+        text, document, keys = self._read_round(self._deadline_after(POLL_TIMEOUT_S))
         self._driver.worker = machine.notice(self.rules, self._worker, text)
         if self._worker.pc in (machine.MEMBER, "closed"):
             return machine.membership_status(self.rules, self._worker, text, keys)
@@ -195,15 +199,15 @@ class EtcdRendezvous(Rendezvous[Worker]):
             )
             return text, document, listing.keys if isinstance(listing, requests.Listing) else ()
 
+    def _check_document(self, deadline: float) -> None:
+        _text_in(self._side_driver.client.perform(requests.Get(machine.active_version_key(self.rules)), deadline))
+
     def _read_document(self, deadline: float) -> str | None:
-        reply = self._side_driver.request(requests.Get(machine.active_version_key(self.rules)), deadline)
-        if reply == requests.Done(None):
-            raise BrokenDocumentError("not a rendezvous document: a directory is in its place")
-        return reply.value if isinstance(reply, requests.Done) else None
+        return _text_in(self._side_driver.request(requests.Get(machine.active_version_key(self.rules)), deadline))
 
     def is_closed(self) -> bool:
         with self._translated_errors():
-            text = self._read_document(time.monotonic() + POLL_TIMEOUT_S)
+            text = self._read_document(self._deadline_after(POLL_TIMEOUT_S))
             closed = text is not None and docs.parse(text).status == docs.CLOSED
             if closed:
                 self._driver.worker = machine.notice(self.rules, self._worker, text)
@@ -211,7 +215,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     def should_abort_wait(self) -> bool:
         with self._translated_errors():
-            return machine.should_abort_wait(self._worker, self._read_document(time.monotonic() + POLL_TIMEOUT_S))
+            return machine.should_abort_wait(self._worker, self._read_document(self._deadline_after(POLL_TIMEOUT_S)))
 
     def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(Worker(new_identity(), version=self._worker.version), outcome)
@@ -265,7 +269,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         owners = dict(docs.parse(self._seen).owners or ()) if self._seen is not None else {}
         create = {"value": encode_members(owners), "prevExist": "false"}
         with contextlib.suppress(EtcdUnavailable, UnusableError):
-            self._http.call("PUT", self._extra_data_key(rdzv_version), create, time.monotonic() + LEAVE_TIMEOUT_S)
+            self._http.call("PUT", self._extra_data_key(rdzv_version), create, self._deadline_after(LEAVE_TIMEOUT_S))
 
     def _extra_data_key(self, rdzv_version: str | int) -> str:
         return f"{machine.version_directory(self.rules, int(rdzv_version))}/extra_data"
@@ -320,7 +324,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
     def _check_round_alive(self, version: str) -> None:
         """Raise if the round has ended while this node waits for the address of rank 0."""
         try:
-            text, document, keys = self._read_round(min(time.monotonic() + POLL_TIMEOUT_S, self._deadline))
+            text, document, keys = self._read_round(min(self._deadline_after(POLL_TIMEOUT_S), self._deadline))
         except RendezvousConnectionError as error:
             if not self._cut_off:
                 logger.warning("%s; still waiting for the address of rank 0", error)
@@ -335,3 +339,10 @@ class EtcdRendezvous(Rendezvous[Worker]):
             raise errors.closed_run_error(self._run_id, after.outcome)
         if after.pc != "await_address":
             raise SupersededError(machine.membership_status(self.rules, self._worker, text, keys).reason)
+
+
+def _text_in(reply: requests.Reply | None) -> str | None:
+    """Return the document that a read has found, or None if there is none. Raises BrokenDocumentError."""
+    if reply == requests.Done(None):
+        raise BrokenDocumentError("not a rendezvous document: a directory is in its place")
+    return reply.value if isinstance(reply, requests.Done) else None

@@ -6,7 +6,8 @@ import time
 from contextlib import suppress
 
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
-from rallypoint.impl.etcd3.client import WatchCache
+from rallypoint.impl.core.retry import sleep_within
+from rallypoint.impl.etcd3.client import REWATCH_PAUSE_S, WatchCache
 from rallypoint.impl.transport.connections import Stream
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
@@ -30,8 +31,13 @@ class WatchBell:
             self._start_watch()
         self._known_revision = 0 if self._watch is None else self._watch.revision
 
-    def has_rung(self) -> bool:
+    def has_rung(self, timeout: float = 0.0) -> bool:
+        deadline = time.monotonic() + timeout
         watch = self._running_watch()
+        while watch is not None and watch.revision == self._known_revision and time.monotonic() < deadline:
+            watch = self._running_watch(deadline)
+        if watch is None and timeout:
+            sleep_within(REWATCH_PAUSE_S, deadline)
         return watch is None or watch.revision != self._known_revision
 
     def ring(self) -> None:
@@ -43,11 +49,11 @@ class WatchBell:
             self._watch.close()
             self._watch = None
 
-    def _running_watch(self) -> WatchCache | None:
+    def _running_watch(self, wait_until: float = 0) -> WatchCache | None:
         if self._watch is not None:
             is_doubtful = self._watch.turn != self._http.turn or time.monotonic() >= self._expires
             with suppress(UnusableError):
-                if not is_doubtful and self._watch.apply_events(0):
+                if not is_doubtful and self._watch.apply_events(wait_until):
                     return self._watch
             self.close()
         return None
@@ -56,7 +62,7 @@ class WatchBell:
         turn, now = self._http.turn, time.monotonic()
         with suppress(EtcdUnavailable, UnusableError):
             stream = self._http.stream(
-                "/watch", {"create_request": {"key": as_base64(self._key)}}, now + POLL_TIMEOUT_S
+                "/watch", {"create_request": {"key": as_base64(self._key)}}, now + POLL_TIMEOUT_S + self._http.slack
             )
             if isinstance(stream, Stream):
                 self._watch = WatchCache(self._key, stream, self._http.endpoint, turn)

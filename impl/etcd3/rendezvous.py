@@ -18,7 +18,7 @@ from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, LEAVE_TIMEOUT_S, Rendezvous
-from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.core.retry import wait_for_store
 from rallypoint.impl.etcd3.bell import WatchBell
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put_fields
 from rallypoint.impl.etcd3.kv import KeyValue3
@@ -45,9 +45,13 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def __init__(self, client: EtcdV3, rules: Rules) -> None:
         super().__init__(client, rules, machine, Worker(""))
 
-    def renew(self, lease: machine.Lease, deadline: float) -> bool:
+    @property
+    def slack(self) -> float:
+        return self.client.http.slack
+
+    def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
         """Renew the lease and do a member's duties, because its agent may not poll for a long time."""
-        alive = super().renew(lease, deadline)
+        alive = super()._send_renewal(lease, deadline)
         if alive and self.worker.pc == machine.MEMBER:
             with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
                 view = self.client.view(machine.watched_prefix(self.rules, self.worker), deadline)
@@ -156,8 +160,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         weakref.finalize(self, self._job_lease.release)
         weakref.finalize(self, self._driver.revoke_leases)
         with self._translated_errors():
-            deadline = time.monotonic() + self._request_timeout
-            retry_while_unavailable(lambda: http.check(machine.version_key(self.rules), deadline), deadline)
+            wait_for_store(lambda deadline: http.check(machine.version_key(self.rules), deadline), self._timeout)
 
     def _attempt_join(self) -> Worker:
         if self._driver.agent_store is None:
@@ -196,7 +199,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     def job_store(self) -> EtcdStore:
         name = self._job_lease.name
         with contextlib.suppress(EtcdUnavailable, UnusableError):  # An earlier job may have left it about to expire.
-            EtcdV3(self._http).renew(machine.Lease(name, 0), time.monotonic() + POLL_TIMEOUT_S)
+            EtcdV3(self._http).renew(machine.Lease(name, 0), self._deadline_after(POLL_TIMEOUT_S))
         return EtcdStore(self._job_keys, name, timedelta(seconds=POLL_TIMEOUT_S))
 
     def job_bell(self) -> WatchBell:
@@ -205,15 +208,15 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     def living_nodes(self) -> frozenset[str]:
         prefix = machine.worker_key(self.rules, "")
         with self._translated_errors():
-            keys = self._client.list_keys(prefix, time.monotonic() + POLL_TIMEOUT_S)
+            keys = self._client.list_keys(prefix, self._deadline_after(POLL_TIMEOUT_S))
         return frozenset(key.removeprefix(prefix) for key in keys)
 
     def expire(self, node_id: str) -> None:
         with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
-            EtcdV3(self._http).perform(requests.Revoke(node_id), time.monotonic() + POLL_TIMEOUT_S)
+            EtcdV3(self._http).perform(requests.Revoke(node_id), self._deadline_after(POLL_TIMEOUT_S))
 
     def membership_status(self) -> MembershipStatus:
-        deadline = time.monotonic() + POLL_TIMEOUT_S
+        deadline = self._deadline_after(POLL_TIMEOUT_S)
         with self._translated_errors():
             if self._driver.lease_lost():
                 self._client.drop_watch()
@@ -232,7 +235,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
         Once, and without a repetition: nothing depends on it.
         """
-        deadline = time.monotonic() + LEAVE_TIMEOUT_S
+        deadline = self._deadline_after(LEAVE_TIMEOUT_S)
         with contextlib.suppress(EtcdUnavailable, UnusableError, BrokenDocumentError):
             found = machine.find_document(self.rules, self._client.view(machine.run_prefix(self.rules), deadline))
             if self._store_lease is None or found is None:
@@ -244,14 +247,14 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
     def is_closed(self) -> bool:
         with self._translated_errors():
-            view = self._client.view(machine.run_prefix(self.rules), time.monotonic() + POLL_TIMEOUT_S)
+            view = self._client.view(machine.run_prefix(self.rules), self._deadline_after(POLL_TIMEOUT_S))
             if closed := machine.is_closed(self.rules, view):
                 self._driver.worker = machine.notice(self.rules, self._worker, view)
             return closed
 
     def should_abort_wait(self) -> bool:
         with self._translated_errors():
-            view = self._client.view(machine.run_prefix(self.rules), time.monotonic() + POLL_TIMEOUT_S)
+            view = self._client.view(machine.run_prefix(self.rules), self._deadline_after(POLL_TIMEOUT_S))
             return machine.should_abort_wait(self.rules, self._worker, view)
 
     def _closing_state(self, outcome: str) -> Worker:

@@ -252,7 +252,7 @@ def _refusal(code: int, reason: str, where: str) -> Refusal:
         todo = "give a user name and password with the rights for this key"
         raise UnusableError("etcd refused the user", where, todo)
     if code == EXHAUSTED and "space" in reason:
-        raise UnusableError("etcd's database is full", where, FULL)
+        raise EtcdUnavailable(f"etcd's database is full ({where}): {FULL}", maybe_applied=True)
     if code in REFUSED:
         return Refusal(code, reason)
     raise EtcdUnavailable(f"etcd at {where} says: {reason[:200]}", maybe_applied=True)

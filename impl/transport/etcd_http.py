@@ -32,6 +32,7 @@ from rallypoint.impl.transport.connections import (
     NotConnectedError,
     Reply,
 )
+from rallypoint.impl.transport.latency import Latency
 from rallypoint.model.errors import Unavailable, UnusableError
 
 ATTEMPT_TIMEOUT = 5.0  # seconds for one request
@@ -119,6 +120,7 @@ class Endpoints:
         self._connections = [ConnectionPool(host, port, tls) for host, port in access.endpoints]
         self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
         self.turn = 0
+        self._latency = Latency()
 
     def close(self) -> None:
         """Close all idle connections. The object stays usable."""
@@ -129,6 +131,11 @@ class Endpoints:
     def endpoint(self) -> str:
         """The current endpoint, for messages."""
         return self._names[self.turn % len(self._names)]
+
+    @property
+    def slack(self) -> float:
+        """The seconds to add to the deadline of a few requests, because etcd has lately been slow."""
+        return self._latency.slack()
 
     def first(self, ask: Callable[[], _Kind]) -> _Kind:
         """The first answer, with one attempt on each endpoint. Raises what the last one does."""
@@ -145,14 +152,19 @@ class Endpoints:
         return min(remaining, self.attempt_timeout + size / MIN_BYTES_PER_SECOND)
 
     @contextlib.contextmanager
-    def _exchanging(self) -> Iterator[tuple[ConnectionPool, str]]:
+    def _exchanging(self, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
         """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
         turn = self.turn
         where = self._names[turn % len(self._names)]
         connections = self._connections[turn % len(self._connections)]
+        began = time.monotonic()
         try:
             yield connections, where
+            if is_timed:
+                self._latency.note_reply(time.monotonic() - began)
         except (OSError, EtcdUnavailable, UnusableError) as error:
+            if isinstance(error, TimeoutError):
+                self._latency.note_timeout()
             self.turn = max(self.turn, turn + 1)  # several threads that find this at once all do the same
             if not isinstance(error, OSError):
                 raise
@@ -257,7 +269,7 @@ class EtcdHttp(Endpoints):
             headers, body = headers | FORM, form.encode()
         elif form:
             path = f"{path}?{form}"
-        with self._exchanging() as (connections, where):
+        with self._exchanging(is_timed="wait" not in fields) as (connections, where):
             try:
                 reply = connections.ask(method, path, headers, body, end, self._check_cluster)
             except TimeoutError:

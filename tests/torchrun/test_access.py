@@ -49,7 +49,7 @@ def meets(backend: str, endpoint: str, run_id: str, **options: Any) -> None:
 def refusal(backend: str, endpoint: str, run_id: str, **options: Any) -> str:
     """The one line that a person gets to see."""
     with pytest.raises(RendezvousConnectionError) as caught:
-        handler(backend, endpoint, run_id, **options)
+        handler(backend, endpoint, run_id, join_timeout=3, **options)
     text = str(caught.value)
     assert "\n" not in text
     assert f":{endpoint.rpartition(':')[2]}" in text

@@ -12,7 +12,7 @@ from rallypoint.live.processes.torchrun_agents import ENDPOINT
 
 TYPO = "--rdzv-conf=join_timout=1", "ValueError: unknown rendezvous option join_timout (did you mean join_timeout?)"
 ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out after 1 s"
-NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job", f"{ENDPOINT} cannot be reached"
+NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job --rdzv-conf=join_timeout=1", f"{ENDPOINT} cannot be reached"
 
 
 @pytest.mark.ci
