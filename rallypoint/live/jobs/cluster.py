@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from importlib.metadata import entry_points
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NamedTuple
@@ -52,14 +53,26 @@ class Cluster:
     """A node's name begins with the letter of its host: "B" and "B2" are on 127.0.0.2. Host A has the TCPStore.
 
     ``options`` are for every torchrun, and ``conf`` for its --rdzv-conf. With a ``device``, workers use torch.
+    ``endpoint`` names a store that is already running, and ``launcher`` a command that takes torchrun's options.
     """
 
-    def __init__(self, backend: str, nodes: str, *options: str, conf: str = "", device: str = "") -> None:
+    def __init__(
+        self,
+        backend: str,
+        nodes: str,
+        *options: str,
+        conf: str = "",
+        device: str = "",
+        endpoint: str = "",
+        launcher: Sequence[str] = (),
+    ) -> None:
         self.path = Path(tempfile.mkdtemp(prefix="job-"))
         (self.path / "events").touch()
         self.agents: dict[str, BaseProcess] = {}
-        self.backend, self.endpoint = backend, ENDPOINT
-        if "etcd" in backend:
+        self.backend, self.endpoint = backend, endpoint or ENDPOINT
+        self._launcher = launcher
+        self.has_own_etcd = not endpoint and ("etcd" in backend or backend == "rallypoint")
+        if self.has_own_etcd:
             self.etcd = EtcdServer()
             self.etcd.start()
             self.endpoint = self.etcd.get_endpoint()
@@ -102,12 +115,12 @@ class Cluster:
         return [event for event in (WorkerEvent(*json.loads(line)) for line in lines) if kind in ("", event.kind)]
 
     def running_workers(self, node: str) -> list[int]:
-        return [event.pid for event in self.events("started") if event.node == node and _is_worker(event.pid)]
+        return [event.pid for event in self.events("started") if event.node == node and is_worker(event.pid)]
 
     def training_nodes(self) -> list[str]:
         """Return the nodes of the latest round by rank, if all its workers are connected and running."""
         events = self.events("connected")
-        workers = [event for event in events if event.round == events[-1].round and _is_worker(event.pid)]
+        workers = [event for event in events if event.round == events[-1].round and is_worker(event.pid)]
         if not workers or len(workers) != workers[0].number("WORLD_SIZE"):
             return []
         return list(dict.fromkeys(event.node for event in sorted(workers, key=lambda event: event.number("RANK"))))
@@ -135,7 +148,18 @@ class Cluster:
         os.environ.update({**ENVIRONMENT, "JOB_NODE": node})
         if prepare is not None:
             prepare()
-        torchrun.main(arguments)
+        if self._launcher:
+            _run_launcher([*self._launcher, *arguments])
+        else:
+            torchrun.main(arguments)
+
+
+def _run_launcher(command: list[str]) -> None:
+    """A script of this Python environment runs in this process, which saves it the import of torch."""
+    for script in entry_points(group="console_scripts", name=command[0]):
+        sys.argv = command
+        sys.exit(script.load()())
+    os.execvp(command[0], command)
 
 
 def use_release(folder: str, backend: str) -> None:
@@ -148,7 +172,7 @@ def use_release(folder: str, backend: str) -> None:
     vars(rendezvous_handler_registry)["_registry"][backend] = entry_point()
 
 
-def _is_worker(pid: int) -> bool:
+def is_worker(pid: int) -> bool:
     with suppress(OSError):
         return WORKER.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
     return False

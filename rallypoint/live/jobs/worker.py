@@ -1,87 +1,138 @@
 """A worker that records its environment and communicates until the file ``finish`` exists. It fails if a peer dies.
 
-Without a device it talks over plain sockets and imports no torch, so that it starts in milliseconds. The file
-``fail-NODE`` makes one worker of that node fail, and ``saving-NODE`` keeps its workers busy after the last collective.
+Without a device it talks over plain sockets and imports no torch, so that it starts in milliseconds. In the first
+collective, rank 0 sends a random token, by which a test can tell groups apart. SIGUSR1 makes this worker fail, the file
+``fail-NODE`` one worker of that node, and ``saving-NODE`` keeps its workers busy after the last collective.
 """
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
+import signal
 import socket
 import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NoReturn
 
 STEP_S = 0.05
-RECORDED = ("JOB_NODE", "RANK", "WORLD_SIZE", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_RESTART", "RALLYPOINT_ROUND")
+TOKEN_BYTES = 3  # A float32 holds such a number exactly.
+RECORDED = ("JOB_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "RALLYPOINT_ROUND")
 
 
-def record(event: str) -> None:
+def record(event: str, file_name: str = "events") -> None:
     environment = {name: value for name, value in os.environ.items() if name.startswith(RECORDED)}
-    with open("events", "a") as file:
+    with open(file_name, "a") as file:
         file.write(json.dumps([event, time.monotonic(), os.getpid(), environment]) + "\n")
 
 
-def socket_group(rank: int, world: int) -> Callable[[bool], bool]:
-    """Connect all ranks to rank 0, and return a collective that gives everyone the flag of rank 0."""
-    address = f"group-{os.environ['MASTER_PORT']}"
-    own = socket.socket(socket.AF_UNIX)
-    if rank == 0:
-        with suppress(FileNotFoundError):
-            os.remove(address)
-        own.bind(address)
-        own.listen(world)
-    while rank and own.connect_ex(address):
-        time.sleep(STEP_S / 5)
-    peers = [own] if rank else [own.accept()[0] for _ in range(world - 1)]
+def socket_group(rank: int, world: int) -> Callable[[int], int]:
+    """Connect all ranks to rank 0, and return a collective that gives everyone the number of rank 0."""
+    address = f"group-{os.environ['MASTER_ADDR']}-{os.environ['MASTER_PORT']}"
+    with open(f"{address}.lock", "w") as lock:
+        is_root = rank == 0 and _try_lock(lock.fileno())  # A second rank 0 joins the group, where a test can see it.
+        peers = _accept(address, world - 1) if is_root else [_connect(address)]
 
-    def broadcast(flag: bool) -> bool:
+    def broadcast(number: int) -> int:
         for peer in peers:
-            peer.sendall(bytes([flag]))
-        replies = [peer.recv(1) for peer in peers]
+            peer.sendall(number.to_bytes(TOKEN_BYTES, "big"))
+        replies = [peer.recv(TOKEN_BYTES) for peer in peers]
         if not all(replies):
             raise ConnectionError("a peer has died")
-        return bool(replies[0][0]) if rank else flag
+        return number if is_root else int.from_bytes(replies[0], "big")
 
     return broadcast
 
 
-def torch_group(rank: int, device: str) -> Callable[[bool], bool]:
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _accept(address: str, count: int) -> list[socket.socket]:
+    with suppress(FileNotFoundError):
+        os.remove(address)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(address)
+        listener.listen(count)
+        return [listener.accept()[0] for _ in range(count)]
+
+
+def _connect(address: str) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX)
+    while connection.connect_ex(address):
+        time.sleep(STEP_S / 5)
+    return connection
+
+
+def torch_group(rank: int, device: str) -> Callable[[int], int]:
     """Do the same with gloo, or with hccl."""
     import torch
     import torch.distributed as dist
 
     if device == "npu":
-        import torch_npu
+        from rallypoint.npu.worker import select_device
 
-        torch_npu.npu.set_device(rank % torch_npu.npu.device_count())
+        select_device(rank)
     dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device])
 
-    def broadcast(flag: bool) -> bool:
-        total = torch.tensor([float(flag and rank == 0)], device=device)
+    def broadcast(number: int) -> int:
+        total = torch.tensor([float(number if rank == 0 else 0)], device=device)
         dist.all_reduce(total)
-        return bool(total.item())
+        return int(total.item())
 
     return broadcast
 
 
+def delay(variable: str) -> None:
+    time.sleep(float(os.environ.get(variable, "0")))
+
+
+def fail(*signal_arguments: object) -> NoReturn:
+    record("failed", "failures")
+    os._exit(3)
+
+
+def stop_slowly(*signal_arguments: object) -> None:
+    delay("JOB_STOP_S")
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGTERM)
+
+
+def train(node: str, rank: int, device: str) -> None:
+    broadcast = torch_group(rank, device) if device else socket_group(rank, int(os.environ["WORLD_SIZE"]))
+    token = broadcast(int.from_bytes(os.urandom(TOKEN_BYTES), "big"))
+    os.environ["JOB_TOKEN"] = f"{token:06x}"
+    record("connected")
+    while not broadcast(int(os.path.exists("finish"))):
+        with suppress(FileNotFoundError):
+            os.remove(f"fail-{node}")
+            fail()
+        time.sleep(STEP_S)
+
+
 def main(device: str = "") -> None:
-    node, rank = os.environ["JOB_NODE"], int(os.environ["RANK"])
+    node = os.environ["JOB_NODE"]
+    signal.signal(signal.SIGUSR1, fail)
+    if "JOB_STOP_S" in os.environ:
+        signal.signal(signal.SIGTERM, stop_slowly)
     record("started")
+    delay("JOB_START_S")
     try:
-        broadcast = torch_group(rank, device) if device else socket_group(rank, int(os.environ["WORLD_SIZE"]))
-        broadcast(False)
-        record("connected")
-        while not broadcast(os.path.exists("finish")):
-            with suppress(FileNotFoundError):
-                os.remove(f"fail-{node}")
-                os._exit(3)
-            time.sleep(STEP_S)
-    except OSError:
+        train(node, int(os.environ["RANK"]), device)
+    except (OSError, RuntimeError):
+        while "JOB_COLLECTIVES_HANG" in os.environ:
+            signal.pause()
         time.sleep(2 * STEP_S)  # A real worker also needs a moment to raise and to exit.
+        record("lost peer", "failures")
         raise
+    delay("JOB_FINISH_S")
     while os.path.exists(f"saving-{node}"):
         time.sleep(STEP_S)
     record("finished")
