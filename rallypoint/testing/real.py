@@ -95,7 +95,7 @@ class RealCluster(Cluster):
     def now(self) -> float:
         return time.monotonic() - self._started_at
 
-    def start_node(self, name: str, spec: NodeSpec = NodeSpec()) -> None:
+    def start_node(self, name: str, spec: NodeSpec = NodeSpec()) -> None:  # noqa: B008
         self._call("start_node", name, spec)
         self._refresh()
 
