@@ -190,6 +190,7 @@ def _import_trouble(place: Path, torch_npu: Path | None) -> str | None:
     surroundings = environment(place, torch_npu) | {
         "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
         "RALLYPOINT_EMULATED_NPUS": "1",
+        "ASCEND_RT_VISIBLE_DEVICES": "0",
     }
     ran = python(IMPORT if torch_npu else IMPORT_TORCH, surroundings, LONGEST)
     return ran.stderr.strip() or f"exit code {ran.returncode}" if ran.returncode else None

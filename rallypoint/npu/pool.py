@@ -15,7 +15,7 @@ import random
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
@@ -24,14 +24,15 @@ VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
 LOCKS = "RALLYPOINT_NPU_LOCKS"
 TIMEOUT = "RALLYPOINT_NPU_TIMEOUT"
 DEFAULT_TIMEOUT_S = 120.0
-WAIT_S = 7200.0
+MAX_TIMEOUT_S = 7200.0  # HCCL accepts no longer one.
+WAIT_S = 12 * 3600.0  # The parts of a long check take their turns.
 QUIET_WAIT_S = 120.0
 
 # The first port of each range lies above Linux's ephemeral ports, which any connection may take.
 FIRST_PORTS = {"HCCL_HOST_SOCKET_PORT_RANGE": 61000, "HCCL_NPU_SOCKET_PORT_RANGE": 63000}
 PORTS_PER_DEVICE = 16
-# These describe the network of the user's own jobs, and HCCL would prefer them to the interface that we name.
-CLUSTER_VARIABLES = ("HCCL_IF_IP", "RANK_TABLE_FILE")
+# If the user has set these for jobs on a cluster, HCCL would prefer them to the interface that we name.
+LOCAL_VALUES = {"HCCL_IF_IP": "127.0.0.1", "RANK_TABLE_FILE": ""}
 
 logger = logging.getLogger(__name__)
 
@@ -70,9 +71,14 @@ def start_timeout(environment: Mapping[str, str] = os.environ) -> float:
         seconds = float(text)
     except ValueError:
         seconds = math.nan
-    if not 1 <= seconds <= WAIT_S:
-        raise UnusableError("no valid time limit", f"{TIMEOUT}={text!r}", f"give 1 to {WAIT_S:g} seconds")
+    if not 1 <= seconds <= MAX_TIMEOUT_S:
+        raise UnusableError("no valid time limit", f"{TIMEOUT}={text!r}", f"give 1 to {MAX_TIMEOUT_S:g} seconds")
     return seconds
+
+
+def start_allowance(device: str) -> float:
+    """Return the seconds to add to a wait for workers on this kind of device."""
+    return start_timeout() if device == "npu" else 0.0
 
 
 @contextmanager
@@ -80,8 +86,8 @@ def lease_devices(environment: Mapping[str, str], count: int, wait_s: float = WA
     """Wait for ``count`` free devices, and yield the environment for all processes of one job.
 
     That environment shows only the leased devices, so the worker of rank r uses the device of index r
-    (``worker.select_device``). It replaces the inherited environment, because some variables must be absent.
-    Do not lease from it again. Raises UnusableError if the pool is too small, or stays busy for ``wait_s`` seconds.
+    (``worker.select_device``). Do not lease from it again.
+    Raises UnusableError if the pool is too small, or stays busy for ``wait_s`` seconds.
     """
     pool = visible_devices(environment) or []
     if count > len(pool):
@@ -102,6 +108,11 @@ def lease_devices(environment: Mapping[str, str], count: int, wait_s: float = WA
             logger.warning("Waiting until %d of the NPUs %s are free.", count, environment[VISIBLE])
             is_reported = True
         time.sleep(random.uniform(0.05, 0.25))
+
+
+def lease_for(device: str, environment: Mapping[str, str], count: int) -> AbstractContextManager[Mapping[str, str]]:
+    """Lease devices if ``device`` is "npu". Workers on a CPU need none, and get the environment as it is."""
+    return lease_devices(environment, count) if device == "npu" else nullcontext(environment)
 
 
 def _lock_free_devices(folder: Path, pool: Sequence[int], count: int, locks: ExitStack) -> list[int]:
@@ -126,7 +137,7 @@ def _lock_free_devices(folder: Path, pool: Sequence[int], count: int, locks: Exi
 def _job_environment(environment: Mapping[str, str], devices: Sequence[int]) -> dict[str, str]:
     """With port ranges, a worker can start on a device whose last worker is paused or still exiting."""
     ranges = {name: _port_ranges(first, devices) for name, first in FIRST_PORTS.items()}
-    inherited = {name: value for name, value in environment.items() if name not in CLUSTER_VARIABLES}
+    inherited = {name: LOCAL_VALUES.get(name, value) for name, value in environment.items()}
     # All workers run on this machine, some of them in a network namespace that has no other interface.
     return {**ranges, **inherited, VISIBLE: ",".join(map(str, devices)), "HCCL_SOCKET_IFNAME": "lo"}
 

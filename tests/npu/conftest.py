@@ -15,6 +15,7 @@ import pytest
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import Cann, find_cann
+from rallypoint.npu.pool import lease_devices
 
 HERE = Path(__file__).parent
 DEVICES = 4
@@ -42,8 +43,8 @@ def script(cann: Cann) -> Script:
 
     def run(name: str, *arguments: str, **variables: str) -> Any:
         command = [sys.executable, str(HERE / name), *arguments]
-        surroundings = cann.environment | variables
-        ran = subprocess.run(command, env=surroundings, capture_output=True, text=True, timeout=PATIENCE, check=False)
+        with lease_devices(cann.environment | variables, DEVICES) as leased:
+            ran = subprocess.run(command, env=leased, capture_output=True, text=True, timeout=PATIENCE, check=False)
         assert ran.returncode == 0, ran.stderr[-3000:]
         if cann.emulated:
             assert cann.text in ran.stderr  # always announced

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import collectives
+import misuses
 import operations
 import pytest
 import refusals
@@ -16,21 +17,22 @@ from rallypoint.npu.cann import Cann
 Script = Callable[..., Any]
 
 DOCS = Path(__file__).parents[2] / "docs/guides/npu.md"
+AT_ONCE = {"RALLYPOINT_EMULATED_START": "0"}  # For scripts that open many devices in a row.
 
 
 @pytest.fixture(scope="module")
 def computed(script: Script) -> Any:
-    return script("operations.py")
+    return script("operations.py", **AT_ONCE)
 
 
 @pytest.fixture(scope="module")
 def beyond(script: Script) -> Any:
-    return script("refusals.py")
+    return script("refusals.py", **AT_ONCE)
 
 
 @pytest.fixture(scope="module")
 def collected(script: Script) -> Any:
-    return script("collectives.py")
+    return script("collectives.py", **AT_ONCE)
 
 
 @pytest.mark.ci
@@ -79,6 +81,19 @@ def test_a_death_is_noticed_long_before_the_time_limit(collected: Any, cann: Can
     if cann.emulated:
         limit = float(cann.environment["HCCL_EXEC_TIMEOUT"])
         assert max(rank["seconds"] for rank in collected["trouble"]["a rank is killed"] if rank) < limit / 4
+
+
+@pytest.fixture(scope="module")
+def misused(script: Script, cann: Cann) -> Any:
+    if not cann.emulated:
+        pytest.skip("not checked: the rules of the emulation: there is a real NPU")
+    return script("misuses.py", **AT_ONCE)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", misuses.CASES)
+def test_what_hardware_refuses_is_refused_and_the_remedy_works(name: str, misused: Any) -> None:
+    assert misuses.CASES[name].expected in misused[name]
 
 
 def test_it_is_said_what_it_runs_on(cann: Cann) -> None:

@@ -65,7 +65,7 @@ def test_a_fork_does_not_prolong_a_lease(environment):
 def test_a_job_uses_loopback_and_the_ports_that_the_user_has_chosen(environment):
     own = {"HCCL_IF_IP": "192.0.2.1", "HCCL_SOCKET_IFNAME": "eth7", "HCCL_NPU_SOCKET_PORT_RANGE": "auto"}
     with lease_devices(environment | own, 1) as job:
-        assert [job.get(name) for name in own] == [None, "lo", "auto"]
+        assert [job.get(name) for name in own] == ["127.0.0.1", "lo", "auto"]
 
 
 def test_a_job_that_can_never_fit_is_refused_at_once(environment):

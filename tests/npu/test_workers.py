@@ -21,6 +21,7 @@ from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.live.processes.torchrun_agents import WORKER
 from rallypoint.live.processes.torchrun_job import run_job
 from rallypoint.npu.cann import Cann
+from rallypoint.npu.pool import lease_devices
 
 Script = Callable[..., Any]
 HERE = Path(__file__).parent
@@ -57,9 +58,9 @@ TORCHRUN = 200.0  # seconds for two agents with their workers, each of which imp
 
 def job(backend: str, cann: Cann, etcd_server: EtcdServer, *worker: str, **variables: str) -> str:
     """A torchrun job of two agents; torch_npu is loaded in the agents, too."""
-    environment = cann.environment | {"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} | variables
     where = (backend, etcd_server.get_endpoint(), uuid.uuid4().hex)
-    return run_job(*where, device="npu", environment=environment, timeout=TORCHRUN, worker=worker or WORKER)
+    with lease_devices(cann.environment | {"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} | variables, 2) as environment:
+        return run_job(*where, device="npu", environment=environment, timeout=TORCHRUN, worker=worker or WORKER)
 
 
 @pytest.mark.ci
@@ -89,3 +90,10 @@ def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann, backend: str) -> None
 def test_a_number_of_npus_without_npus_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "--nproc", "2"]) == 2
     assert "--device npu" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("devices", "world_size"), [(1, 1), (2, 2), (4, 3), (5, 5), (8, 5)])
+def test_a_whole_job_is_made_to_fit_the_devices(devices: int, world_size: int) -> None:
+    job = Schedule("rallypoint-c10d", 2, 3, (NodeSpec(2), NodeSpec(2))).limited_to(devices)
+    assert job.max_world_size == world_size
+    assert 1 <= job.min_nodes <= job.max_nodes

@@ -20,7 +20,6 @@ from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
 from rallypoint.cli.check.summary import headline, summary_table
 from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
-from rallypoint.live.machine.draw import WORKERS
 from rallypoint.live.machine.run import LONGEST
 from rallypoint.live.processes.parallel import NoResultError, run_as_completed
 from rallypoint.model.errors import UnusableError
@@ -61,7 +60,7 @@ NOT_CHECKED_EVER = "the other properties with more nodes or faults than stated; 
 @click.option(
     "--device", type=click.Choice(["cpu", "npu"]), default="cpu", show_default=True, help="What the workers use."
 )
-@number_option("--nproc", 2, 64, f"Number of NPUs. No random job has more members than that.  [default: {WORKERS}]")
+@number_option("--nproc", 1, 64, "Number of NPUs to use.  [default: all visible ones, or 8 emulated ones]")
 @file_option("--html", "html_file", "Write all results to one HTML page. It needs no network.")
 @click.option("--verbose", is_flag=True, help="Also print a table of all single checks.")
 @json_option
@@ -91,7 +90,8 @@ def command(
     console.print(devices.text)
     started = time.monotonic()
     planned = [step for part in parts.values() for step in part.plan(Options(examples, seed, devices))]
-    results = _run_tasks([step for step in planned if isinstance(step, Task)], LONGEST + 120 * examples, console)
+    timeout_s = (LONGEST + 120 * examples) * devices.slowdown
+    results = _run_tasks([step for step in planned if isinstance(step, Task)], timeout_s, console)
     checked = join([*results, Checked([step for step in planned if isinstance(step, Row)])])
     rows = checked.rows
     tools |= checked.tools

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import click
 
 from rallypoint.live.machine.draw import WORKERS
+from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, start_timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,8 @@ class Devices:
     text: str
     not_checked: str
     environment: Mapping[str, str]
+    slowdown: float = 1.0
+    """The factor for a part's time limit. NPUs start slowly, and the parts take turns on them."""
 
 
 def find_devices(kind: str, nproc: int | None) -> Devices:
@@ -32,6 +35,7 @@ def find_devices(kind: str, nproc: int | None) -> Devices:
         return Devices(kind, "gloo", WORKERS, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
     from rallypoint.npu.cann import find_cann
 
-    cann = find_cann(nproc or WORKERS)
+    cann = find_cann(nproc)
+    slowdown = 10 * max(1, start_timeout() / DEFAULT_TIMEOUT_S)
     left = "real NPUs: memory, streams, speed and HCCL's own network" if cann.emulated else "more NPUs than these"
-    return Devices(kind, "hccl", nproc or WORKERS, cann.text, left, dict(cann.environment))
+    return Devices(kind, "hccl", cann.devices, cann.text, left, dict(cann.environment), slowdown)

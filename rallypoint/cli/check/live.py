@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 from rallypoint.cli.check.devices import Devices
@@ -14,6 +15,7 @@ from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.live.processes import network
 from rallypoint.live.processes.torchrun_job import run_job
+from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
 
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
@@ -27,13 +29,22 @@ def subject_of_backend(backend: str) -> str:
 
 def check_torchrun(devices: Devices, no_network: str) -> Checked:
     """Start one torchrun job on each backend. The job on rallypoint-c10d needs a network namespace."""
+    nodes = min(2, devices.members)
+    with lease_for(devices.kind, devices.environment, nodes) as environment:
+        return _run_torchrun_jobs(replace(devices, members=nodes, environment=environment), no_network)
+
+
+def _run_torchrun_jobs(devices: Devices, no_network: str) -> Checked:
     environment = {**devices.environment, **({"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} if devices.kind == "npu" else {})}
-    seconds = TORCHRUN[devices.kind]
-    play = partial(run_job, timeout=seconds, device=devices.kind, environment=environment)
+    seconds = TORCHRUN[devices.kind] + start_allowance(devices.kind)
+    play = partial(run_job, timeout=seconds, device=devices.kind, environment=environment, nodes=devices.members)
+    agents, size = "two agents join", "2 agents, 2 workers"
+    if devices.members == 1:
+        agents, size = "one agent joins", "1 agent, 1 worker"
 
     def row(backend: str, endpoint: str) -> Row:
-        what = f"two agents join with --rdzv-backend={backend}, all-reduce with {devices.collectives}"
-        with checking(subject_of_backend(backend), "torchrun", what, "2 agents, 2 workers") as found:
+        what = f"{agents} with --rdzv-backend={backend}, all-reduce with {devices.collectives}"
+        with checking(subject_of_backend(backend), "torchrun", what, size) as found:
             # One job is enough to show that agents work as new programs, each of which has to import torch.
             forked = devices.kind == "cpu" and backend != "rallypoint-etcd3"
             found.detail = play(backend, endpoint, f"check-{backend}", forked=forked)
@@ -51,7 +62,8 @@ def check_live(name: str, examples: int, whole_jobs: int, seed: int, devices: De
     """Play whole torchrun jobs and random jobs on one backend. Both need torch, which one process imports once."""
     rows = []
     if whole_jobs:
-        jobs = search_jobs(whole_jobs, seed, Setting(), name)
+        setting = Setting("npu", devices.environment) if devices.kind == "npu" else Setting()
+        jobs = search_jobs(whole_jobs, seed, setting, name)
         what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
         rows.append(Row("live", what, jobs.size, jobs.verdict, jobs.seconds, jobs.failure, JOB.title))
     space = JobSpace(name, most=devices.members)

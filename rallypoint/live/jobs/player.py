@@ -18,6 +18,7 @@ from rallypoint.live.jobs.cluster import C10D, Cluster, use_release
 from rallypoint.live.jobs.invariants import RESTARTS, Violation, find_violations
 from rallypoint.live.jobs.schedule import FAULTS, STEPS, Event, NodeSpec, Schedule, Trap
 from rallypoint.live.processes.network import isolated
+from rallypoint.npu.pool import lease_for, start_allowance
 
 TTL_S = 3
 PAUSE_S = TTL_S + 2
@@ -45,9 +46,15 @@ class _ViolatedError(Exception):
     pass
 
 
-@isolated(JOB_TIMEOUT_S)
 def play_job(schedule: Schedule, setting: Setting) -> Outcome:
-    """Play and judge one job, in a network of its own."""
+    """Play and judge one job, in a network of its own. On NPUs it first waits for its devices."""
+    start_s = start_allowance(setting.device)
+    with lease_for(setting.device, setting.environment, schedule.max_world_size) as environment:
+        leased = setting._replace(environment=environment, patience_s=setting.patience_s + 2 * start_s)
+        return isolated(JOB_TIMEOUT_S + 10 * start_s)(_play_job)(schedule, leased)
+
+
+def _play_job(schedule: Schedule, setting: Setting) -> Outcome:
     os.environ.update(setting.environment)
     player, violation = _Player(schedule, setting), None
     try:

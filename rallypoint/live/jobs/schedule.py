@@ -68,6 +68,20 @@ class Schedule(NamedTuple):
     events: tuple[Event, ...] = ()
     ends_badly: bool = False
 
+    @property
+    def max_world_size(self) -> int:
+        """No group of this job has more workers. A node that is started later has one."""
+        workers = sorted((node.workers for node in self.nodes), reverse=True) + [1] * self.max_nodes
+        return sum(workers[: self.max_nodes])
+
+    def limited_to(self, devices: int) -> Schedule:
+        """Return this job, made smaller if it has more workers than there are devices."""
+        if self.max_world_size <= devices:
+            return self
+        max_nodes = min(self.max_nodes, devices)
+        nodes = tuple(node._replace(workers=min(node.workers, devices // max_nodes)) for node in self.nodes)
+        return self._replace(min_nodes=min(self.min_nodes, max_nodes), max_nodes=max_nodes, nodes=nodes)
+
     def dumps(self) -> str:
         return json.dumps({"job": self})
 

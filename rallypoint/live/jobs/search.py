@@ -18,6 +18,7 @@ from rallypoint.live.jobs.player import JOB_TIMEOUT_S, Outcome, Setting, play_jo
 from rallypoint.live.jobs.schedule import Schedule, schedules
 from rallypoint.live.processes.parallel import run_in_processes
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.npu.pool import pool_size
 
 
 class Result(NamedTuple):
@@ -60,9 +61,12 @@ def search_jobs(examples: int, seed: int, setting: Setting, backend: str, invari
         phases=[Phase.generate, Phase.shrink],
         suppress_health_check=list(HealthCheck),
     )
+    jobs = schedules(backend)
+    if setting.device == "npu":
+        jobs = jobs.map(lambda schedule: schedule.limited_to(pool_size(setting.environment)))
     failed = None
     with suppress(NoSuchExample):
-        smallest = find(schedules(backend), violates, settings=how, random=Random(f"{seed} {backend}"))
+        smallest = find(jobs, violates, settings=how, random=Random(f"{seed} {backend}"))
         failed = smallest, outcomes[smallest]
     counts = sum((outcome.counts for outcome in outcomes.values()), Counter[str]())
     return Result(counts, time.monotonic() - started, failed)

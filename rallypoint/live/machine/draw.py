@@ -50,9 +50,10 @@ class JobSpace(NamedTuple):
 def races(draw: st.DrawFn, jobs: JobSpace) -> Script:
     """Workers of ours arrive, and then all run at once. In two jobs of three some are killed, mostly so that min
     workers live on."""
-    workers = draw(st.integers(1, WORKERS))
+    largest = max(WORKERS, jobs.most)
+    workers = draw(st.integers(1, largest))
     low = draw(st.integers(1, workers))
-    script = jobs.empty(low, draw(st.integers(low, WORKERS)))
+    script = jobs.empty(low, draw(st.integers(low, largest)))
     at_most = draw(st.sampled_from((0, 1, 1))) * max(1, workers - script.min_workers)
     victims = draw(st.sets(st.integers(0, workers - 1), min_size=min(1, at_most), max_size=at_most))
     for number in range(workers):

@@ -26,6 +26,7 @@ from rallypoint.live.processes.parallel import run_in_processes
 from rallypoint.live.traces.recorded import RecordedRun
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.npu.pool import lease_for
 
 OF_OURS = ("requests replayed", VALIDATED, "kinds of steps")
 """What only runs without PyTorch's workers count."""
@@ -146,18 +147,20 @@ def in_session(
 ) -> Result:
     """What ``work`` makes of a session, in a network of its own if the backend needs one. Nothing is left running.
 
-    ``device``: what groups are proved on, "cpu" (gloo) or "npu" (hccl), in this ``environment``.
+    ``device``: what groups are proved on, "cpu" (gloo) or "npu" (hccl), in this ``environment``. On NPUs the
+    session waits for ``jobs.most`` devices.
     Raises UnusableError if the network, the server or the workers cannot be started.
     """
 
-    def inside() -> Result:
+    def inside(leased: Mapping[str, str]) -> Result:
         with (
-            contextlib.closing(ForkServer(device, environment or os.environ)) as nursery,
+            contextlib.closing(ForkServer(device, leased)) as nursery,
             contextlib.closing(jobs.on.server_type(jobs.members, nursery)) as server,
         ):
             return work(Session(server, nursery, jobs))
 
-    return isolated(SESSION)(inside)() if jobs.on.listens else inside()
+    with lease_for(device, environment or os.environ, jobs.most) as leased:
+        return isolated(SESSION)(inside)(leased) if jobs.on.listens else inside(leased)
 
 
 def _result(work: Callable[[Session], object], session: Session) -> MachineResult:

@@ -26,6 +26,7 @@ from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.proxies.gate import HeldRequest
 from rallypoint.live.proxies.proxy import Exchange
 from rallypoint.live.traces.record import Met
+from rallypoint.npu.pool import start_allowance
 
 SETTLING = 3.0  # seconds until a worker stands still: PyTorch's pauses for 1 s now and then
 GRACE = 0.02  # seconds in which a wait ends that had nothing to wait for
@@ -105,10 +106,11 @@ class RunUnderTest:
         """Have them call what waits for nobody else; all have come back."""
         for seat in seats:
             seat.order(call)
-        self._until(lambda: not any(seat.call for seat in seats), ONE_CALL)
+        seconds = ONE_CALL + (start_allowance(self.nursery.device) if call == "prove" else 0)
+        self._until(lambda: not any(seat.call for seat in seats), seconds)
         late = [seat for seat in seats if seat.call]
         for seat in late:
-            self.judge.find("BoundedCalls", f"{call} took more than {ONE_CALL} s; {seat.describe()}", seat)
+            self.judge.find("BoundedCalls", f"{call} took more than {seconds} s; {seat.describe()}", seat)
         return not late
 
     def close(self) -> None:

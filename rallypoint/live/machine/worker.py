@@ -27,9 +27,10 @@ from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.live.machine.registry import backends
 from rallypoint.live.machine.script import UPSTREAM
 from rallypoint.live.mutants import faults
+from rallypoint.npu.pool import start_allowance
 from rallypoint.npu.worker import prove
 
-GROUP = {"cpu": 8.0, "npu": 12.0}  # seconds for a group to form and gather, by device
+GROUP = {"cpu": 8.0, "npu": 12.0}  # seconds for a group to form and gather, apart from the start of its devices
 IN_VAIN = 1.0  # seconds for one that has lost a member
 BACKENDS = backends()
 
@@ -112,8 +113,9 @@ class RemoteNode:
         info, device = self.info, self.job["device"]
         with contextlib.suppress(dist.DistNetworkError):
             info.store.check(["any"])  # a TCPStore's client learns of a cut by the next request
-        rows = prove(device, info.store, info.rank, info.world_size, self.version, GROUP[device])
-        timeout = datetime.timedelta(seconds=GROUP[device])
+        seconds = GROUP[device] + start_allowance(device)
+        rows = prove(device, info.store, info.rank, info.world_size, self.version, seconds)
+        timeout = datetime.timedelta(seconds=seconds)
         group: Any = dist.ProcessGroupGloo(PrefixStore("sum", info.store), info.rank, info.world_size, timeout)
         total = torch.tensor([info.rank + 1])
         group.allreduce([total]).wait()

@@ -37,10 +37,9 @@ def main() -> None:
         import torch.distributed as dist
 
         if device == "npu":
-            import torch_npu
+            from rallypoint.npu.worker import select_device
 
-            # By rank: each agent of this machine has a worker of local rank 0.
-            torch_npu.npu.set_device(int(os.environ["RANK"]) % torch_npu.npu.device_count())
+            select_device(int(os.environ["RANK"]))  # Each agent of this machine has a worker of local rank 0.
         dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device])
         total = torch.ones(1, device=device)
         dist.all_reduce(total)

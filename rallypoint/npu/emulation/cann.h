@@ -81,10 +81,12 @@ typedef struct executor {
 /* loss.c */
 int lose(int code, const char *format, ...) __attribute__((format(printf, 2, 3)));
 int lost(void);
+int start_runtime(void);
 #define refuse(what, ...) lose(E_LOST, what " is not emulated", ##__VA_ARGS__)
 
-/* device.c: -1 when this thread has chosen none */
+/* device.c: this thread's device by its index among the visible ones, and by its id; -1 if it has chosen none. */
 int current_device(void);
+int physical_device(void);
 
 /* memory.c */
 int freed(void *block);

@@ -1,37 +1,71 @@
 /* Process, devices, contexts, and what the emulation says of itself.
  *
  * RALLYPOINT_EMULATED_NPUS: the number of devices; without it there is none.
+ * RALLYPOINT_EMULATED_START: the seconds that a process needs to open a device.
+ * ASCEND_RT_VISIBLE_DEVICES: the devices that a process sees, as with CANN.
  */
 #include "cann.h"
 
+#include <ctype.h>
+#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #define CANN_VERSION "8.5.0" /* new enough for every function that the supported versions of torch_npu ask for */
 #define DRIVER_VERSION "25.0.0"
+#define START_SECONDS 5.0
 
 typedef struct {
-  int device;
+  int device, id, has_started;
 } context;
 
 static context contexts[MOST_DEVICES];
 static int in_use[MOST_DEVICES];
 static __thread context *current;
 
-static int device_count(void) {
+/* The list is read up to the first thing that is no id of a device. One that does not ascend shows no device. */
+static int visible_devices(int *ids) {
   const char *wanted = getenv("RALLYPOINT_EMULATED_NPUS");
-  int count = wanted ? atoi(wanted) : 0;
-  return count < 0 ? 0 : count > MOST_DEVICES ? MOST_DEVICES : count;
+  char *list = getenv("ASCEND_RT_VISIBLE_DEVICES");
+  int installed = wanted ? atoi(wanted) : 0, count = 0;
+  if (installed > MOST_DEVICES) installed = MOST_DEVICES;
+  if (!list) {
+    for (; count < installed; count++) ids[count] = count;
+    return count;
+  }
+  while (isdigit((unsigned char)*list)) {
+    long id = strtol(list, &list, 10);
+    if (id >= installed) break;
+    if (count && id <= ids[count - 1]) return 0;
+    ids[count++] = id;
+    if (*list == ',') list++;
+  }
+  return count;
+}
+
+static int device_count(void) {
+  int ids[MOST_DEVICES];
+  return visible_devices(ids);
 }
 
 int current_device(void) { return current ? current->device : -1; }
+int physical_device(void) { return current ? current->id : -1; }
 
 static int exists(int32_t device) { return device >= 0 && device < device_count(); }
 
+static void wait_for_start(void) {
+  const char *text = getenv("RALLYPOINT_EMULATED_START");
+  double seconds = text ? atof(text) : START_SECONDS;
+  if (!(seconds > 0)) return;
+  struct timespec left = {(time_t)seconds, (long)((seconds - (time_t)seconds) * 1e9)};
+  while (nanosleep(&left, &left) && errno == EINTR) continue;
+}
+
 int aclInit(const char *configuration) {
   fprintf(stderr, "CANN: emulated (%d devices)\n", device_count());
-  return OK;
+  return start_runtime();
 }
 int aclFinalize(void) { return OK; }
 void aclAppLog(void) {}
@@ -39,12 +73,15 @@ const char *aclrtGetSocName(void) { return "Ascend910B1"; }
 
 int aclrtGetDeviceCount(uint32_t *count) {
   *count = (uint32_t)device_count();
-  return OK;
+  return start_runtime();
 }
 
 int aclrtSetDevice(int32_t device) {
-  if (!exists(device)) return E_DEVICE;
-  contexts[device].device = device;
+  int ids[MOST_DEVICES];
+  if (start_runtime()) return E_LOST;
+  if (device < 0 || device >= visible_devices(ids)) return E_DEVICE;
+  if (!contexts[device].has_started) wait_for_start();
+  contexts[device] = (context){.device = device, .id = ids[device], .has_started = 1};
   in_use[device] = 1;
   current = &contexts[device];
   return OK;

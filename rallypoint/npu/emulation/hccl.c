@@ -27,8 +27,9 @@
 #define DEATH_LOOK 20 /* looks between two looks for dead ranks */
 
 typedef struct {
-  char text[4108]; /* the size of HcclRootInfo */
-} root_info;
+  int32_t maker, file, port; /* a process, and two of its file descriptors */
+  char path[4096];
+} __attribute__((packed)) root_info; /* It has the size of HcclRootInfo. */
 
 static double now(void) {
   struct timespec at;
@@ -94,24 +95,48 @@ int barrier(communicator *it, double seconds) {
   return H_OK;
 }
 
+static int check_device_and_interface(void) {
+  if (lost()) return H_INTERNAL;
+  if (physical_device() < 0) return lose(H_PARAMETER, "HCCL is called by a thread that has chosen no device");
+  return find_interface();
+}
+
 int HcclGetRootInfo(root_info *made) {
+  int port, error = check_device_and_interface();
+  if (error || (error = reserve_host_port(&port))) return error;
   int file = memfd_create("rallypoint-hccl", MFD_CLOEXEC);
-  if (file < 0 || ftruncate(file, sizeof(shared))) return H_MEMORY;
+  if (file < 0 || ftruncate(file, sizeof(shared))) {
+    close(port);
+    return H_MEMORY;
+  }
   memset(made, 0, sizeof *made);
-  snprintf(made->text, sizeof made->text, "/proc/%d/fd/%d", (int)getpid(), file);
+  snprintf(made->path, sizeof made->path, "/proc/%d/fd/%d", (int)getpid(), file);
+  made->maker = getpid();
+  made->file = file;
+  made->port = port;
   return H_OK;
 }
 
-/* The maker's own file is no longer needed once all have opened it. */
-static void close_makers_file(const char *path) {
-  int process, file;
-  if (sscanf(path, "/proc/%d/fd/%d", &process, &file) == 2 && process == getpid()) close(file);
+/* The maker's own file and its host port are no longer needed once all ranks have joined. */
+static void close_makers_files(const root_info *root) {
+  if (root->maker != getpid()) return;
+  close(root->file);
+  close(root->port);
 }
 
 static void forget(communicator *it) {
   if (it->all) munmap(it->all, sizeof *it->all);
   if (it->file >= 0) close(it->file);
   free(it);
+}
+
+static int check_devices_differ(communicator *it) {
+  const int32_t *device = it->all->device;
+  for (uint32_t rank = 0; rank < it->ranks; rank++)
+    for (uint32_t other = rank + 1; other < it->ranks; other++)
+      if (device[rank] == device[other])
+        return lose(H_PARAMETER, "ranks %u and %u of one group are both on device %d", rank, other, device[rank]);
+  return H_OK;
 }
 
 static int join(communicator *it, const char *path) {
@@ -123,18 +148,24 @@ static int join(communicator *it, const char *path) {
   if (memory == MAP_FAILED) return H_MEMORY;
   it->all = memory;
   if (lock_of(it, it->rank, F_OFD_SETLK, F_WRLCK) < 0) return broken(it, H_PARAMETER, "this rank is taken");
+  it->all->device[it->rank] = physical_device();
   __atomic_store_n(&it->all->has_joined[it->rank], 1, __ATOMIC_SEQ_CST);
-  return barrier(it, connection_seconds());
+  int error = barrier(it, connection_seconds());
+  if (error || (error = check_devices_differ(it))) return error;
+  if (it->ranks > 1 && (error = reserve_device_port())) return broken(it, error, "it has no port on its device");
+  return H_OK;
 }
 
 int HcclCommInitRootInfo(uint32_t ranks, const root_info *root, uint32_t rank, void **made) {
   if (!ranks || ranks > MOST_RANKS || rank >= ranks) return H_PARAMETER;
+  int error = check_device_and_interface();
+  if (error) return error;
   communicator *it = calloc(1, sizeof *it);
   if (!it) return H_MEMORY;
   *it = (communicator){.file = -1, .rank = rank, .ranks = ranks};
-  snprintf(it->name, sizeof it->name, "emulated%.50s", root->text);
-  int error = join(it, root->text);
-  close_makers_file(root->text);
+  snprintf(it->name, sizeof it->name, "emulated%.50s", root->path);
+  error = join(it, root->path);
+  close_makers_files(root);
   if (error) forget(it);
   else *made = it;
   return error;

@@ -1,4 +1,4 @@
-/* What the two files of the emulated HCCL share: a communicator, and how its ranks wait for each other. */
+/* What the files of the emulated HCCL share: a communicator, how its ranks wait for each other, and its network. */
 #ifndef RALLYPOINT_HCCL_H
 #define RALLYPOINT_HCCL_H
 
@@ -6,7 +6,16 @@
 #include <stdint.h>
 
 /* Codes as CANN's documentation of HcclResult lists them. */
-enum { H_OK = 0, H_PARAMETER = 1, H_MEMORY = 3, H_INTERNAL = 4, H_TIMEOUT = 9, H_REMOTE = 21 };
+enum {
+  H_OK = 0,
+  H_PARAMETER = 1,
+  H_MEMORY = 3,
+  H_INTERNAL = 4,
+  H_NOT_FOUND = 6,
+  H_UNAVAILABLE = 7,
+  H_TIMEOUT = 9,
+  H_REMOTE = 21,
+};
 
 #define MOST_RANKS 64
 #define SLOT ((size_t)1 << 18)
@@ -30,6 +39,7 @@ typedef struct {
 typedef struct {
   uint32_t arrived, generation, is_broken;
   uint32_t has_joined[MOST_RANKS];
+  int32_t device[MOST_RANKS];
   request asked[MOST_RANKS];
   char slot[MOST_RANKS][SLOT];
   letter letters[MOST_RANKS][MOST_RANKS];
@@ -46,5 +56,10 @@ int await(communicator *, const uint32_t *word, uint32_t value, int is_equal, do
 int barrier(communicator *, double seconds);
 int broken(communicator *, int code, const char *why);
 double collective_seconds(void);
+
+/* network.c: each returns an error code. Closing the reservation frees the host port. */
+int find_interface(void);
+int reserve_host_port(int *reservation);
+int reserve_device_port(void);
 
 #endif

@@ -14,6 +14,7 @@
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static volatile int is_lost;
+static volatile pid_t runtime_owner;
 static char reason[400] = "emulated CANN: no error";
 
 int lose(int code, const char *format, ...) {
@@ -33,7 +34,17 @@ int lose(int code, const char *format, ...) {
   return code;
 }
 
-int lost(void) { return is_lost ? E_LOST : OK; }
+int lost(void) {
+  if (!is_lost && runtime_owner && runtime_owner != getpid())
+    lose(E_LOST, "this is a fork of process %d, which had already used CANN", (int)runtime_owner);
+  return is_lost ? E_LOST : OK;
+}
+
+/* From the first call on, no fork of this process can use a device. */
+int start_runtime(void) {
+  if (!runtime_owner) runtime_owner = getpid();
+  return runtime_owner == getpid() ? OK : lost();
+}
 
 /* For the generated stubs: functions that return an error code, and functions that return anything else, where no
    value would be an honest one. */
