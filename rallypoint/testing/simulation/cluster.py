@@ -1,0 +1,337 @@
+"""A cluster of simulated machines, on which PyTorch's launcher runs the real agent."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from types import FrameType
+from typing import Any, TypeVar
+
+from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+from torch.distributed.elastic.multiprocessing.api import SignalException
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+from torch.distributed.elastic.rendezvous import RendezvousError
+
+from rallypoint.testing.cluster import (
+    Cluster,
+    ClusterError,
+    Fault,
+    FaultKind,
+    JobSpec,
+    LogLine,
+    NodeSpec,
+    Outcome,
+    Worker,
+)
+from rallypoint.testing.simulation.etcd import EtcdServer
+from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
+from rallypoint.testing.simulation.loader import Program
+from rallypoint.testing.simulation.network import Cut, Network, NetworkProcess, Server, Socket
+from rallypoint.testing.simulation.training import Agent, Training
+
+C10D, ETCD3 = "rallypoint-c10d", "rallypoint-etcd3"
+BACKENDS = (C10D, ETCD3, "rallypoint-etcd", "rallypoint-etcd-v2")
+STORE_ADDRESS = "10.0.0.1"
+SLOW_REPLY_S = 1.1
+LAUNCH_S = 0.2
+"""The longest time that an agent needs before its first request."""
+
+_PLAIN_NODE = NodeSpec()
+_T = TypeVar("_T")
+
+
+@cache
+def installed_program() -> Program:
+    """Return the copy of this installation that all simulated clusters share."""
+    return Program()
+
+
+@dataclass
+class _Trap:
+    fault: Fault
+    requests_left: int
+
+
+class SimulatedCluster(Cluster):
+    """One job under deterministic simulation. The same calls with the same ``job.seed`` give the same run.
+
+    ``struck`` lists the faults that have happened, with their times and nodes. A fault with ``at_request`` and without
+    a node hits the node that sends that request.
+    """
+
+    is_simulated = True
+    poll_s = 0.25
+
+    def __init__(self, job: JobSpec, program: Program | None = None) -> None:
+        super().__init__(job)
+        if job.backend not in (*BACKENDS, "rallypoint"):
+            raise ClusterError(f"the simulation has no backend {job.backend!r}: choose one of {', '.join(BACKENDS)}")
+        self.program = program or installed_program()
+        self.world = World(job.seed)
+        self.network = Network(self.world)
+        self.network.before_send = self._before_send
+        self.agents: dict[str, Agent] = {}
+        self.struck: list[tuple[float, Fault]] = []
+        self.requests = 0
+        self.store_port = 29400 if job.backend == C10D else 2379
+        self.endpoint = f"{STORE_ADDRESS}:{self.store_port}"
+        self.etcd: EtcdServer | None = None
+        if job.backend != C10D:
+            self.etcd = EtcdServer(NetworkProcess(self.network, "etcd", self._add_machine()), self.store_port)
+        self._training = Training(self.network, collectives_hang=job.collectives_hang, on_change=self._note_change)
+        self._traps: list[_Trap] = []
+        self._reply_faults: dict[Process, Fault] = {}
+        self._powered_off: dict[str, Cut] = {}
+        self._stops_at_changes = False
+
+    @property
+    def supported_faults(self) -> frozenset[FaultKind]:
+        unsupported = {C10D: {FaultKind.STORE_FULL, FaultKind.STORE_RESTART}, ETCD3: set()}
+        return frozenset(FaultKind) - unsupported.get(self.job.backend, {FaultKind.STORE_FULL})
+
+    @property
+    def store_node(self) -> str | None:
+        return next((name for name, agent in reversed(self.agents.items()) if agent.address == STORE_ADDRESS), None)
+
+    @property
+    def now(self) -> float:
+        return self.world.now
+
+    def start_node(self, name: str, spec: NodeSpec = _PLAIN_NODE, **options: Any) -> None:
+        """``options`` replace arguments of this node's ``LaunchConfig``. Its ``rdzv_configs`` add to the job's."""
+        if name in self.agents:
+            raise ClusterError(f"there has been a node {name!r} already")
+        address = self.agents[spec.host].address if spec.host else self._add_machine()
+        if address in self._powered_off:
+            self.network.remove_cut(self._powered_off.pop(address))
+        agent = self.agents[name] = Agent(self._training, name, address, spec)
+        agent.on_death.append(self._note_change)
+        self.program.prepare(agent)
+        self.world.write_log(name, f"starts on {address}")
+        Task(agent, partial(self._run_agent, agent, options))
+
+    def call(self, function: Callable[[], _T], timeout_s: float = 3600) -> _T:
+        """Run a function in a new process on a machine of its own, and return its result or raise its error.
+
+        The function must take its modules, ``time`` included, from ``program.module``.
+        """
+        results: list[_T] = []
+        errors: list[Exception] = []
+
+        def run() -> None:
+            try:
+                results.append(function())
+            except Exception as error:
+                errors.append(error)
+            self._note_change()
+
+        process = NetworkProcess(self.network, "call", self._add_machine())
+        self.program.prepare(process)
+        Task(process, run)
+        if not self.wait_until(lambda: results or errors, timeout_s):
+            raise TimeoutError(f"the function has not returned within {timeout_s:g} simulated seconds")
+        if errors:
+            raise errors[0]
+        return results[0]
+
+    def inject(self, fault: Fault) -> None:
+        if fault.kind not in self.supported_faults:
+            raise ClusterError(f"{self.job.backend} has no fault {fault.kind.value!r}")
+        if fault.at_request:
+            self._traps.append(_Trap(fault, fault.at_request))
+        else:
+            self._strike(fault)
+
+    def disarm(self) -> None:
+        """Forget the faults that still wait for a request."""
+        self._traps.clear()
+        self._reply_faults.clear()
+
+    def finish_training(self) -> None:
+        self._training.finish()
+
+    def advance(self, seconds: float) -> None:
+        self.world.run(seconds)
+
+    def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """The condition is also tested at the instant at which a worker or an agent changes."""
+        deadline, self._stops_at_changes = self.now + timeout_s, True
+        try:
+            while not condition():
+                if self.now >= deadline:
+                    return False
+                self.advance(min(self.poll_s, deadline - self.now))
+            return True
+        finally:
+            self._stops_at_changes = False
+
+    def workers(self) -> Sequence[Worker]:
+        return [worker.record for worker in self._training.workers]
+
+    def exit_codes(self) -> Mapping[str, int]:
+        return {name: agent.exit_code for name, agent in self.agents.items() if agent.exit_code is not None}
+
+    def logs(self) -> Sequence[LogLine]:
+        return self.world.log
+
+    def close(self) -> None:
+        self.world.close()
+
+    def _note_change(self) -> None:
+        self.world.is_interrupted = self._stops_at_changes
+
+    def _add_machine(self) -> str:
+        number = len(self.network.names)
+        address = self.network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
+        return address
+
+    def _run_agent(self, agent: Agent, options: Mapping[str, Any]) -> None:
+        task, job, code = current_task(), self.job, 1
+        task.sleep(self.world.random.random() * LAUNCH_S)
+        launcher = self.program.module("torch.distributed.launcher.api")
+        arguments = {
+            "min_nodes": job.min_nodes,
+            "max_nodes": job.max_nodes,
+            "nproc_per_node": agent.spec.workers,
+            "role": agent.spec.role,
+            "max_restarts": job.max_restarts,
+            "logs_specs": DefaultLogsSpecs(log_dir=os.devnull),
+            "run_id": "job",
+            "rdzv_backend": job.backend,
+            "rdzv_endpoint": self.endpoint,
+            **options,
+            "rdzv_configs": {**job.conf, **options.get("rdzv_configs", {})},
+        }
+        try:
+            launcher.launch_agent(launcher.LaunchConfig(**arguments), "/train", [])
+            code, ending = 0, ""
+        except ChildFailedError:
+            ending = ": its workers have failed"
+        except (RendezvousError, SignalException) as error:
+            ending = f": {type(error).__name__}: {error}"
+        except Exception as error:
+            ending = f": {type(error).__name__}: {error}"
+            if not agent.is_dead:
+                self.world.crashes.append(f"agent {agent.name}: {traceback.format_exc()}")
+        try:
+            for other in [other for other in agent.tasks if not (other.is_daemon or other is task)]:
+                other.joiners.wait_until(partial(getattr, other, "is_done"))
+            while agent.exit_handlers:
+                agent.exit_handlers.pop()()
+        except SignalException:
+            pass  # Python reports an error in an exit handler, and exits all the same.
+        finally:
+            if not agent.is_dead:
+                self.world.write_log(agent.name, f"exits with {code}{ending}")
+                agent.exit(code)
+
+    def _before_send(self, connection: Socket) -> None:
+        self.requests += 1
+        sender = connection.process
+        for trap in tuple(self._traps):
+            if trap.fault.node in ("", sender.name) and sender.name in self.agents and _is_within(trap.fault.within):
+                trap.requests_left -= 1
+                if not trap.requests_left:
+                    self._traps.remove(trap)
+                    self._strike(replace(trap.fault, node=sender.name))
+        if sender in self._reply_faults and connection.port == self.store_port:
+            fault = self._reply_faults.pop(sender)
+            connection.peer.loses_next_message = fault.kind is FaultKind.LOSE_REPLY
+            connection.peer.next_delay = fault.seconds if fault.kind is FaultKind.DELAY_REPLY else 0
+
+    def _strike(self, fault: Fault) -> None:
+        self.struck.append((self.now, fault))
+        duration = f" for {fault.seconds:g} s" if fault.seconds else ""
+        self.world.write_log(fault.node, f"FAULT {fault.kind.value} {fault.peer}".rstrip() + duration)
+        is_of_store = fault.kind.name.startswith("STORE_")
+        undo = self._strike_store(fault.kind) if is_of_store else self._strike_node(fault, self.agents[fault.node])
+        if undo is not None:
+            self.world.call_later(fault.seconds, self.world.write_log, fault.node, f"FAULT {fault.kind.value} ends")
+            self.world.call_later(fault.seconds, undo)
+        self._note_change()
+
+    def _strike_node(self, fault: Fault, agent: Agent) -> Callable[[], None] | None:
+        """Begin the fault, and return what ends it."""
+        here = agent.address
+        match fault.kind:
+            case FaultKind.FAIL_WORKER if agent.workers:
+                agent.workers[-1].end(Outcome.FAILED, 1)
+            case FaultKind.HANG_WORKER if agent.workers:
+                agent.workers[-1].hang(fault.seconds)
+            case FaultKind.KILL:
+                _kill(agent)
+            case FaultKind.KILL_AGENT:
+                agent.exit(-signal.SIGKILL)
+            case FaultKind.POWER_OFF if here not in self._powered_off:
+                self._powered_off[here] = lambda source, target, port: here in (source, target)
+                self.network.add_cut(self._powered_off[here])
+                for other in self.agents.values():
+                    if other.address == here:
+                        _kill(other)
+            case FaultKind.TERMINATE:
+                agent.send_signal(signal.SIGTERM)
+            case FaultKind.PAUSE:
+                agent.pause()
+                return agent.resume
+            case FaultKind.BLOCK if agent.main is not None:
+                agent.main.pause()
+                return agent.main.resume
+            case FaultKind.ISOLATE:
+                return self._cut(lambda source, target, port: here in (source, target))
+            case FaultKind.CUT_STORE:
+                return self._cut(lambda source, target, port: here in (source, target) and port == self.store_port)
+            case FaultKind.CUT_PEER:
+                pair = {here, self.agents[fault.peer].address}
+                return self._cut(lambda source, target, port: {source, target} == pair)
+            case FaultKind.CUT_INBOUND:
+                return self._cut(lambda source, target, port: target == here)
+            case FaultKind.RESET:
+                for connection in [file for file in agent.files if isinstance(file, Socket)]:
+                    connection.reset()
+            case FaultKind.LOSE_REPLY | FaultKind.DELAY_REPLY:
+                self._reply_faults[agent] = fault
+        return None
+
+    def _strike_store(self, kind: FaultKind) -> Callable[[], None] | None:
+        listener, etcd = self.network.listeners.get((STORE_ADDRESS, self.store_port)), self.etcd
+        server = etcd or (listener and listener.server)
+        match kind:
+            case FaultKind.STORE_SLOW if server:
+                _delay_replies(server, SLOW_REPLY_S)
+                return partial(_delay_replies, server, -SLOW_REPLY_S)
+            case FaultKind.STORE_PAUSE if server:
+                server.process.pause()
+                return server.process.resume
+            case FaultKind.STORE_FULL if etcd:
+                etcd.v3.alarms += 1
+                return etcd.v3.disarm_alarm
+            case FaultKind.STORE_RESTART if etcd:
+                etcd.stop()
+                return etcd.start
+        return None
+
+    def _cut(self, cut: Cut) -> Callable[[], None]:
+        self.network.add_cut(cut)
+        return partial(self.network.remove_cut, cut)
+
+
+def _kill(agent: Agent) -> None:
+    for worker in list(agent.workers):
+        worker.send_signal(signal.SIGKILL)
+    agent.exit(-signal.SIGKILL)
+
+
+def _delay_replies(server: Server, seconds: float) -> None:
+    server.reply_delay = round(server.reply_delay + seconds, 3)
+
+
+def _is_within(function: str) -> bool:
+    frame: FrameType | None = sys._getframe()
+    while function and frame is not None and frame.f_code.co_name != function:
+        frame = frame.f_back
+    return frame is not None

@@ -1,0 +1,68 @@
+"""One etcd member behind HTTP, with both of its APIs."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable
+
+from rallypoint.testing.simulation.etcd2 import V2Api
+from rallypoint.testing.simulation.etcd3 import V3Api
+from rallypoint.testing.simulation.network import Listener, NetworkProcess, Server, Socket
+
+EXPIRY_PERIOD_S = 0.5
+_HEAD = re.compile(rb"(\w+) (\S+) .*?Content-Length: (\d+).*?\r\n\r\n", re.DOTALL)
+
+
+class EtcdServer(Server):
+    """It keeps its data when it is stopped and started again."""
+
+    def __init__(self, process: NetworkProcess, port: int) -> None:
+        super().__init__(process, port)
+        self.v2 = V2Api(self)
+        self.v3 = V3Api(self)
+        self._stops = 0
+
+    def stop(self) -> None:
+        self._stops += 1
+        for connection in self.listener.connections:
+            self.forget(connection)
+        self.listener.close()
+
+    def start(self) -> None:
+        self._stops -= 1
+        if not self._stops:
+            self.listener = Listener(self.process, self.listener.port, self)
+            self.v3.renew_all_leases()
+
+    def forget(self, connection: Socket) -> None:
+        self.v2.watches.pop(connection, None)
+        self.v3.watches.pop(connection, None)
+
+    def serve_request(self, connection: Socket) -> bool:
+        head = _HEAD.match(connection.buffer)
+        if head is None or len(connection.buffer) < (end := head.end() + int(head[3])):
+            return False
+        method, target, body = head[1].decode(), head[2].decode(), bytes(connection.buffer[head.end() : end])
+        del head, connection.buffer[:end]
+        if target.startswith("/v3/"):
+            self.v3.serve(connection, target.removeprefix("/v3/"), json.loads(body))
+        else:
+            self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body.decode())
+        return True
+
+    def respond(self, connection: Socket, status: int, content: object, headers: str = "") -> None:
+        body = json.dumps(content)
+        self.reply(connection, f"HTTP/1.1 {status} -\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+
+    def expire_at(self, time: float, expire: Callable[[], None]) -> None:
+        """Call ``expire`` at the first of etcd's periodic checks from that time on at which etcd runs."""
+
+        def check() -> None:
+            if self.process.pauses or self._stops:
+                self.world.call_later(EXPIRY_PERIOD_S, check)
+            else:
+                expire()
+
+        self.world.call_later((math.floor(time / EXPIRY_PERIOD_S) + 1) * EXPIRY_PERIOD_S - self.world.now, check)

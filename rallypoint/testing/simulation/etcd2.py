@@ -1,0 +1,155 @@
+"""etcd's v2 API on the model's key space. The model has no time, no history and no watches, so these are added here."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import parse_qsl, unquote
+
+from rallypoint.model.etcd import store as model
+from rallypoint.testing.simulation.network import Socket
+
+if TYPE_CHECKING:
+    from rallypoint.testing.simulation.etcd import EtcdServer
+
+HISTORY_EVENTS = 1000
+INDEX_CLEARED = 401
+_STATUSES = {model.NOT_FOUND: 404, model.COMPARE_FAILED: 412, model.ALREADY_EXISTS: 412, model.NOT_A_FILE: 403}
+
+
+class _Event(NamedTuple):
+    """``content`` is None for a refresh, which takes a place in the history but wakes no watch."""
+
+    number: int
+    key: str
+    content: Mapping[str, Any] | None
+
+
+class _Watch(NamedTuple):
+    key: str
+    is_recursive: bool
+    since: int
+
+    def matches(self, event: _Event) -> bool:
+        is_below = self.is_recursive and event.key.startswith(f"{self.key.rstrip('/')}/")
+        return event.content is not None and event.number >= self.since and (event.key == self.key or is_below)
+
+
+class V2Api:
+    def __init__(self, server: EtcdServer) -> None:
+        self.store = model.Store()
+        self.watches: dict[Socket, _Watch] = {}
+        self._server = server
+        self._created: dict[str, int] = {}
+        self._ends_at: dict[str, float] = {}
+        self._history: deque[_Event] = deque(maxlen=HISTORY_EVENTS)
+
+    def serve(self, connection: Socket, method: str, target: str, body: str) -> None:
+        path, _, query = target.partition("?")
+        key, fields = unquote(path) or "/", dict(parse_qsl(body or query, keep_blank_values=True))
+        if "wait" in fields:
+            self._watch(connection, _Watch(key, fields.get("recursive") == "true", int(fields["waitIndex"])))
+            return
+        old = self.store.get(key)
+        action, request = _translate(method, key, fields, old)
+        self.store, reply = model.apply(self.store, request)
+        if isinstance(reply, model.Failed) and not (method == "GET" and key == "/"):
+            self._refuse(connection, reply.code, key)
+        elif method == "GET":
+            depth = math.inf if fields.get("recursive") == "true" else 1
+            self._respond(connection, 200, {"action": action, "node": self._describe(key, depth)})
+        else:
+            if action in ("set", "create"):
+                self._created[key] = self.store.index
+            self._set_ttl(key, fields.get("ttl"))
+            content = self._publish(action, key, is_refresh="refresh" in fields)
+            self._respond(connection, 201 if old is None else 200, content)
+
+    def _set_ttl(self, key: str, ttl: str | None) -> None:
+        self._ends_at.pop(key, None)
+        if ttl:
+            ends_at = self._ends_at[key] = self._server.world.now + int(ttl)
+            self._server.expire_at(ends_at, partial(self._expire, key, ends_at))
+
+    def _expire(self, key: str, ends_at: float) -> None:
+        if self._ends_at.get(key) == ends_at:
+            del self._ends_at[key]
+            self.store = model.expire(self.store, key)
+            self._publish("expire", key)
+
+    def _publish(self, action: str, key: str, *, is_refresh: bool = False) -> Mapping[str, Any]:
+        content = {"action": action, "node": self._describe(key, 0)}
+        event = _Event(self.store.index, key, None if is_refresh else content)
+        self._history.append(event)
+        for connection in [connection for connection, watch in self.watches.items() if watch.matches(event)]:
+            self._end_watch(connection, event)
+        return content
+
+    def _describe(self, key: str, depth: float) -> Mapping[str, Any]:
+        node = model.Node(None) if key == "/" else self.store.get(key)
+        modified = self.store.index if node is None else node.modified
+        fields: dict[str, Any] = {
+            "key": key,
+            "modifiedIndex": modified,
+            "createdIndex": self._created.get(key, modified),
+        }
+        if key in self._ends_at:
+            fields["ttl"] = math.ceil(self._ends_at[key] - self._server.world.now)
+        if node is not None and node.is_dir:
+            parent = key.rstrip("/")
+            children = [name for name, _ in self.store.nodes if depth and name.rpartition("/")[0] == parent]
+            fields.update(dir=True, nodes=[self._describe(child, depth - 1) for child in children])
+        elif node is not None:
+            fields["value"] = node.value
+        return fields
+
+    def _watch(self, connection: Socket, watch: _Watch) -> None:
+        if len(self._history) == HISTORY_EVENTS and watch.since < self._history[0].number:
+            self._refuse(connection, INDEX_CLEARED, "the requested history has been cleared")
+            return
+        head = f"HTTP/1.1 200 OK\r\nX-Etcd-Index: {self.store.index}\r\nTransfer-Encoding: chunked\r\n\r\n"
+        self._server.reply(connection, head.encode())
+        self.watches[connection] = watch
+        if watch.since <= self.store.index and (event := next(filter(watch.matches, self._history), None)):
+            self._end_watch(connection, event)
+
+    def _end_watch(self, connection: Socket, event: _Event) -> None:
+        del self.watches[connection]
+        body = json.dumps(event.content)
+        self._server.reply(connection, f"{len(body):x}\r\n{body}\r\n0\r\n\r\n".encode())
+
+    def _refuse(self, connection: Socket, code: int, cause: str) -> None:
+        content = {"errorCode": code, "message": model.ERROR_NAMES.get(code), "cause": cause, "index": self.store.index}
+        self._respond(connection, _STATUSES.get(code, 400), content)
+
+    def _respond(self, connection: Socket, status: int, content: Mapping[str, Any]) -> None:
+        self._server.respond(connection, status, content, f"X-Etcd-Index: {self.store.index}\r\n")
+
+
+def _translate(method: str, key: str, fields: Mapping[str, str], old: model.Node | None) -> tuple[str, model.Request]:
+    """Return etcd's name of the action, and the model's request."""
+    if method == "GET":
+        return "get", model.Get(key)
+    held = "" if old is None else old.value or ""
+    ttl = float(fields["ttl"]) if fields.get("ttl") else None
+    value = held if "refresh" in fields else fields.get("value", "")
+    if "prevIndex" in fields:
+        index = int(fields["prevIndex"])
+        if method == "PUT" or old is None or old.modified != index:
+            return "compareAndSwap", model.CasIndex(key, index, value, ttl)
+        return "compareAndDelete", model.Delete(key)
+    if method == "DELETE":
+        if "prevValue" in fields:
+            return "compareAndDelete", model.Cad(key, fields["prevValue"])
+        return "delete", model.Delete(key)
+    if "prevValue" in fields:
+        return "compareAndSwap", model.Cas(key, fields["prevValue"], value, ttl)
+    if fields.get("prevExist") == "true":
+        return "update", model.Cas(key, held, value, ttl)
+    if fields.get("prevExist") == "false":
+        return "create", model.Mkdir(key) if "dir" in fields else model.Create(key, value, ttl)
+    return "set", model.Put(key, value, ttl)

@@ -1,0 +1,323 @@
+"""A virtual clock, processes and threads under one seeded scheduler. It knows nothing of rallypoint.
+
+Each thread is a greenlet. It runs until it blocks or is preempted, and computing takes no time. Everything else that
+happens is a callback in one queue, ordered by time. So a seed decides the whole run.
+"""
+
+from __future__ import annotations
+
+import gc
+import heapq
+import itertools
+import math
+import random
+import signal
+import traceback
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import greenlet  # type: ignore[import-untyped]
+
+from rallypoint.testing.cluster import ClusterError, LogLine
+
+EPOCH = 1_800_000_000.0
+FIRST_PID = 5_000_000  # Above Linux's largest, so that no simulated id names a real process.
+WAKE_LATENCY_S = 0.0003
+STALL_S = 0.05
+CALLS_OF_A_BUSY_LOOP = 2000
+
+Slot = tuple[dict[str, Any], str]
+"""A global variable: the namespace of a module, and a name in it."""
+
+
+class Killed(BaseException):
+    """Unwinds a thread of a dead process when the world is closed."""
+
+
+class Closeable(Protocol):
+    def close(self) -> None: ...
+
+
+class World:
+    """One run. ``crashes`` has the tracebacks of errors that the simulated program did not expect."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = random.Random(seed)
+        self.now = 0.0
+        self.log: list[LogLine] = []
+        self.crashes: list[str] = []
+        self.uncontrolled: list[str] = []
+        self.processes: list[Process] = []
+        self.pids = itertools.count(FIRST_PID)
+        self.scheduler = greenlet.getcurrent()
+        self.is_interrupted = False
+        # Each run has a character of its own: on some machines threads switch often, and some are overloaded.
+        self.stall_chance = self.random.choice((0.0, 0.0, 0.01, 0.1))
+        self.preemption_period = self.random.choice((1000, 100, 20))
+        self.calls_until_preemption = self.preemption_period
+        self._queue: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
+        self._order = itertools.count()
+        self._loaded: Process | None = None
+
+    def call_later(self, seconds: float, callback: Callable[..., object], *arguments: object) -> None:
+        heapq.heappush(self._queue, (self.now + seconds, next(self._order), callback, arguments))
+
+    def run(self, seconds: float) -> None:
+        """Run for this long, or until a callback sets ``is_interrupted``."""
+        end, queue = self.now + seconds, self._queue
+        self.scheduler, self.is_interrupted, self._loaded = greenlet.getcurrent(), False, None
+        was_collecting = gc.isenabled()
+        gc.disable()  # A collection would run finalizers at a moment that no seed decides.
+        try:
+            while queue and queue[0][0] <= end and not self.is_interrupted:
+                self.now, _, callback, arguments = heapq.heappop(queue)
+                callback(*arguments)
+        finally:
+            self.load_globals(None)
+            if was_collecting:
+                gc.enable()
+        if not self.is_interrupted:
+            self.now = end
+        if self.uncontrolled:
+            raise ClusterError(self.uncontrolled[0])
+
+    def load_globals(self, process: Process | None) -> None:
+        """All processes share their modules, so each brings its own values of the variables that can change."""
+        if process is not self._loaded:
+            if self._loaded is not None:
+                self._loaded.values = [namespace[name] for namespace, name in self._loaded.slots]
+            if process is not None:
+                for (namespace, name), value in zip(process.slots, process.values, strict=True):
+                    namespace[name] = value
+            self._loaded = process
+
+    def write_log(self, node: str, text: str) -> None:
+        self.log.append(LogLine(self.now, node, text))
+
+    def close(self) -> None:
+        """Unwind all threads. Nothing that they still do has an effect."""
+        self.scheduler = greenlet.getcurrent()
+        for process in self.processes:
+            process.is_dead = True
+        for process in self.processes:
+            for task in list(process.tasks):
+                task.unwind()
+        self.load_globals(None)
+        self._queue.clear()
+
+
+class Process:
+    """A process on the machine with this ``address``. Its first task is its main thread."""
+
+    def __init__(self, world: World, name: str, address: str) -> None:
+        self.world = world
+        self.name = name
+        self.address = address
+        self.pid = next(world.pids)
+        self.clock_offset = world.random.uniform(100, 1e6)
+        self.exit_code: int | None = None
+        self.is_dead = False
+        self.pauses = 0
+        self.main: Task | None = None
+        self.tasks: list[Task] = []
+        self.files: dict[Closeable, None] = {}
+        self.environment: dict[str, str] = {}
+        self.signal_handlers: dict[int, Any] = {}
+        self.exit_handlers: list[Callable[[], object]] = []
+        self.on_death: list[Callable[[], object]] = []
+        self.slots: list[Slot] = []
+        self.values: list[object] = []
+        self._deferred: list[tuple[Callable[..., object], tuple[object, ...]]] = []
+        world.processes.append(self)
+
+    def exit(self, code: int) -> None:
+        """End at once, and let the kernel close the files."""
+        if not self.is_dead:
+            self.is_dead, self.exit_code = True, code
+            for file in list(self.files):
+                file.close()
+            for callback in self.on_death:
+                callback()
+
+    def send_signal(self, number: int) -> None:
+        handler = self.signal_handlers.get(number, signal.SIG_DFL)
+        if handler == signal.SIG_DFL:
+            self.exit(-number)
+        elif callable(handler) and self.main is not None:
+            self.main.signals.append(number)
+            self.main.wake()
+
+    def pause(self) -> None:
+        self.pauses += 1
+
+    def resume(self) -> None:
+        self.pauses -= 1
+        self.run_deferred()
+
+    def defer(self, callback: Callable[..., object], *arguments: object) -> None:
+        """Keep a callback until the process goes on."""
+        self._deferred.append((callback, arguments))
+
+    def run_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        for callback, arguments in deferred:
+            self.world.call_later(self.world.random.random() * 0.001, callback, *arguments)
+
+
+class Task:
+    """One thread of a process."""
+
+    running: Task | None = None
+
+    def __init__(self, process: Process, body: Callable[[], object], name: str = "MainThread") -> None:
+        self.process = process
+        self.world = process.world
+        self.name = name
+        self.is_done = False
+        self.is_daemon = False
+        self.pauses = 0
+        self.signals: list[int] = []
+        self.joiners = WaitQueue()
+        self.thread: object = self
+        self.ident = next(self.world.pids)
+        self._turn = 0
+        self._calls = 0
+        self._body = body
+        self._greenlet = greenlet.greenlet(self._run, self.world.scheduler)
+        process.tasks.append(self)
+        process.main = process.main or self
+        self.wake()
+
+    def wake(self, after: float = 0.0) -> None:
+        """Make this thread run, unless something else has made it run before."""
+        world = self.world
+        chance = world.random.random()
+        latency = world.random.random() * STALL_S if chance < world.stall_chance else chance * WAKE_LATENCY_S
+        world.call_later(after + latency, self._resume, self._turn)
+
+    def block(self, timeout: float = math.inf) -> None:
+        """Let others run until this thread is woken, or the time is over. Then run the handlers of its signals."""
+        if self.signals:
+            self.wake()
+        elif timeout != math.inf:
+            self.wake(timeout)
+        self.world.scheduler.switch()
+        while self.signals:
+            number = self.signals.pop(0)
+            if callable(handler := self.process.signal_handlers.get(number)):
+                handler(number, None)
+
+    def pause(self) -> None:
+        self.pauses += 1
+
+    def resume(self) -> None:
+        self.pauses -= 1
+        self.process.run_deferred()
+
+    def sleep(self, seconds: float) -> None:
+        end = self.world.now + seconds
+        self.block(seconds)
+        while self.world.now < end:
+            self.block(end - self.world.now)
+
+    def allow_preemption(self) -> None:
+        """Switch to other threads, if the seed says so. A busy loop also has to let time pass."""
+        world = self.world
+        world.calls_until_preemption -= 1
+        self._calls += 1
+        if world.calls_until_preemption <= 0:
+            world.calls_until_preemption = world.random.randrange(1, 2 * world.preemption_period)
+            calls = self._calls
+            self.block(0.01 if calls > CALLS_OF_A_BUSY_LOOP else world.random.random() * 0.002)
+            self._calls = calls
+
+    def unwind(self) -> None:
+        self.world.load_globals(self.process)
+        Task.running = self
+        try:
+            while self._greenlet:
+                self._greenlet.throw(Killed)
+        finally:
+            Task.running = None
+
+    def _resume(self, turn: int) -> None:
+        process = self.process
+        if turn != self._turn or process.is_dead or self.is_done:
+            return
+        if process.pauses or self.pauses:
+            process.defer(self._resume, turn)
+            return
+        self._turn, self._calls = turn + 1, 0
+        self.world.load_globals(process)
+        Task.running = self
+        try:
+            self._greenlet.switch()
+        finally:
+            Task.running = None
+
+    def _run(self) -> None:
+        try:
+            self._body()
+        except Killed:
+            pass
+        except Exception:
+            if not self.process.is_dead:
+                self.world.crashes.append(f"thread {self.name} of {self.process.name}: {traceback.format_exc()}")
+        self.is_done = True
+        del self._body
+        self.process.tasks.remove(self)
+        self.joiners.wake_all()
+
+
+class WaitQueue:
+    """The threads that wait for something. Whoever changes it calls ``wake_all``."""
+
+    def __init__(self) -> None:
+        self.tasks: list[Task] = []
+
+    def wait_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Block the running thread, and return whether the condition became true in time."""
+        if condition():
+            return True
+        task = current_task()
+        world = task.world
+        end = math.inf if timeout is None else world.now + timeout
+        while world.now < end:
+            self.tasks.append(task)
+            try:
+                task.block(end - world.now)
+            finally:
+                self.tasks.remove(task)
+            if condition():
+                return True
+        return False
+
+    def wake_all(self) -> None:
+        for task in self.tasks:
+            task.wake()
+
+
+def current_task() -> Task:
+    if Task.running is None:
+        raise ClusterError("simulated code was called outside a simulated process")
+    return Task.running
+
+
+def current_process() -> Process:
+    return current_task().process
+
+
+def monotonic() -> float:
+    task = Task.running or current_task()
+    task.allow_preemption()
+    return task.world.now + task.process.clock_offset
+
+
+def wall_time() -> float:
+    return EPOCH + current_task().world.now
+
+
+def sleep(seconds: float) -> None:
+    if seconds < 0:
+        raise ValueError("sleep length must be non-negative")
+    current_task().sleep(seconds)

@@ -1,0 +1,420 @@
+"""TCP between simulated machines: latency, partitions, resets, and the kernel's timeouts.
+
+As on a real network, what is sent into a partition is not lost. It arrives in order after the partition, unless the
+connection has timed out by then. Buffers have no limit, so sending never blocks.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import select
+import socket
+from collections import defaultdict
+from collections.abc import Callable
+from enum import Enum
+from typing import Any
+
+from rallypoint.testing.simulation.kernel import Process, WaitQueue, World, current_process, current_task
+
+LOOPBACK = "127.0.0.1"
+LATENCY_S = 0.0005
+FIRST_FREE_PORT = 40000
+SYN_INTERVAL_S = 1.0
+MAX_RETRANSMISSION_PAUSE_S = 3.0
+KEEPALIVE_TIMEOUT_S = 25.0
+
+Cut = Callable[[str, str, int], bool]
+"""Whether packets from the first address to the second are dropped, on connections to this port."""
+
+
+class Control(Enum):
+    FIN = "FIN"
+    RESET = "RESET"
+
+
+def os_error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+class Network:
+    """The machines of one world. ``before_send`` is called in the sending thread, with each request's socket."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.names: dict[str, str] = {"localhost": LOOPBACK}
+        self.listeners: dict[tuple[str, int], Listener] = {}
+        self.sockets: dict[Socket, None] = {}
+        self.cuts: list[Cut] = []
+        self.before_send: Callable[[Socket], None] = lambda _: None
+        self.free_ports: dict[str, itertools.count[int]] = defaultdict(lambda: itertools.count(FIRST_FREE_PORT))
+
+    def drops(self, source: str, target: str, port: int) -> bool:
+        return bool(self.cuts) and source != target and any(cut(source, target, port) for cut in self.cuts)
+
+    def connects(self, one: str, other: str, port: int = 0) -> bool:
+        return not (self.drops(one, other, port) or self.drops(other, one, port))
+
+    def add_cut(self, cut: Cut) -> None:
+        self.cuts.append(cut)
+        self._update_sockets()
+
+    def remove_cut(self, cut: Cut) -> None:
+        self.cuts.remove(cut)
+        self._update_sockets()
+
+    def _update_sockets(self) -> None:
+        for end in list(self.sockets):
+            end.update()
+
+
+class NetworkProcess(Process):
+    """A process with access to a network."""
+
+    def __init__(self, network: Network, name: str, address: str) -> None:
+        super().__init__(network.world, name, address)
+        self.network = network
+
+
+def current_network_process() -> NetworkProcess:
+    process = current_process()
+    assert isinstance(process, NetworkProcess)
+    return process
+
+
+class Socket:
+    """One end of a connection to ``port``. A server gives ``on_input``, and a thread calls the socket's methods."""
+
+    peer: Socket
+
+    def __init__(self, process: NetworkProcess, port: int) -> None:
+        self.process = process
+        self.port = port
+        self.buffer = bytearray()
+        self.has_ended = self.is_closed = False
+        self.error = 0
+        self.readers = WaitQueue()
+        self.on_input: Callable[[Socket], None] | None = None
+        self.loses_next_message = False
+        self.next_delay = 0.0
+        self._network, self._world = process.network, process.world
+        self._timeout: float | None = None
+        self._user_timeout = self._keepalive_timeout = 0.0
+        self._held: list[bytes | Control] = []
+        self._last_arrival = 0.0
+        self._cut_since: float | None = None
+        process.files[self] = self._network.sockets[self] = None
+
+    def transmit(self, message: bytes | Control) -> None:
+        if self.loses_next_message:
+            self.loses_next_message = False
+            self.reset()
+        elif self._network.cuts and self._network.drops(self.process.address, self.peer.process.address, self.port):
+            self._held.append(message)
+            self._network.sockets[self] = None
+            self.update()
+        else:
+            self._put_on_wire(message)
+
+    def update(self) -> None:
+        """Follow a change of the partitions."""
+        here, there = self.process.address, self.peer.process.address
+        if self._held and not self._network.drops(here, there, self.port):
+            silence = self._world.now - (self._cut_since or self._world.now)
+            self.next_delay += self._world.random.random() * min(MAX_RETRANSMISSION_PAUSE_S, silence)
+            held, self._held = self._held, []
+            for message in held:
+                self._put_on_wire(message)
+        if self._network.connects(here, there, self.port):
+            self._cut_since = None
+        elif self._cut_since is None:
+            self._cut_since = self._world.now
+            if timeout := self._user_timeout or self._keepalive_timeout:
+                self._world.call_later(timeout * (1 + self._world.random.random() / 2), self._time_out, self._cut_since)
+
+    def reset(self) -> None:
+        """Reset both ends, as a middlebox does. What is on its way is lost."""
+        self._fail(errno.ECONNRESET)
+        self.peer._fail(errno.ECONNRESET)
+
+    def is_readable(self) -> bool:
+        return bool(self.buffer or self.has_ended or self.error or self.is_closed)
+
+    def sendall(self, data: bytes) -> None:
+        task = current_task()
+        task.allow_preemption()
+        if not self.process.is_dead:
+            self._network.before_send(self)
+        if self.process.is_dead or self.process.pauses or task.pauses or task.signals:
+            task.block(0)
+        if self.is_closed or self.error:
+            raise os_error(errno.EBADF if self.is_closed else self.error)
+        self.transmit(bytes(data))
+
+    def send(self, data: bytes) -> int:
+        self.sendall(data)
+        return len(data)
+
+    def recv(self, limit: int) -> bytes:
+        if self.is_closed:
+            raise os_error(errno.EBADF)
+        if not self.buffer:
+            if not self.readers.wait_until(self.is_readable, self._timeout):
+                raise os_error(errno.EAGAIN) if self._timeout == 0 else TimeoutError("timed out")
+            if self.error and not self.buffer:
+                raise os_error(self.error)
+        data = bytes(self.buffer[:limit])
+        del self.buffer[:limit]
+        return data
+
+    def settimeout(self, seconds: float | None) -> None:
+        self._timeout = seconds
+
+    def setblocking(self, flag: bool) -> None:
+        self._timeout = None if flag else 0
+
+    def setsockopt(self, level: int, option: int, value: int) -> None:
+        if (level, option) == (socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+            self._keepalive_timeout = KEEPALIVE_TIMEOUT_S
+        elif (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
+            self._user_timeout = value / 1000
+
+    def shutdown(self, how: int) -> None:
+        self.has_ended = True
+        self.readers.wake_all()
+
+    def fileno(self) -> int:
+        return -1 if self.is_closed else Descriptor(self)
+
+    def getpeername(self) -> tuple[str, int]:
+        return self.peer.process.address, self.port
+
+    def getsockname(self) -> tuple[str, int]:
+        return self.process.address, self.port
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            del self.process.files[self], self._network.sockets[self]
+            self.transmit(Control.RESET if self.buffer else Control.FIN)
+            self.readers.wake_all()
+
+    def __enter__(self) -> Socket:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _put_on_wire(self, message: bytes | Control) -> None:
+        world = self._world
+        delay, self.next_delay = self.next_delay + LATENCY_S * (0.2 + world.random.random()), 0.0
+        self._last_arrival = max(self._last_arrival + 1e-7, world.now + delay)
+        world.call_later(self._last_arrival - world.now, self.peer._receive, message)
+
+    def _receive(self, message: bytes | Control) -> None:
+        if message is Control.RESET:
+            self._fail(errno.ECONNRESET)
+        elif self.is_closed or self.error:
+            if message is not Control.FIN:
+                self.transmit(Control.RESET)
+        else:
+            if isinstance(message, bytes):
+                self.buffer += message
+            else:
+                self.has_ended = True
+            self._notify()
+
+    def _time_out(self, cut_since: float) -> None:
+        if self._cut_since == cut_since:
+            self._held = [Control.RESET]
+            self._fail(errno.ETIMEDOUT)
+
+    def _fail(self, error: int) -> None:
+        if not self.error:
+            self.error = error
+            self._world.call_later(0, self._notify)
+
+    def _notify(self) -> None:
+        self.readers.wake_all()
+        if self.on_input is not None and not self.is_closed:
+            self.on_input(self)
+
+
+class Descriptor(int):
+    """A file descriptor that knows its socket."""
+
+    socket: Socket
+
+    def __new__(cls, end: Socket) -> Descriptor:
+        descriptor = super().__new__(cls, 3)
+        descriptor.socket = end
+        return descriptor
+
+
+class Poll:
+    """``select.poll``, for sockets that are read."""
+
+    def __init__(self) -> None:
+        self._sockets: list[Socket] = []
+
+    def register(self, file: Socket | Descriptor, events: int = select.POLLIN) -> None:
+        self._sockets.append(file.socket if isinstance(file, Descriptor) else file)
+
+    def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
+        if milliseconds != 0 and not self._ready():
+            task = current_task()
+            for end in self._sockets:
+                end.readers.tasks.append(task)
+            try:
+                WaitQueue().wait_until(self._ready, None if milliseconds is None else milliseconds / 1000)
+            finally:
+                for end in self._sockets:
+                    end.readers.tasks.remove(task)
+        return self._ready()
+
+    def _ready(self) -> list[tuple[int, int]]:
+        return [(end.fileno(), select.POLLIN) for end in self._sockets if end.is_readable()]
+
+
+class Listener:
+    """A listening socket. With a ``server``, that handles all connections. Otherwise they wait for ``accept``."""
+
+    def __init__(self, process: NetworkProcess, port: int, server: Server | None = None) -> None:
+        network = process.network
+        self.process = process
+        self.server = server
+        self.port = port or next(network.free_ports[process.address])
+        if (process.address, self.port) in network.listeners:
+            raise os_error(errno.EADDRINUSE)
+        self.is_closed = False
+        self.connections: list[Socket] = []
+        self.acceptors = WaitQueue()
+        self._timeout: float | None = None
+        network.listeners[process.address, self.port] = self
+        process.files[self] = None
+
+    def accept(self) -> tuple[Socket, tuple[str, int]]:
+        if not self.acceptors.wait_until(lambda: self.connections or self.is_closed, self._timeout):
+            raise os_error(errno.EAGAIN) if self._timeout == 0 else TimeoutError("timed out")
+        if self.is_closed:
+            raise os_error(errno.EBADF)
+        end = self.connections.pop(0)
+        return end, end.getpeername()
+
+    def getsockname(self) -> tuple[str, int]:
+        return "0.0.0.0", self.port
+
+    def settimeout(self, seconds: float | None) -> None:
+        self._timeout = seconds
+
+    def setblocking(self, flag: bool) -> None:
+        self._timeout = None if flag else 0
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            del self.process.network.listeners[self.process.address, self.port], self.process.files[self]
+            self.acceptors.wake_all()
+            for end in self.connections:
+                end.close()
+
+    def __enter__(self) -> Listener:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class Server:
+    """Answers requests at once, in callbacks. It stands still while its process is paused."""
+
+    def __init__(self, process: NetworkProcess, port: int) -> None:
+        self.process = process
+        self.world = process.world
+        self.reply_delay = 0.0
+        self.listener = Listener(process, port, self)
+
+    def serve_request(self, connection: Socket) -> bool:
+        """Take one request from the connection's buffer and perform it. Return False if it is not complete yet."""
+        raise NotImplementedError
+
+    def forget(self, connection: Socket) -> None:
+        """Drop what is kept for a connection that has ended."""
+
+    def reply(self, connection: Socket, data: bytes) -> None:
+        connection.next_delay += self.reply_delay
+        connection.transmit(data)
+
+    def handle_input(self, connection: Socket) -> None:
+        if self.process.pauses:
+            self.process.defer(self.handle_input, connection)
+        elif not (self.process.is_dead or connection.is_closed):
+            while connection.buffer and not connection.error and self.serve_request(connection):
+                pass
+            if connection.has_ended or connection.error:
+                self.forget(connection)
+                self.listener.connections.remove(connection)
+                connection.close()
+
+
+def create_connection(address: tuple[str, int], timeout: float | None = None) -> Socket:
+    task, process = current_task(), current_network_process()
+    network, world = process.network, process.world
+    target, port = network.names.get(address[0], address[0]), address[1]
+    if target == LOOPBACK:
+        target = process.address
+    deadline = world.now + (120 if timeout is None else timeout)
+    task.sleep(LATENCY_S)
+    while not network.connects(process.address, target, port):
+        task.sleep(max(0.0, min(SYN_INTERVAL_S, deadline - world.now)))
+        if world.now >= deadline:
+            raise TimeoutError("timed out")
+    listener = network.listeners.get((target, port))
+    if listener is None:
+        raise os_error(errno.ECONNREFUSED)
+    near, far = Socket(process, port), Socket(listener.process, port)
+    near.peer, far.peer = far, near
+    near.settimeout(timeout)
+    if listener.server is not None:
+        far.on_input = listener.server.handle_input
+    listener.connections.append(far)
+    listener.acceptors.wake_all()
+    return near
+
+
+def getaddrinfo(host: str, port: int | None, *_: object, **__: object) -> list[tuple[Any, ...]]:
+    names = current_network_process().network.names
+    if host not in names and host not in names.values():
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (names.get(host, host), port or 0))]
+
+
+def gethostname() -> str:
+    process = current_network_process()
+    return next(name for name, address in process.network.names.items() if address == process.address)
+
+
+class RouteProbe:
+    """A datagram socket that only asks the routing table."""
+
+    def __init__(self, family: int, kind: int) -> None:
+        assert kind == socket.SOCK_DGRAM, "the simulation makes TCP sockets with create_connection and create_server"
+        self._source = current_process().address
+
+    def bind(self, address: tuple[str, int]) -> None:
+        if address[0] not in (self._source, LOOPBACK):
+            raise os_error(errno.EADDRNOTAVAIL)
+
+    def connect(self, address: tuple[str, int]) -> None:
+        if address[0] == LOOPBACK:
+            self._source = LOOPBACK
+
+    def getsockname(self) -> tuple[str, int]:
+        return self._source, FIRST_FREE_PORT
+
+    def __enter__(self) -> RouteProbe:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        pass

@@ -1,0 +1,170 @@
+"""Simulated workers: how they form a process group, and how a group reacts when a member ends.
+
+As with gloo, each worker writes its address under its rank into the store at MASTER_ADDR and MASTER_PORT, and connects
+to the workers that it finds there. Nothing checks that those belong to its round.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Mapping
+
+from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
+from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
+
+RETRY_S = 1.0
+START_S = (0.05, 0.3)
+STOP_S = (0.01, 0.2)
+NOTICE_S = (0.02, 0.3)
+FINISH_S = (0.0, 0.3)
+
+
+class Training:
+    """All workers of a job. ``on_change`` is called whenever one starts, connects or ends."""
+
+    def __init__(self, network: Network, *, collectives_hang: bool, on_change: Callable[[], None]) -> None:
+        self.network = network
+        self.world = network.world
+        self.collectives_hang = collectives_hang
+        self.on_change = on_change
+        self.workers: list[WorkerProcess] = []
+        self.ranks_by_store: dict[Listener, dict[int, WorkerProcess]] = {}
+        self._groups: list[list[WorkerProcess]] = []
+        self._is_finishing = False
+
+    def call_after(self, span_s: tuple[float, float], extra_s: float, call: Callable[..., None], *args: object) -> None:
+        self.world.call_later(self.world.random.uniform(*span_s) + extra_s, call, *args)
+
+    def finish(self) -> None:
+        if not self._is_finishing:
+            self._is_finishing = True
+            for group in self._groups:
+                self._finish_group(group)
+
+    def form_group(self, group: list[WorkerProcess]) -> None:
+        """Connect workers that have found each other in a store."""
+        if not self._is_connected(group):
+            if any(worker.record.is_running for worker in group):
+                self.world.call_later(RETRY_S, self.form_group, group)
+        elif not all(worker.record.is_running for worker in group):
+            for worker in group:
+                worker.end(Outcome.LOST_PEER, 1)
+        elif not any(worker.is_hung for worker in group):
+            for worker in group:
+                worker.group = group
+                worker.record.token, worker.record.connected_at = str(group[0].record.pid), self.world.now
+            self.world.write_log("", f"workers train: {' '.join(worker.record.node for worker in group)}")
+            self._groups.append(group)
+            self.on_change()
+            if self._is_finishing:
+                self.call_after(NOTICE_S, 0, self._finish_group, group)
+
+    def _finish_group(self, group: list[WorkerProcess]) -> None:
+        if any(worker.is_hung or worker.is_stopping or not worker.record.is_running for worker in group):
+            return
+        if not self._is_connected(group):
+            self.world.call_later(RETRY_S, self._finish_group, group)
+            return
+        for worker in group:
+            worker.group = []
+            self.call_after(FINISH_S, worker.agent.spec.finish_s, worker.finish)
+
+    def _is_connected(self, group: list[WorkerProcess]) -> bool:
+        addresses = {worker.agent.address for worker in group} if self.network.cuts else ()
+        return all(self.network.connects(one, other) for one in addresses for other in addresses if one < other)
+
+
+class Agent(NetworkProcess):
+    """The process of one torchrun."""
+
+    def __init__(self, training: Training, name: str, address: str, spec: NodeSpec) -> None:
+        super().__init__(training.network, name, address)
+        self.training = training
+        self.spec = spec
+        self.workers: list[WorkerProcess] = []
+
+
+class WorkerProcess:
+    """One worker. ``group`` has its peers while it takes part in collectives."""
+
+    def __init__(self, agent: Agent, environment: Mapping[str, str]) -> None:
+        self.agent = agent
+        self.record = Worker(agent.name, next(agent.world.pids), environment, agent.world.now)
+        self.exit_code: int | None = None
+        self.group: list[WorkerProcess] = []
+        self.is_hung = self.is_stopping = False
+        self.on_exit: list[Callable[[], None]] = []
+        self._training = agent.training
+        self._training.workers.append(self)
+        agent.workers.append(self)
+        self._training.call_after(START_S, agent.spec.start_s, self._join_store)
+        self._training.on_change()
+
+    def send_signal(self, number: int) -> None:
+        if number == signal.SIGKILL:
+            self.end(Outcome.STOPPED, -number)
+        elif not (self.is_hung or self.is_stopping):
+            self.is_stopping = True
+            self._training.call_after(STOP_S, self.agent.spec.stop_s, self.end, Outcome.STOPPED, -number)
+
+    def hang(self, timeout_s: float) -> None:
+        """Make no more progress. The peers' collectives fail after the timeout."""
+        self.is_hung = True
+        for peer in self.group:
+            self.agent.world.call_later(timeout_s, peer._fail_collective, self)
+
+    def finish(self) -> None:
+        if not (self.is_hung or self.is_stopping):
+            self.end(Outcome.FINISHED, 0)
+
+    def end(self, outcome: Outcome, exit_code: int) -> None:
+        if not self.record.is_running:
+            return
+        self.exit_code, self.record.outcome, self.record.ended_at = exit_code, outcome, self.agent.world.now
+        self.agent.world.write_log(self.agent.name, f"worker with rank {self.record.rank}: {outcome.value}")
+        self.agent.workers.remove(self)
+        if not self._training.collectives_hang:
+            for peer in self.group:
+                self._training.call_after(NOTICE_S, 0, peer._notice_loss, self)
+        for callback in self.on_exit:
+            callback()
+        self._training.on_change()
+
+    def _notice_loss(self, lost: WorkerProcess) -> None:
+        if not self.record.is_running:
+            return
+        if self._training.network.connects(self.agent.address, lost.agent.address):
+            self._fail_collective(lost)
+        else:
+            self.agent.world.call_later(RETRY_S, self._notice_loss, lost)
+
+    def _fail_collective(self, cause: WorkerProcess) -> None:
+        if self.group and not (self.is_hung or self.is_stopping):
+            self.end(Outcome.LOST_PEER, 1)
+
+    def _join_store(self) -> None:
+        if not self.record.is_running or self.is_stopping or self.is_hung:
+            return
+        network, environment = self._training.network, self.record.environment
+        address = network.names.get(environment["MASTER_ADDR"], environment["MASTER_ADDR"])
+        port = int(environment["MASTER_PORT"])
+        store = network.listeners.get((address, port))
+        if not (store and store.server and network.connects(self.agent.address, address, port)) or store.process.pauses:
+            self.agent.world.call_later(RETRY_S, self._join_store)
+            return
+        ranks = self._training.ranks_by_store.setdefault(store, {})
+        ranks[self.record.rank] = self
+        group = [ranks[rank] for rank in range(self.record.world_size) if rank in ranks]
+        if len(group) == self.record.world_size and self in group and not any(peer.record.token for peer in group):
+            self._training.form_group(group)
+        else:
+            self.agent.world.call_later(RETRY_S, self._watch_store, store)
+
+    def _watch_store(self, store: Listener) -> None:
+        """A worker that waits for its peers fails when the store ends."""
+        if not self.record.is_running or self.record.token or self.is_stopping or self.is_hung:
+            return
+        if store.is_closed and self._training.network.connects(self.agent.address, store.process.address):
+            self.end(Outcome.LOST_PEER, 1)
+        else:
+            self.agent.world.call_later(RETRY_S, self._watch_store, store)
