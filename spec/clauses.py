@@ -1,47 +1,51 @@
-"""The requirements as data (``clauses.toml``), and where each name in them leads.
-
-May live here: reading the clauses, finding what they name. Must not live here: how they are shown (``cli/review.py``).
-"""
+"""The requirements in ``clauses.toml``, and the places in the sources that their names refer to."""
 
 from __future__ import annotations
 
-import ast
-import re
-from collections.abc import Iterator
+import inspect
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-import rallypoint.model
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec.protocols import MODELLED, Protocol, of_module
-from rallypoint.tla import SPEC_DIR
+from rallypoint.spec.definitions import Definition, parse_definitions
+from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.sources import IS_CLONE, tla_modules
+from rallypoint.spec.sources import ROOT as ROOT  # noqa: PLC0414
 from rallypoint.tla.tools.tables import read, typed
 
 CLAUSES = Path(__file__).with_name("clauses.toml")
-ROOT = Path(rallypoint.model.__path__[0]).resolve().parent
-"""The folder that holds ``model/``, ``impl/`` and, in a checkout, ``tests/``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Clause:
-    """One requirement. ``properties``: names in TLA+ and in ``spec/``; ``code``: FILE:NAME; ``tests``: FILE::TEST;
-    ``defects``: ids of the track record."""
+    """One requirement."""
 
     id: str
     api: str
+    """The class or part of rallypoint that must fulfil it."""
     statement: str
     why: str
     sources: tuple[str, ...]
+    """Who asks for it: a page of PyTorch's documentation, or an entry of the table ``[sources]``."""
     properties: tuple[str, ...] = ()
+    """The formulas that state it, by the names that they have both in TLA+ and in ``spec/``."""
     code: tuple[str, ...] = ()
+    """The definitions that fulfil it, each as FILE:NAME."""
     tests: tuple[str, ...] = ()
+    """Each as FILE::TEST, where TEST is a function or a class."""
     defects: tuple[str, ...] = ()
+    """The ids in ``rallypoint defects`` of PyTorch's violations of it."""
+
+    def names_model(self, protocol: Protocol) -> bool:
+        return any(name.startswith(f"model/{protocol.name}/") for name in self.code)
 
     @property
     def protocol(self) -> Protocol:
-        """The first whose model it names. A property that several protocols state is looked up there."""
-        return min(MODELLED, key=lambda it: not any(name.startswith(f"model/{it.name}/") for name in self.code))
+        """The protocol that its properties belong to: the one whose model it names, and which states them all."""
+        named = [protocol for protocol in MODELLED if self.names_model(protocol)]
+        stating = [protocol for protocol in named if all(in_tla(name, protocol) for name in self.properties)]
+        return (stating or named or MODELLED)[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,48 +86,37 @@ def spelled(reference: str) -> str:
 
 
 def predicate(name: str, first: Protocol = MODELLED[0]) -> Place | None:
-    """Where ``spec/`` states this property; None: nowhere."""
-    for protocol in (first, *MODELLED):
-        if name in {**protocol.properties.INVARIANTS, **protocol.properties.LIVENESS}:
-            file = f"spec/{protocol.name}.py"
-            text = (ROOT / file).read_text(encoding="utf-8")
-            return Place(file, text[: text.index(f'"{name}"')].count("\n") + 1)
-    return None
+    """Return the Python function that the protocol ``first`` checks under this name, or None if it has none."""
+    liveness = first.properties.LIVENESS.get(name)
+    function = liveness.due if liveness else first.properties.INVARIANTS.get(name)
+    if function is None:
+        return None
+    source = inspect.unwrap(getattr(function, "func", function)).__code__
+    return Place(str(Path(source.co_filename).resolve().relative_to(ROOT)), source.co_firstlineno)
 
 
 @cache
 def in_tla(name: str, first: Protocol = MODELLED[0]) -> Place | None:
-    """Where TLA+ defines it."""
-    for module in sorted(SPEC_DIR.glob("*.tla"), key=lambda it: (of_module(it.stem) != first, it)):
-        found = re.search(rf"^{re.escape(name)} ==", module.read_text(encoding="utf-8"), re.M)
-        if found:
-            return Place(f"tla/{module.name}", found.string[: found.start()].count("\n") + 1)
-    return None
+    """Return where the specification of the protocol ``first`` defines this name, or None if it does not."""
+    places = (code(f"{file}:{name}") for file in tla_modules(first))
+    return next(filter(None, places), None)
 
 
 def code(reference: str) -> Place | None:
-    """FILE:NAME, or FILE::TEST: where the function, class, method or constant is."""
+    """Return where FILE:NAME or FILE::TEST is defined, or None if it is not."""
     file, _, name = reference.partition(":")
-    line = _names(file).get(name.lstrip(":"))
-    return None if line is None else Place(file, line)
+    definition = definitions_in(file).get(name.lstrip(":"))
+    return Place(file, definition.line) if definition else None
+
+
+def text_at(place: Place) -> str:
+    """Return the source of the definition that contains this place."""
+    before = [definition for definition in definitions_in(place.file).values() if definition.line <= place.line]
+    return max(before, key=lambda definition: definition.line).text
 
 
 @cache
-def _names(file: str) -> dict[str, int]:
-    """Qualified name -> line, of everything that a module defines."""
-    if not (ROOT / file).is_file():
-        return {}
-    return dict(_defined(ast.parse((ROOT / file).read_text(encoding="utf-8")), ""))
-
-
-def _defined(tree: ast.AST, prefix: str) -> Iterator[tuple[str, int]]:
-    for node in ast.iter_child_nodes(tree):
-        if isinstance(node, ast.FunctionDef):
-            yield prefix + node.name, node.lineno
-        elif isinstance(node, ast.ClassDef):
-            yield prefix + node.name, node.lineno
-            yield from _defined(node, f"{prefix}{node.name}.")
-        elif isinstance(node, ast.Assign):
-            yield from ((prefix + target.id, node.lineno) for target in node.targets if isinstance(target, ast.Name))
-        elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            yield prefix + node.target.id, node.lineno
+def definitions_in(file: str) -> dict[str, Definition]:
+    """Return the definitions of a file, which is named as in a clone. A file that does not exist has none."""
+    path = ROOT / (file if IS_CLONE else file.removeprefix("rallypoint/"))
+    return parse_definitions(file, path.read_text(encoding="utf-8")) if path.is_file() else {}

@@ -34,6 +34,7 @@ from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.live.processes.network import NoNetworkError
 from rallypoint.live.proxies.proxy import FaultProxy
+from rallypoint.spec.sources import tests_checksum
 
 pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic", "job")))
 
@@ -84,6 +85,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(trylast=True)  # after -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.option.xmlpath:  # `rallypoint review` counts a result only for the sources that it was made from.
+        for item in items:
+            item.user_properties.append(("sources", tests_checksum()))
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: PLACES.get(item.nodeid.partition("::")[0], len(PLACES)))
     if config.args_source is config.ArgsSource.ARGS or config.option.markexpr:

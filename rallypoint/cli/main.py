@@ -43,7 +43,7 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     ),
     "tlc": SubCommand(".tlc", "Check the TLA+ specification with TLC."),
     "prove": SubCommand(".prove", "Prove the TLA+ specification's invariants for any number of nodes, with z3."),
-    "review": SubCommand(".review", "Show the properties, code, tests and evidence of each requirement."),
+    "review": SubCommand(".review.main", "Show the properties, code, tests and evidence of each requirement."),
     "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
     "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),
     "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next."),

@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,18 +16,22 @@ from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRen
 from torch.distributed.elastic.rendezvous.etcd_server import EtcdServer
 from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore
 
-from rallypoint.cli import review
 from rallypoint.cli.main import main
+from rallypoint.cli.review import evidence
+from rallypoint.cli.review import main as review
+from rallypoint.cli.shared.spaces import left_to_tlc
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec import clauses
+from rallypoint.spec import clauses, sources
+from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.tla.tools.manifest import load_manifest, select
 
-RESULTS = """<testsuites><testsuite>
-<testcase classname="tests.impl.core.test_handler" name="test_nothing_is_left_behind[one]"/>
-<testcase classname="tests.impl.core.test_handler" name="test_nothing_is_left_behind[two]">{two}</testcase>
-<testcase classname="tests.impl.core.test_handler" name="test_a_half_built_handler_leaves_nothing_behind">
-<skipped/></testcase>
+SOURCES = f'<properties><property name="sources" value="{sources.tests_checksum()}"/></properties>'
+CASE = '<testcase classname="tests.impl.core.test_handler" name="{}">' + SOURCES + "{}</testcase>"
+RESULTS = f"""<testsuites><testsuite>
+{CASE.format("test_nothing_is_left_behind[one]", "")}
+{CASE.format("test_nothing_is_left_behind[two]", "{two}")}
+{CASE.format("test_a_half_built_handler_leaves_nothing_behind", "<skipped/>")}
 </testsuite></testsuites>"""
 
 
@@ -42,15 +48,49 @@ def run(*arguments: str) -> tuple[int, str]:
 
 
 def test_every_name_of_every_clause_leads_somewhere() -> None:
-    code, shown = run("--fail-on-gaps")
-    assert code == 0, shown
-    assert "0 names not found, 0 gaps" in shown
+    code, shown = run()
+    assert code == 0, [line for line in shown.splitlines() if "not found" in line]
 
 
-def test_each_property_of_the_manifest_is_asked_for_by_a_clause() -> None:
-    asked = {name for clause in clauses.load_clauses() for name in clause.properties}
-    checked = {name for config in load_manifest() for name in (*config.invariants, *config.properties)}
-    assert {name for name in checked - asked if not name.startswith("Never")} == {"TypeOK", "ImplementsMeeting"}
+def test_without_a_run_nothing_holds() -> None:
+    code, shown = run("D-ROUND", "H-CLEAN", "--fail-on-gaps")
+    assert code == 1
+    assert "0 hold, 0 violated, 2 not checked" in shown
+    assert "holds in" not in shown
+
+
+def test_each_property_of_each_protocol_is_asked_for_by_a_clause() -> None:
+    asked = {(clause.protocol.name, name) for clause in clauses.load_clauses() for name in clause.properties}
+    checked = {
+        (of_module(config.module).name, name)
+        for config in load_manifest()
+        for name in (*config.invariants, *config.properties)
+        if not name.startswith(("Never", "TypeOK", "Implements"))
+    }
+    assert checked - asked == set()
+
+
+def test_the_searches_of_ci_can_show_every_property() -> None:
+    """Otherwise the gate at the end of CI could not pass."""
+    manifest = [config for config in load_manifest() if config.time != "long" and not left_to_tlc(config)]
+    expected = {
+        config.name: evidence.Space(1, frozenset(filter(None, [config.expected.property]))) for config in manifest
+    }
+    reviewed = [evidence.review(clause, load_manifest(), None, expected) for clause in clauses.load_clauses()]
+    assert {item.clause.id: item.evidence.unsearched for item in reviewed if item.evidence.unsearched} == {}
+
+
+@pytest.mark.parametrize(("clause", "module"), [("H-RANKS", "Rendezvous"), ("D-ROUND", "Dynamic")])
+def test_a_clause_shows_the_formula_of_its_own_protocol(clause: str, module: str) -> None:
+    shown = run(clause)[1]
+    assert f"TLA+ RankUnique  tla/{module}.tla:" in shown
+    assert "RankUnique ==" in shown
+    assert "def rank_unique(" in shown
+
+
+def test_a_clause_with_properties_must_name_their_model() -> None:
+    clause = clauses.Clause("X", "api", "It holds.", "Because.", ("nobody",), properties=("RankUnique",))
+    assert None in evidence.review(clause, load_manifest(), None).places.values()
 
 
 @pytest.mark.ci
@@ -73,29 +113,66 @@ def test_a_name_that_leads_nowhere_is_a_failure(tmp_path: Path, monkeypatch: pyt
 
 def test_a_clause_that_nothing_shows_is_a_gap() -> None:
     clause = clauses.Clause("X", "api", "It holds.", "Because.", ("nobody",))
-    assert review.review(clause, load_manifest(), None).evidence.gap == "nothing shows it"
+    assert evidence.review(clause, load_manifest(), None).evidence.gap == "nothing shows it"
 
 
 def test_a_clause_whose_tests_did_not_run_is_a_gap(tmp_path: Path) -> None:
-    """Such as after a run that was cut off; what the model has searched is evidence of its own."""
     results = tmp_path / "tests.xml"
     results.write_text(RESULTS.format(two=""))
-    code, shown = run("H-FORK", "H-RANKS", "--tests", str(results), "--fail-on-gaps")
+    code, shown = run("H-FORK", "H-CLEAN", "--tests", str(results), "--fail-on-gaps")
     assert code == 1
-    assert "H-FORK: none of its tests ran" in shown
+    assert "not checked: H-FORK: none of its tests ran" in shown
     assert "1 gaps" in shown
 
 
 @pytest.mark.ci
-def test_the_last_searches_are_evidence(tmp_path: Path) -> None:
+def test_the_gate_passes_on_real_runs_of_todays_sources_only(tmp_path: Path) -> None:
+    """This is the end of CI, for one clause."""
+    tests, searches = tmp_path / "tests.xml", tmp_path / "explored.json"
+    [clause] = [clause for clause in clauses.load_clauses() if clause.id == "B-TOKEN"]
+    pytest_command = [sys.executable, "-m", "pytest", "-n", "1", f"--junitxml={tests}", *clause.tests]
+    subprocess.run(pytest_command, cwd=sources.ROOT, check=True, timeout=300)
+    names = [config.name for config in evidence.configs_of(clause, load_manifest())]
+    gate = ["B-TOKEN", "--fail-on-gaps", "--tests", str(tests), "--explored", str(searches)]
+    assert main(["explore", *names[1:], "--json", str(searches)]) == 0
+    assert "not all of its searches ran" in run(*gate)[1]
+    assert main(["explore", *names, "--json", str(searches)]) == 0
+    assert run(*gate)[0] == 0
+    for file, checksum in ((tests, '(?<=name="sources" value=")'), (searches, '(?<="sources": ")')):
+        text = file.read_text()
+        file.write_text(re.sub(checksum, "old", text))
+        code, shown = run(*gate)
+        assert code == 1
+        assert "the run was made from other sources" in shown
+        file.write_text(text)
+
+
+def test_a_search_depends_on_the_files_of_its_own_protocol() -> None:
+    files = {protocol.name: sources.protocol_files(protocol) for protocol in MODELLED}
+    assert {"model/dynamic/worker.py", "model/explorer.py", "spec/liveness.py", "tla/Dynamic.tla"} < files["dynamic"]
+    assert "spec/members.py" in files["etcd"] & files["etcd3"]
+    assert "tla/Rendezvous3.tla" in files["etcd3"] - files["etcd"]
+    assert "model/dynamic/worker.py" not in files["etcd"] | files["job"]
+
+
+def test_a_search_is_evidence_for_its_own_protocol_and_constants(tmp_path: Path) -> None:
     file = tmp_path / "explored.json"
+    assert main(["explore", "lost-reply", "--set", "LostReplies=0", "--json", str(file)]) == 0
+    assert "holds in" not in run("H-CONFIRMED", "--explored", str(file))[1]
     assert main(["explore", "lost-reply", "lost-reply-upstream", "--json", str(file)]) == 0
+    assert "holds in" not in run("D-ROUND", "--explored", str(file))[1]
     _, shown = run("H-CONFIRMED", "--explored", str(file))
     (space,) = select(load_manifest(), ["lost-reply"])
     assert f"explored: holds in 1 spaces with {space.counts.states} states" in shown
-    assert "violated on purpose: 2 times" in shown, "one search, and L-K of the track record"
-    file.write_text(file.read_text().replace('"violations": {}', '"violations": {"FinalAllConfirmed": []}'))
-    assert "explored: holds in 0 spaces" in run("H-CONFIRMED", "--explored", str(file))[1]
+    assert "violated on purpose: 1 times" in shown
+    report = json.loads(file.read_text())
+    ours, upstream = report["configurations"]
+    ours["violations"], upstream["violations"] = upstream["violations"], ours["violations"]
+    file.write_text(json.dumps(report))
+    _, shown = run("H-CONFIRMED", "--explored", str(file))
+    assert "FinalAllConfirmed is violated in lost-reply" in shown
+    assert "lost-reply-upstream does not violate FinalAllConfirmed" in shown
+    assert "verdict: violated" in shown
     for text in ("", "[]", '{"configurations": []}', '{"configurations": [{"name": "x"}]}'):
         file.write_text(text)
         with pytest.raises(UnusableError, match="no results of searches"):
@@ -142,8 +219,8 @@ def test_the_last_run_is_read_by_itself(tmp_path: Path) -> None:
     assert main(["explore", "lost-reply", "--json", str(last / "explored.json")]) == 0
     shown = run("H-CLEAN", "FinalAllConfirmed")[1]
     assert "1 passed, 0 failed" in shown
+    assert "searches: 1 results from today's sources" in shown
     assert "holds in 1 spaces" in shown
-    assert "not checked" not in shown
 
 
 def test_a_clause_is_found_by_its_property(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """``rallypoint check --html FILE``: everything that a check has seen, as one page that needs no network.
 
-May live here: what the page holds, as values for its template (``pages/report.html``). Must not live here: how it
-looks (``pages/*.css``), how a run or the protocol is drawn (``spec/``), or judgement.
+This module computes the values for the template ``pages/report.html``. The diagrams come from ``spec/``.
 """
 
 from __future__ import annotations
@@ -19,11 +18,10 @@ from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import PythonLexer
 
-from rallypoint.cli.check import sources
 from rallypoint.cli.check.mutants import matrix
 from rallypoint.cli.check.rows import KINDS, Row, Seen
 from rallypoint.cli.check.summary import COLUMNS, headline, summary_cells
-from rallypoint.cli.review import Reviewed, Space, review
+from rallypoint.cli.review.evidence import Reviewed, Space, review
 from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.cli.shared.facts import facts, impersonal
 from rallypoint.live.traces.recorded import RecordedRun
@@ -32,7 +30,7 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as etcd_worker
 from rallypoint.model.etcd.document import TRANSITIONS
 from rallypoint.model.etcd3 import worker as etcd3_worker
-from rallypoint.spec.clauses import ROOT, Place, load_clauses
+from rallypoint.spec.clauses import ROOT, Place, load_clauses, text_at
 from rallypoint.spec.sequence import STYLE, Event, figure
 from rallypoint.spec.statechart import statechart
 from rallypoint.tla import SPEC_DIR
@@ -50,7 +48,8 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
     for claim in claims:
         parts[claim.part].append(replace(claim, detail=impersonal(claim.detail)))
     manifest = load_manifest()
-    searched = {found.config.name: Space(found.states, frozenset(found.runs)) for found in seen.spaces}
+    ended = [found for found in seen.spaces if found.complete or found.runs]
+    searched = {found.config.name: Space(found.states, frozenset(found.runs)) for found in ended}
     reviewed = [review(clause, manifest, None, searched) for clause in load_clauses()]
     loader = jinja2.FileSystemLoader(PAGES)
     templates = jinja2.Environment(
@@ -137,20 +136,19 @@ def _run(run: RecordedRun) -> tuple[RecordedRun, list[Event], int, str]:
 
 
 def _code(reviewed: Iterable[Reviewed]) -> Iterator[dict[str, Any]]:
-    """Every definition that some clause names, with its text and the clauses that name it."""
-    naming: dict[str, list[str]] = defaultdict(list)
-    places: dict[str, Place] = {}
-    for one in reviewed:
-        for name, place in one.places.items():
+    """Yield every definition that a clause names, with its text and the clauses that name it."""
+    naming: dict[Place, list[str]] = defaultdict(list)
+    names: dict[Place, str] = {}
+    for item in reviewed:
+        for name, place in item.places.items():
             if place is not None:
-                naming[name].append(one.clause.id)
-                places[name] = place
-    for name, place in sorted(places.items(), key=lambda item: (item[1].file, item[1].line)):
-        kind = name.partition(" ")[0]
-        text = {"TLA+": sources.tla, "predicate": sources.predicate}.get(kind, sources.python)(place)
-        if kind != "TLA+":
+                naming[place].append(item.clause.id)
+                names[place] = name
+    for place in sorted(names, key=lambda place: (place.file, place.line)):
+        text = text_at(place)
+        if place.file.endswith(".py"):
             text = Markup(highlight(text, PythonLexer(), HtmlFormatter(nowrap=True)))
-        yield {"name": name, "place": place, "text": text, "clauses": naming[name]}
+        yield {"name": names[place], "place": place, "text": text, "clauses": naming[place]}
 
 
 def plots(page: Path) -> Iterator[dict[str, str]]:

@@ -16,6 +16,7 @@ from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sequence import svg
+from rallypoint.spec.sources import search_checksum
 from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select
 
 SEARCHED = "holds = every reachable state at the stated size was checked"
@@ -74,6 +75,7 @@ def command(
     console = wide_console()
     graph = spaces.dot(chosen[0]) if dot_file else ""
     free = all_invariants or bool(changes)
+    checksums = {config.name: search_checksum(config) for config in chosen}  # before a file can change meanwhile
     results = [_watched(console, it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
     surprising = [f"{it.config.name} ({'; '.join(how)})" for it in results if (how := it.surprises(free=free))]
     title = f"model, random walks, seed {seed}" if random else "model"
@@ -95,7 +97,8 @@ def command(
     else:
         console.print("nothing violated, no search cut off" if free else "every search as expected")
     mode = {"walks": random, "depth": depth, "seed": seed} if random else {}
-    write_json(json_file, {"as_expected": not surprising, **mode, "configurations": list(map(_record, results))})
+    records = [{**_record(found), "sources": checksums[found.config.name]} for found in results]
+    write_json(json_file, {"as_expected": not surprising, **mode, "configurations": records})
     if dot_file:
         write_text(dot_file, graph, "the graph")
     if svg_file:

@@ -135,7 +135,7 @@ def test_search_filter_and_links_open_what_is_folded(shown: Callable[[str], Brow
     link = clause.find_element(By.PARTIAL_LINK_TEXT, "document.py:join")
     browser.execute_script("arguments[0].scrollIntoView({block: 'center'})", link)  # the new width has moved it
     link.click()
-    code = browser.find_element(By.ID, "code-model-etcd-document.py-join")
+    code = browser.find_element(By.ID, link.get_attribute("href").partition("#")[2])
     soon(lambda _: "def join(" in code.text)
     code.find_element(By.LINK_TEXT, "H-RANKS").click()
     soon(lambda _: browser.current_url.endswith("#clause-H-RANKS"))

@@ -1,0 +1,139 @@
+"""``rallypoint review``: from each requirement to the code and back, with the evidence of the last run."""
+
+from __future__ import annotations
+
+import difflib
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+
+import click
+from rich.console import Console
+
+from rallypoint.cli.review.clause_text import HEADERS, detail_lines, table_row, to_json, to_markdown
+from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
+from rallypoint.cli.shared.console import coloured, table, wide_console
+from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec import clauses
+from rallypoint.spec.clauses import Clause
+from rallypoint.spec.sources import IS_CLONE, ROOT
+from rallypoint.tla.tools.manifest import load_manifest
+
+LAST = ROOT / ".venv"
+"""The folder in which `make test CI=1` leaves its result files."""
+
+
+@click.command("review")
+@click.argument("ids", metavar="[CLAUSE]...", nargs=-1)
+@click.option(
+    "--code", metavar="TEXT", help="Only clauses that name code or tests with this text, such as worker.reenter."
+)
+@click.option(
+    "--tests",
+    "results",
+    type=FILE,
+    help="The test results: the file of `pytest --junitxml FILE`. Default: the last `make test CI=1`.",
+)
+@click.option(
+    "--explored",
+    "searches",
+    type=FILE,
+    help="The search results: the file of `rallypoint explore --json FILE`. Default: as for --tests.",
+)
+@click.option("--fail-on-gaps", is_flag=True, help="Also exit with 1 if a clause is violated or not checked.")
+@file_option("--markdown", "markdown", "Write the matrix to this file as Markdown.")
+@json_option
+def command(
+    ids: tuple[str, ...],
+    code: str | None,
+    results: Path | None,
+    searches: Path | None,
+    fail_on_gaps: bool,
+    markdown: Path | None,
+    json_file: Path | None,
+) -> int:
+    """Show each requirement: its TLA+ property, its predicate, its code, its tests and its evidence.
+
+    A CLAUSE is an id of spec/clauses.toml, or a property such as RankUnique; it is shown in full. Evidence comes only
+    from runs on today's sources. Without it, a clause is "not checked". The exit code is 1 if a property, function or
+    test that a clause names does not exist.
+    """
+    chosen = _chosen(clauses.load_clauses(), ids, code)
+    console, manifest = wide_console(), load_manifest()
+    results, searches = results or _last("tests.xml"), searches or _last("explored.json")
+    outcomes = read_tests(results) if results else None
+    explored = read_searches(searches, manifest) if searches else None
+    reviewed = [review(clause, manifest, outcomes, explored) for clause in chosen]
+    if ids:
+        console.print("\n\n".join("\n".join(detail_lines(item)) for item in reviewed), soft_wrap=True)
+    else:
+        rows = map(table_row, reviewed)
+        console.print(table("From each requirement to the code and back", HEADERS, rows, lines=True))
+
+    lost = [f"{item.clause.id}: {name} not found" for item in reviewed for name, at in item.places.items() if not at]
+    gaps = [f"{item.clause.id}: {item.evidence.gap}" for item in reviewed if item.evidence.gap]
+    for line in lost:
+        console.print(line, style="bold red")
+    _print_gaps(console, reviewed)
+    console.print(f"searches: {_origin(searches, explored, 'run `rallypoint explore --json FILE` for --explored')}")
+    how_to_test = "run `make test CI=1`, or give --tests FILE" if IS_CLONE else "they need a clone of rallypoint"
+    console.print(f"tests: {_origin(results, outcomes, how_to_test)}")
+    verdicts = Counter(item.evidence.verdict for item in reviewed)
+    counts = f"{verdicts[HOLDS]} hold, {verdicts[VIOLATED]} violated, {verdicts[NOT_CHECKED]} not checked"
+    console.print(f"{len(reviewed)} clauses, {len(lost)} names not found, {len(gaps)} gaps: {counts}")
+
+    if markdown:
+        write_text(markdown, to_markdown(reviewed), "the matrix")
+    write_json(json_file, {"clauses": list(map(to_json, reviewed)), "unresolved": lost, "gaps": gaps})
+    return 1 if lost or (fail_on_gaps and gaps) else 0
+
+
+def _print_gaps(console: Console, reviewed: Sequence[Reviewed]) -> None:
+    """Print one line for each reason, with all clauses that it applies to."""
+    ids: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for item in reviewed:
+        if item.evidence.gap:
+            ids[item.evidence.verdict, item.evidence.gap].append(item.clause.id)
+    for (verdict, gap), names in sorted(ids.items()):
+        console.print(coloured(verdict, f"{verdict}: {', '.join(names)}: {gap}"))
+
+
+def _last(name: str) -> Path | None:
+    return LAST / name if (LAST / name).is_file() else None
+
+
+def _origin(file: Path | None, current_results: Mapping[str, object] | None, todo: str) -> str:
+    """Say which run the evidence comes from, or why there is none."""
+    if file is None:
+        return f"{NOT_CHECKED} ({todo})"
+    run = f"{file}, {datetime.fromtimestamp(file.stat().st_mtime):%Y-%m-%d %H:%M}"
+    if not current_results:
+        return f"{NOT_CHECKED}, because the run was made from other sources ({run}; {todo})"
+    return f"{len(current_results)} results from today's sources ({run})"
+
+
+def _chosen(known: Sequence[Clause], names: tuple[str, ...], code: str | None) -> list[Clause]:
+    by_name: dict[str, list[Clause]] = {}
+    for clause in known:
+        for name in (clause.id, *clause.properties):
+            by_name.setdefault(name, []).append(clause)
+    for name in names:
+        if name not in by_name:
+            near = difflib.get_close_matches(name, by_name, n=1)
+            todo = f"did you mean {near[0]}?" if near else "`rallypoint review` lists them"
+            raise UnusableError(f"no clause or property {name!r}", f"there are {len(known)} clauses", todo)
+    chosen = list({clause.id: clause for name in names for clause in by_name[name]}.values()) or list(known)
+    if code is not None:
+        wanted = code.replace(": ", ":")
+        chosen = [
+            clause
+            for clause in chosen
+            if any(wanted in name or wanted in clauses.spelled(name) for name in (*clause.code, *clause.tests))
+        ]
+        if not chosen:
+            todo = "give a part of FILE:NAME or FILE::TEST, or MODULE.NAME"
+            raise UnusableError(f"no clause names {code!r}", "spec/clauses.toml", todo)
+    return chosen
