@@ -12,6 +12,7 @@ import click
 
 from rallypoint.cli.shared.diagrams import describe_items
 from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
+from rallypoint.live.traces import protocols
 from rallypoint.live.traces.files import Source, read_runs
 from rallypoint.live.traces.recorded import RecordedRun
 from rallypoint.live.traces.validation import Judged, Rejection, judge_runs
@@ -86,10 +87,15 @@ def _lines(judged: Judged) -> list[str]:
 
 def _told(judged: Judged, rejection: Rejection) -> list[str]:
     source, line = _where(judged, rejection)
-    clauses = ", ".join(rejection.clauses(load_clauses()))
+    clauses = ", ".join(_violated_clauses(judged, rejection))
     lines = [f"{source.path}, line {line}: {rejection.found}", f"refused by: {rejection.guard}"]
     lines[1] += f" (clause {clauses})" if clauses else ""
     return [*lines, f"possible instead: {rejection.possible}"] if rejection.possible else lines
+
+
+def _violated_clauses(judged: Judged, rejection: Rejection) -> list[str]:
+    protocol = protocols.PROTOCOLS[protocols.of(judged.run.rules)]
+    return rejection.clauses([clause for clause in load_clauses() if clause.protocol == protocol])
 
 
 def _where(judged: Judged, rejection: Rejection) -> tuple[Source, int]:
@@ -131,7 +137,7 @@ def _record(judged: Judged) -> dict[str, Any]:
                 "line": line,
                 "found": rejection.found,
                 "guard": rejection.guard,
-                "clauses": rejection.clauses(load_clauses()),
+                "clauses": _violated_clauses(judged, rejection),
                 "possible": rejection.possible,
             }
     record["rejection"] = record["model"]["reason"] or None  # as runs over the v3 API have always had it

@@ -26,6 +26,7 @@ from rallypoint.spec import clauses, sources
 from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.tla.tools.manifest import load_manifest, select
 
+MANIFEST = load_manifest()
 SOURCES = f'<properties><property name="sources" value="{sources.tests_checksum()}"/></properties>'
 CASE = '<testcase classname="tests.impl.core.test_handler" name="{}">' + SOURCES + "{}</testcase>"
 RESULTS = f"""<testsuites><testsuite>
@@ -38,6 +39,7 @@ RESULTS = f"""<testsuites><testsuite>
 @pytest.fixture(autouse=True)
 def _no_last_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(review, "LAST", tmp_path / "last")
+    monkeypatch.setattr(review, "load_manifest", lambda: MANIFEST)  # Reading it takes longer than a review.
 
 
 def run(*arguments: str) -> tuple[int, str]:
@@ -63,7 +65,7 @@ def test_each_property_of_each_protocol_is_asked_for_by_a_clause() -> None:
     asked = {(clause.protocol.name, name) for clause in clauses.load_clauses() for name in clause.properties}
     checked = {
         (of_module(config.module).name, name)
-        for config in load_manifest()
+        for config in MANIFEST
         for name in (*config.invariants, *config.properties)
         if not name.startswith(("Never", "TypeOK", "Implements"))
     }
@@ -72,15 +74,17 @@ def test_each_property_of_each_protocol_is_asked_for_by_a_clause() -> None:
 
 def test_the_searches_of_ci_can_show_every_property() -> None:
     """Otherwise the gate at the end of CI could not pass."""
-    manifest = [config for config in load_manifest() if config.time != "long" and not left_to_tlc(config)]
+    manifest = [config for config in MANIFEST if config.time != "long" and not left_to_tlc(config)]
     expected = {
         config.name: evidence.Space(1, frozenset(filter(None, [config.expected.property]))) for config in manifest
     }
-    reviewed = [evidence.review(clause, load_manifest(), None, expected) for clause in clauses.load_clauses()]
+    reviewed = [evidence.review(clause, MANIFEST, None, expected) for clause in clauses.load_clauses()]
     assert {item.clause.id: item.evidence.unsearched for item in reviewed if item.evidence.unsearched} == {}
 
 
-@pytest.mark.parametrize(("clause", "module"), [("H-RANKS", "Rendezvous"), ("D-ROUND", "Dynamic")])
+@pytest.mark.parametrize(
+    ("clause", "module"), [("H-RANKS", "Rendezvous"), ("V-RANKS", "Rendezvous3"), ("D-ROUND", "Dynamic")]
+)
 def test_a_clause_shows_the_formula_of_its_own_protocol(clause: str, module: str) -> None:
     shown = run(clause)[1]
     assert f"TLA+ RankUnique  tla/{module}.tla:" in shown
@@ -90,7 +94,7 @@ def test_a_clause_shows_the_formula_of_its_own_protocol(clause: str, module: str
 
 def test_a_clause_with_properties_must_name_their_model() -> None:
     clause = clauses.Clause("X", "api", "It holds.", "Because.", ("nobody",), properties=("RankUnique",))
-    assert None in evidence.review(clause, load_manifest(), None).places.values()
+    assert None in evidence.review(clause, MANIFEST, None).places.values()
 
 
 @pytest.mark.ci
@@ -113,7 +117,7 @@ def test_a_name_that_leads_nowhere_is_a_failure(tmp_path: Path, monkeypatch: pyt
 
 def test_a_clause_that_nothing_shows_is_a_gap() -> None:
     clause = clauses.Clause("X", "api", "It holds.", "Because.", ("nobody",))
-    assert evidence.review(clause, load_manifest(), None).evidence.gap == "nothing shows it"
+    assert evidence.review(clause, MANIFEST, None).evidence.gap == "nothing shows it"
 
 
 def test_a_clause_whose_tests_did_not_run_is_a_gap(tmp_path: Path) -> None:
@@ -130,9 +134,9 @@ def test_the_gate_passes_on_real_runs_of_todays_sources_only(tmp_path: Path) -> 
     """This is the end of CI, for one clause."""
     tests, searches = tmp_path / "tests.xml", tmp_path / "explored.json"
     [clause] = [clause for clause in clauses.load_clauses() if clause.id == "B-TOKEN"]
-    pytest_command = [sys.executable, "-m", "pytest", "-n", "1", f"--junitxml={tests}", *clause.tests]
+    pytest_command = [sys.executable, "-m", "pytest", f"--junitxml={tests}", *clause.tests]
     subprocess.run(pytest_command, cwd=sources.ROOT, check=True, timeout=300)
-    names = [config.name for config in evidence.configs_of(clause, load_manifest())]
+    names = [config.name for config in evidence.configs_of(clause, MANIFEST)]
     gate = ["B-TOKEN", "--fail-on-gaps", "--tests", str(tests), "--explored", str(searches)]
     assert main(["explore", *names[1:], "--json", str(searches)]) == 0
     assert "not all of its searches ran" in run(*gate)[1]
@@ -155,6 +159,7 @@ def test_a_search_depends_on_the_files_of_its_own_protocol() -> None:
     assert "model/dynamic/worker.py" not in files["etcd"] | files["job"]
 
 
+@pytest.mark.ci
 def test_a_search_is_evidence_for_its_own_protocol_and_constants(tmp_path: Path) -> None:
     file = tmp_path / "explored.json"
     assert main(["explore", "lost-reply", "--set", "LostReplies=0", "--json", str(file)]) == 0
@@ -162,7 +167,7 @@ def test_a_search_is_evidence_for_its_own_protocol_and_constants(tmp_path: Path)
     assert main(["explore", "lost-reply", "lost-reply-upstream", "--json", str(file)]) == 0
     assert "holds in" not in run("D-ROUND", "--explored", str(file))[1]
     _, shown = run("H-CONFIRMED", "--explored", str(file))
-    (space,) = select(load_manifest(), ["lost-reply"])
+    (space,) = select(MANIFEST, ["lost-reply"])
     assert f"explored: holds in 1 spaces with {space.counts.states} states" in shown
     assert "violated on purpose: 1 times" in shown
     report = json.loads(file.read_text())
@@ -211,6 +216,7 @@ def test_tests_of_the_last_run_count(tmp_path: Path, two: str, gap: int) -> None
     assert counts == {"passed": 1 - gap, "failed": gap, "silent": 1}
 
 
+@pytest.mark.ci
 def test_the_last_run_is_read_by_itself(tmp_path: Path) -> None:
     assert "tests: not checked" in run("H-CLEAN")[1]
     last = tmp_path / "last"
@@ -236,7 +242,7 @@ def test_code_is_found_as_the_specification_spells_it(code: str) -> None:
     assert known
     shown = run("--code", code)[1]
     assert all(one in shown for one in known)
-    assert f"{len(known)} clauses" in shown
+    assert ("D-RESTARTS" in shown) == (code == "worker.reenter"), "only a path names the protocol"
 
 
 def test_each_source_of_a_clause_leads_somewhere() -> None:
