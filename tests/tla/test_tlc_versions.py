@@ -3,15 +3,19 @@
 import gzip
 import re
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 from test_output import judged
+from toys import job
 
 from rallypoint.cli.doctor import probes
 from rallypoint.cli.shared import spaces
 from rallypoint.tla.tools.graph import Graph, compare, read_dot
 from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.prover import syntax
 from rallypoint.tla.tools.tlc import Job, run
+from rallypoint.tla.tools.toolchain import find_java
 from rallypoint.tla.tools.values import Fn
 
 CONFIGS = {config.name: config for config in load_manifest()}
@@ -42,6 +46,29 @@ def test_its_message_for_a_violated_liveness_property():
     temporal = "2116:1 @!@!@\nTemporal property EventuallyFree was violated.\n@!@!@ENDMSG 2116"
     violated = judged(stored("MCLostReplyUpstream.out").replace(invariant, temporal), 13)
     assert (violated.verdict, violated.violates, violated.reason) == ("violated", "temporal", "")
+
+
+def test_the_other_of_a_case_in_the_output_of_its_parser(monkeypatch):
+    """The module has A == CASE x = 1 -> x' = 2 [] OTHER -> x' = 1."""
+    monkeypatch.setattr(syntax, "_parse", lambda path: ElementTree.fromstring(stored("Case.xml")))
+    first, last = syntax.Module(Path("C.tla")).definition("A").body.operands
+    assert first.operands[0].is_a("=")
+    assert last.operands[0].is_a("TRUE")
+
+
+@pytest.mark.ci
+def test_its_statistics_are_switched_off(tmp_path, monkeypatch):
+    java = tmp_path / "java"
+    java.write_text(f"""#!/bin/sh
+for option; do
+    case $option in -Duser.home=*) cp "${{option#*=}}/.tlaplus/esc.txt" "{tmp_path}" ;; esac
+done
+exec "{find_java().path}" "$@"
+""")
+    java.chmod(0o755)
+    monkeypatch.setenv("JAVA", str(java))
+    assert run(job(checked="INVARIANT InRange")).verdict == "holds"
+    assert (tmp_path / "esc.txt").read_text() == "NO_STATISTICS\n"
 
 
 def test_attributes_that_no_version_has_yet_are_ignored(tmp_path):

@@ -192,6 +192,7 @@ class _Run:
         settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, *_SPEAK_ENGLISH]
         if (archive := class_archive(self._java, self._jar)).is_file():
             settings += [f"-XX:SharedArchiveFile={archive}", *_IGNORE_BAD_ARCHIVE]
+        settings.append(_without_statistics(self._place / temporary))
         places = [f"-Djava.io.tmpdir={self._place / temporary}", "-cp", str(self._jar.path)]
         return subprocess.Popen(
             [*_dies_with_us(), str(self._java.path), *settings, *places, *arguments],
@@ -289,6 +290,16 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
     process.wait()
+
+
+def _without_statistics(home: Path) -> str:
+    """Make a home folder in which TLC's usage statistics are switched off, and return the Java option that selects it.
+
+    Unless this file forbids it, newer versions of TLC look up a host name, and report each run to that host.
+    """
+    (home / ".tlaplus").mkdir()
+    (home / ".tlaplus" / "esc.txt").write_text("NO_STATISTICS\n", encoding="utf-8")
+    return f"-Duser.home={home}"
 
 
 def _free_port() -> int:

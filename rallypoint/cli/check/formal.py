@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from rallypoint.cli.check.rows import Checked, Row, checking
 from rallypoint.cli.check.summary import MEETING
 from rallypoint.cli.shared import spaces
+from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools.graph import Graph, compare
@@ -24,9 +25,14 @@ LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not gra
 def check_proof(name: str) -> Checked:
     from rallypoint.tla.tools import proof
 
-    started, module = time.monotonic(), proof.load(name)
+    started = time.monotonic()
     subject = MEETING if name == "meeting" else of_module(proof.PROOFS[name]).title
-    obligations = list(proof.prove(module))
+    try:
+        module = proof.load(name)
+        obligations = list(proof.prove(module))
+    except UnusableError as error:
+        what = f"{proof.PROOFS[name]} keeps its properties in every step"
+        return Checked([Row("proof", what, "", HARNESS_FAILED, time.monotonic() - started, str(error), subject)])
     what = f"{proof.PROOFS[name]} keeps these properties in every step: {', '.join(proof.promises(module))}"
     detail = "; ".join(dict.fromkeys(one.summary for one in obligations if one.verdict != HOLDS))
     detail += f"; `rallypoint prove {name}` tells more" if detail else ""

@@ -145,7 +145,7 @@ class Module:
         place = f"{file}.tla, line {span[0]}"
         if node.tag == "NumeralNode":
             return Expression(Kind.NUMBER, node.findtext("IntValue", ""), file, span)
-        if node.tag == "StringNode" and node.text == "$Other":
+        if _is_other(node):
             return Expression(Kind.BUILT_IN, "TRUE", file, span)
         if node.tag == "StringNode":
             return Expression(Kind.STRING, node.findtext("StringValue", ""), file, span)
@@ -179,6 +179,11 @@ class Module:
             for one in names
         )
         return Expression(Kind.BUILT_IN, _SYNONYMS.get(name, name), file, span, operands, bound)
+
+
+def _is_other(node: Element) -> bool:
+    """Is this the OTHER of a CASE? SANY writes it as a string without a location, newer versions inside a child."""
+    return node.tag == "StringNode" and "".join(node.itertext()).strip() == "$Other" and node.find("location") is None
 
 
 def _parse(path: Path) -> Element:
