@@ -44,12 +44,16 @@ def _members(config: Config, state: State) -> list[Worker]:
     return [worker for worker in judged(state) if worker.pc in agent.HERE]
 
 
-def _pairs(config: Config, state: State) -> list[tuple[Worker, Worker]]:
-    """Two members of one round, of which one at least is judged. Once rounds are counted anew, their numbers do not
-    tell them apart: then those of the round that is there."""
-    lost, now, members = _lost(config, state), state.store.document, _members(config, state)
-    here = [it for it in state.workers if it.pc in agent.HERE and not (lost and machine.is_broken(it, now))]
-    return [(a, b) for a, b in combinations(here, 2) if a.version == b.version and (a in members or b in members)]
+def _pairs(config: Config, state: State, steps: tuple[str, ...] = agent.HERE) -> list[tuple[Worker, Worker]]:
+    """Return the pairs of nodes of one round that are at one of these steps, and of which at least one is checked.
+
+    After a loss of the store, round numbers repeat. Then only the nodes of the round in the store are paired.
+    """
+    nodes = [node for node in state.workers if node.pc in steps]
+    if _lost(config, state):
+        nodes = [node for node in nodes if not machine.is_broken(node, state.store.document)]
+    checked = judged(state)
+    return [(a, b) for a, b in combinations(nodes, 2) if a.version == b.version and (a in checked or b in checked)]
 
 
 # ------------------------------------------------------------------------------------------------------- invariants
@@ -66,8 +70,9 @@ def type_ok(config: Config, state: State) -> bool:
 
 
 def rank_unique(config: Config, state: State) -> bool:
-    """No two members of one round share a rank."""
-    return all(a.rank != b.rank for a, b in _pairs(config, state))
+    """No two nodes of one round share a rank, from the moment at which they take it."""
+    with_rank = ("confirm", "gather", "publish", "find", *agent.HERE)
+    return all(a.rank != b.rank for a, b in _pairs(config, state, with_rank))
 
 
 def ranks_dense(config: Config, state: State) -> bool:

@@ -49,7 +49,8 @@ Inside(d) == {p[1] : p \in d.participants}
 Count(d) == Cardinality(d.participants)
 RankOf(d, id) == (CHOOSE p \in d.participants : p[1] = id)[2]
 ByRank(d) ==
-    [k \in 1 .. Count(d) |-> (CHOOSE p \in d.participants : Cardinality({q \in d.participants : q[2] <= p[2]}) = k)[1]]
+    LET UpTo(p) == {q \in d.participants : q[2] < p[2] \/ (q[2] = p[2] /\ ~Before(p[1], q[1]))}
+    IN  [k \in 1 .. Count(d) |-> (CHOOSE p \in d.participants : Cardinality(UpTo(p)) = k)[1]]
 
 \* A complete round goes on with the others, until it has none.
 Without(d, gone, low) ==
@@ -463,8 +464,11 @@ Lost == left.lost_runs < LostRuns \/ \E i \in Host : w[i].pc = "crashed" \/ w[i]
 \* And a rank 0 that it does not know has published an address.
 Strayed == Lost /\ hist.stray
 
-Peers(i) ==
-    {j \in AllMembers \ {i} : w[j].version = w[i].version /\ (Lost => \A k \in {i, j} : ~IsBroken(w[k], store.document))}
+Ranked == {i \in Slots : w[i].pc \in {"confirm", "gather", "publish", "find"} \cup Returned}
+
+InOneRound(i, j) == w[j].version = w[i].version /\ (Lost => \A k \in {i, j} : ~IsBroken(w[k], store.document))
+
+Peers(i) == {j \in AllMembers \ {i} : InOneRound(i, j)}
 
 Worlds(slots) == {<<w[i].version, w[i].roster>> : i \in slots}
 
@@ -472,7 +476,7 @@ TypeOK ==
     /\ LET d == store.document IN d.beating = Inside(d) \cup d.waiting \cup d.spares
     /\ \A i \in Slots \ Theirs : w[i].pc \in Lines \cup Returned \cup (Ended \ {"failed"})
 
-RankUnique == \A i \in Members : \A j \in Peers(i) : w[i].rank # w[j].rank
+RankUnique == \A i \in Ranked \cap Judged : \A j \in Ranked \ {i} : InOneRound(i, j) => w[i].rank # w[j].rank
 
 RanksDense == \A i \in Members : w[i].rank \in 0 .. (w[i].world - 1)
 

@@ -34,9 +34,6 @@ Types ==
 
 Doc == store.document
 
-\* The nodes that have taken a rank.
-Ranked == {i \in Slots : w[i].pc \in {"confirm", "gather", "publish", "find"} \cup Returned}
-
 Orderly ==
     /\ left.lost_runs \in 0 .. LostRuns
     /\ \A i \in Slots :
