@@ -8,19 +8,20 @@ from pathlib import Path
 from typing import Any
 
 import click
-import z3
 from rich.console import Console
 
 from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
 from rallypoint.cli.shared.options import FOLDER, json_option, write_json
-from rallypoint.model.verdicts import HOLDS
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import proof
+from rallypoint.tla.tools.prover import solver
 
 
 @click.command("prove")
 @click.argument("protocol", type=click.Choice(list(proof.PROOFS)), required=False)
-@click.option("--spec-dir", type=FOLDER, default=SPEC_DIR, help="A folder with your own copy of the TLA+ modules.")
+@click.option("--spec-dir", type=FOLDER, default=SPEC_DIR, help="Use the modules in a folder of `tlc --write`.")
 @json_option
 def command(protocol: str | None, spec_dir: Path, json_file: Path | None) -> int:
     """Prove that a protocol keeps its safety properties for any number of nodes and faults. By default, prove all.
@@ -32,16 +33,37 @@ def command(protocol: str | None, spec_dir: Path, json_file: Path | None) -> int
     The exit code is 0 only if every obligation is proved. One that exceeds z3's resource limit is "not checked".
     """
     console = wide_console()
-    proofs = [_run_proof(name, spec_dir, console) for name in ([protocol] if protocol else proof.PROOFS)]
+    proofs, errors = [], []
+    for name in [protocol] if protocol else proof.PROOFS:
+        try:
+            proofs.append(_run_proof(name, spec_dir, console))
+        except UnusableError as error:
+            errors.append(error)
+            proofs.append(_untranslated(name, error))
     rows = [
         (one["protocol"], ", ".join(one["promises"]), one["obligations"], coloured(one["verdict"]), one["seconds"])
         for one in proofs
     ]
-    title = f"for any number of nodes and of faults (z3 {z3.get_version_string()})"
+    title = f"for any number of nodes and of faults (z3 {solver.VERSION})"
     console.print(table(title, ("protocol", "properties", "obligations", "verdict", "seconds"), rows))
     holds = all(one["verdict"] == HOLDS for one in proofs)
-    write_json(json_file, {"holds": holds, "tools": {"z3": z3.get_version_string()}, "proofs": proofs})
+    write_json(json_file, {"holds": holds, "tools": {"z3": solver.VERSION}, "proofs": proofs})
+    if errors:
+        raise errors[0]
     return 0 if holds else 1
+
+
+def _untranslated(name: str, error: UnusableError) -> dict[str, Any]:
+    """Return the result of a proof whose modules cannot be read."""
+    return {
+        "protocol": name,
+        "promises": [],
+        "obligations": 0,
+        "verdict": HARNESS_FAILED,
+        "seconds": 0.0,
+        "failures": [],
+        "error": str(error),
+    }
 
 
 def _run_proof(name: str, folder: Path, console: Console) -> dict[str, Any]:

@@ -1,13 +1,15 @@
 """The column "proved" of ``rallypoint check``."""
 
+import os
 import subprocess
 import sys
 
 import pytest
 
 from rallypoint.cli.check import formal
+from rallypoint.model.errors import UnusableError
 
-pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
+pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
 from rallypoint.tla.tools import proof
 
 
@@ -26,3 +28,25 @@ def test_one_obligation_without_a_proof_decides_the_row(monkeypatch, verdict):
     assert (row.subject, row.verdict) == ("etcd v3", verdict)
     assert "Wait" in row.detail
     assert "`rallypoint prove etcd3`" in row.detail
+
+
+def test_a_module_that_cannot_be_translated_fails_only_its_own_row(monkeypatch):
+    def load(name):
+        raise UnusableError("the prover does not support this", "Job.tla, line 1", "write it in another way")
+
+    monkeypatch.setattr(proof, "load", load)
+    [row] = formal.check_proof("job").rows
+    assert row.verdict == "harness failed"
+    assert "Job.tla, line 1" in row.detail
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("arguments", [["prove"], ["check", "--only", "proof"]], ids=" ".join)
+def test_a_z3_that_cannot_load_its_library_is_reported(arguments, tmp_path):
+    (tmp_path / "z3.py").write_text("print('a page of advice')\nraise Exception('libz3.so not found.')\n")
+    command, environment = [sys.executable, "-m", "rallypoint", *arguments], {**os.environ, "PYTHONPATH": str(tmp_path)}
+    ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
+    said = " ".join((ran.stdout + ran.stderr).split())
+    assert ran.returncode != 0
+    assert "glibc 2.34" in said
+    assert "Traceback" not in said

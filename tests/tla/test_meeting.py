@@ -17,10 +17,11 @@ from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.manifest import load_manifest, select
 from rallypoint.tla.tools.values import Fn, ModelValue, State
 
-z3 = pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
-from rallypoint.tla.formulas import Formula, any_of  # noqa: E402
+pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
+import z3
+from rallypoint.tla.formulas import Formula, any_of
 
-from rallypoint.tla import proof  # noqa: E402
+from rallypoint.tla import proof
 
 FEW = r"""
 ---- MODULE MeetingFew ----

@@ -17,7 +17,7 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import values
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
-pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
+pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
 from rallypoint.tla.tools.prover import sets
 from rallypoint.tla.tools.prover.expressions import Scope, State
 from rallypoint.tla.tools.prover.solver import Attempt, ask

@@ -8,7 +8,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.tla import SPEC_DIR
 
-pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
+pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
 from rallypoint.tla.tools import proof
 from rallypoint.tla.tools.prover.syntax import Module
 

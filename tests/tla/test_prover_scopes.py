@@ -7,7 +7,7 @@ import pytest
 from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR
 
-pytest.importorskip("z3", reason="not checked: z3-solver is not installed")
+pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
 pytestmark = pytest.mark.ci
 
 PROOF = """---- MODULE MeetingProof ----

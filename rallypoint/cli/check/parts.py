@@ -24,7 +24,7 @@ from rallypoint.spec.protocols import JOB
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
-CAN_PROVE = importlib.util.find_spec("z3") is not None  # It has no wheel for every platform.
+CAN_PROVE = importlib.util.find_spec("z3") is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +91,11 @@ def _plan_proofs(options: Options) -> Iterator[Task | Row]:
     if not CAN_PROVE:
         yield not_checked("proof", "the proofs", "z3 is not installed; run `pip install z3-solver`")
         return
-    from rallypoint.tla.tools.proof import PROOFS
-
+    try:
+        from rallypoint.tla.tools.proof import PROOFS
+    except ImportError as error:
+        yield not_checked("proof", "the proofs", str(error))
+        return
     for name, module in PROOFS.items():
         yield Task(f"proof of {module}", partial(check_proof, name), "proof")
 

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import redirect_stdout
 from dataclasses import dataclass, field
 from typing import Any
 
-import z3
-
 from rallypoint.tla.tools.prover.terms import Sort, Symbol, Term
+
+try:
+    with redirect_stdout(None):  # z3 prints a page of advice if it cannot load its library.
+        import z3
+except ImportError:
+    raise
+except Exception as error:
+    raise ImportError("z3 cannot load its library; on aarch64 it needs glibc 2.34 or later") from error
+
+VERSION: str = z3.get_version_string()
 
 _PRELUDE = """(declare-sort Text 0)
 (declare-datatypes ((Value 0)) (((ofInt (asInt Int)) (ofBool (asBool Bool)) (ofText (asText Text))
