@@ -1,10 +1,14 @@
-"""The picture of the protocol, drawn from ``document.TRANSITIONS``, and the tables of the workers, from ``TABLE``:
-``python -m rallypoint.spec.picture`` prints them.
+"""``python -m rallypoint.spec.picture`` updates what the manual shows of the models' tables, in a clone.
 
-Tests hold the picture in docs/architecture.md and the tables in model/README.md against these, so they cannot drift.
+These are the diagram of the etcd v2 document in docs/verification/specification.md, and the tables of the nodes in
+model/README.md. A test fails when one of them is out of date.
 """
 
 from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
@@ -73,5 +77,26 @@ def worker3_table() -> str:
     return "\n".join(["| line | action | what for |", "|---|---|---|", *rows])
 
 
+def update(page: Path, block: str) -> None:
+    """Replace the block of the page that begins with the same line. It ends at an empty line or a code fence."""
+    text = page.read_text(encoding="utf-8")
+    first_line = block.partition("\n")[0]
+    old = re.search(rf"^{re.escape(first_line)}(?:\n[^`\n].*)*", text, re.M)
+    if old is None:
+        sys.exit(f"{page} has no line {first_line!r}: add it where the block belongs")
+    if old[0] != block:
+        page.write_text(text.replace(old[0], block), encoding="utf-8")
+        print(f"updated {page}")
+
+
+def main() -> None:
+    clone = Path(__file__).resolve().parents[1]
+    if not (clone / "docs").is_dir():
+        sys.exit("the manual is not installed: run this in a clone of rallypoint")
+    update(clone / "docs/verification/specification.md", mermaid())
+    update(clone / "model/README.md", worker_table())
+    update(clone / "model/README.md", worker3_table())
+
+
 if __name__ == "__main__":
-    print(mermaid(), worker_table(), worker3_table(), sep="\n\n")
+    main()

@@ -7,4 +7,4 @@ Must not live here: anything that decides what a worker does (that is ``model``)
 from pathlib import Path
 
 SPEC_DIR = Path(__file__).parent
-"""Where the ``.tla`` files and the manifest are; nothing is ever written there."""
+"""Where the ``.tla`` files and the manifest are. No run of TLC writes there."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -15,12 +16,11 @@ from rich.table import Table
 from rich.text import Text
 
 from rallypoint.cli.shared.console import spinners, table, wide_console
-from rallypoint.cli.shared.options import NEW_FOLDER, json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.tools.editor import files, module_name
-from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest, select
-from rallypoint.tla.tools.modules import sources
+from rallypoint.tla.tools.editor import files, module_name, select_in, specifications
+from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
 from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
 from rallypoint.tla.tools.tlc import Simulation, run_all
 from rallypoint.tla.tools.toolchain import find_jar, find_java
@@ -69,8 +69,9 @@ def _cores() -> int:
     "folder",
     type=NEW_FOLDER,
     metavar="DIRECTORY",
-    help="Only write the named configurations as files for your editor or your own TLC.",
+    help="Only copy the specification into this folder, with an MC module and a cfg file for each named configuration.",
 )
+@click.option("--spec-dir", type=FOLDER, metavar="DIRECTORY", help="Check your changed copy, in a folder of --write.")
 @number_option(
     "--workers",
     1,
@@ -101,6 +102,7 @@ def command(
     only_list: bool,
     changes: tuple[str, ...],
     folder: Path | None,
+    spec_dir: Path | None,
     workers: int | None,
     simulate: int | None,
     depth: int,
@@ -111,13 +113,16 @@ def command(
     """Check the TLA+ specification with TLC.
 
     Without CONFIG, this checks all quick configurations. It prints counterexamples for the configurations that you
-    name, and for those with an unexpected result.
+    name, and for those with an unexpected result. CONFIG is a name from --list, or an MC module such as MCMeeting.
+
+    To try a change, copy the files with --write, edit them, and check them with --spec-dir. That uses a configuration's
+    MC files if the folder has them, and compares only the verdict. --write replaces MC files, but no other module.
 
     The exit code is 0 if every configuration has the expected verdict and the expected number of states, else 1. A
     simulation has no such number, and may miss an expected violation. With --set no verdict is expected: then 1 means
     that something is violated.
     """
-    listed = select(load_manifest(), names) if names else load_manifest()
+    listed = select_in(spec_dir, load_manifest(), names)
     console = wide_console()
     if only_list:
         console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_listed, listed)))
@@ -166,22 +171,32 @@ def command(
 
 
 def _write(configs: Sequence[Config], folder: Path) -> int:
-    """A specification that is there stays: its user may have changed it."""
+    """Write the files. A module of the specification that is already there stays: its user may have changed it."""
     if not configs:
         raise UnusableError("--write without a CONFIG", str(folder), "name the configurations to write")
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UnusableError("no folder", f"{folder}: {error.strerror}", "name another in --write") from error
+    for module in specifications(configs[0].spec_dir):
+        if not (folder / module.name).exists():
+            write_text(folder / module.name, module.read_text(encoding="utf-8"), "the specification")
+    place = shlex.quote(str(folder))
     for config in configs:
-        for name, text in sources(config.spec_dir, config.module).items():
-            if not (folder / f"{name}.tla").exists():
-                write_text(folder / f"{name}.tla", text, "the specification")
         for name, text in files(config).items():
             write_text(folder / name, text, "the configuration")
-        click.echo(f"{config.name}: open {folder / module_name(config)}.tla in your editor, or run there")
-        click.echo(f"  java -jar tla2tools.jar {module_name(config)}.tla")
+        click.echo(f"{config.name}: open {folder / module_name(config)}.tla in your editor, or run one of")
+        click.echo(f"  rallypoint tlc {config.name} --spec-dir {place}")
+        click.echo(f"  cd {place} && {_plain_tlc()} {module_name(config)}.tla")
     return 0
+
+
+def _plain_tlc() -> str:
+    """Return the shell command that starts TLC. Writing the files needs neither Java nor the jar."""
+    try:
+        return shlex.join([str(find_java().path), "-jar", str(find_jar().path)])
+    except UnusableError:
+        return "java -jar tla2tools.jar"
 
 
 def _run(

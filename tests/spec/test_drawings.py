@@ -11,12 +11,11 @@ from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec.clauses import ROOT
-from rallypoint.spec.picture import worker3_table, worker_table
+from rallypoint.spec.picture import update, worker3_table, worker_table
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.readme import configurations
+from rallypoint.tla.tools.readme import generated
 
 MODEL_DIR = Path(rallypoint.model.__path__[0])
-SPEC = (SPEC_DIR / "Rendezvous.tla").read_text(encoding="utf-8")
 
 
 def test_the_workers_tables_are_drawn_from_their_code() -> None:
@@ -25,8 +24,17 @@ def test_the_workers_tables_are_drawn_from_their_code() -> None:
     assert f"\n\n{worker3_table()}\n\n" in text
 
 
-def test_the_configurations_are_drawn_from_the_manifest() -> None:
-    assert (SPEC_DIR / "README.md").read_text(encoding="utf-8").endswith(f"\n\n{configurations()}\n")
+def test_an_outdated_block_is_replaced_and_nothing_else(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("Text\n\n| a |\n| old |\n| older |\n\n```\ndiagram\n    old\n```\n")
+    update(page, "| a |\n| new |")
+    update(page, "diagram\n    new")
+    assert page.read_text() == "Text\n\n| a |\n| new |\n\n```\ndiagram\n    new\n```\n"
+
+
+def test_the_generated_files_agree_with_the_manifests() -> None:
+    outdated = [name for name, text in generated().items() if (SPEC_DIR / name).read_text(encoding="utf-8") != text]
+    assert outdated == [], "run python -m rallypoint.tla.tools.readme"
 
 
 def test_the_specification_in_an_hour_begins_with_the_definition() -> None:
@@ -56,19 +64,6 @@ def test_whose_line_is_whose() -> None:
     assert lines(*met, Config(Rules(2, 2, bootstrap=True), 2, address)) == set(worker.TABLE)
     met = [Config(theirs, 2, budget) for budget in faults]
     assert lines(*met, Config(upstream(Rules(2, 2, bootstrap=True)), 2, address)) == set(pytorch.TABLE)
-
-
-def test_every_action_of_the_spec_names_its_function() -> None:
-    named = {it[2]: it[:2] for it in re.findall(r"^\\\* (\w+)\.(\w+)[.;].*\n(\w+)(?:\(i\))? ==", SPEC, re.M)}
-    listed = SPEC[SPEC.index("Opening(i) ==") : SPEC.index("\nSpec ==")]
-    actions = set(re.findall(r"(?:==|\\/|:) ([A-Z]\w+)", listed)) - set(re.findall(r"^\w+", listed, re.M))
-    assert {row.action for row in worker.TABLE.values()} < actions
-    assert set(named) >= {*actions, "LastCallEnds", "RunOut", "MeetAgain"}
-    for row in worker.TABLE.values():
-        assert named[row.action] == ("worker", row.react.__name__)
-    for action, (module, function) in named.items():
-        source = (MODEL_DIR / ("" if module == "fair" else "etcd") / f"{module}.py").read_text(encoding="utf-8")
-        assert f"\ndef {function}(" in source, f"{action}: no function {module}.{function}"
 
 
 def test_every_line_of_pytorchs_worker_names_its_function_and_where_it_comes_from() -> None:

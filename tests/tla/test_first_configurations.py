@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.editor import files, module_name
 from rallypoint.tla.tools.manifest import load_manifest
@@ -39,10 +41,12 @@ def test_the_page_names_them() -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("module", FIRST)
 def test_it_runs_in_plain_tlc(module: str, folder: Path) -> None:
-    config = CONFIGS[module]
-    for name, text in files(config).items():
-        assert (SPEC_DIR / name).read_text() == text, f"run rallypoint tlc {config.name} --write tla"
     said = tlc(folder, module)
+    if module == "MCMeeting":
+        assert "No error has been found" in said, said
+        assert "398 distinct states found" in said
+        return
+    config = CONFIGS[module]
     if config.expected.property:
         assert f"Invariant {config.expected.property} is violated" in said
     else:
@@ -67,3 +71,61 @@ def test_a_forgotten_or_mistyped_replacement_is_refused(replaced: dict[str, str]
     for file, text in files(replace(CONFIGS["MCMixed"], replaced=replaced)).items():
         (folder / file).write_text(text)
     assert re.search(said, tlc(folder, "MCMixed"))
+
+
+# --- "Change it and see" in tla/README.md -----------------------------------------------------------------------------
+
+
+def edit(file: Path, old: str, new: str) -> None:
+    text = file.read_text()
+    assert text.count(old) == 1
+    file.write_text(text.replace(old, new))
+
+
+def check_copy(folder: Path, name: str, *options: str) -> tuple[int, str | None]:
+    """Return the exit code, and what is violated."""
+    code = main(["tlc", name, "--spec-dir", str(folder), "--json", str(folder / "result.json"), *options])
+    return code, json.loads((folder / "result.json").read_text())["configurations"][0]["property"]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("name", "module", "old", "new"),
+    [
+        ("dynamic-crash", "Dynamic", "!.rank = RankOf(d, x.id)", "!.rank = 0"),
+        ("dynamic-crash", "Dynamic", "Cardinality({other \\in Inside(d) : Before(other, id)})", "0"),
+        ("lost-reply", "Rendezvous", "!.world = d.size,", "!.world = d.size, !.rank = 0,"),
+        ("v3-lost-reply", "Rendezvous3", "PlaceOf(d.members, x.id) - 1", "0"),
+    ],
+)
+def test_rank_0_for_all_violates_RankUnique(name: str, module: str, old: str, new: str, tmp_path: Path) -> None:
+    assert main(["tlc", name, "--write", str(tmp_path)]) == 0
+    edit(tmp_path / f"{module}.tla", old, new)
+    assert check_copy(tmp_path, name) == (1, "RankUnique")
+
+
+@pytest.mark.ci
+def test_an_invariant_in_the_mc_files_of_a_copy_is_checked(tmp_path: Path) -> None:
+    assert main(["tlc", "dynamic-crash", "--write", str(tmp_path)]) == 0
+    [invariant] = re.findall(r"Mine == .*", (SPEC_DIR / "README.md").read_text())
+    edit(tmp_path / "MCDynamicCrash.tla", "====", f"{invariant}\n====")
+    edit(tmp_path / "MCDynamicCrash.cfg", "INVARIANT TypeOK", "INVARIANT TypeOK Mine")
+    assert check_copy(tmp_path, "dynamic-crash") == (1, "Mine")
+    assert check_copy(tmp_path, "MCDynamicCrash.tla", "--set", "Min=2") == (0, None)
+
+
+def test_a_copy_has_the_proofs(tmp_path: Path) -> None:
+    assert main(["tlc", "MCMeeting", "--write", str(tmp_path)]) == 0
+    needed = {file.name for file in SPEC_DIR.glob("*Proof*.tla")} | {"DynamicBatch.tla", "MCMeeting.cfg"}
+    assert needed <= {file.name for file in tmp_path.iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("cfg", "said"),
+    [(None, "no module Dynamic"), (b"SPECIFICATION Checked", "nothing to check"), (b"\xff", "cannot read the file")],
+)
+def test_an_unusable_copy_is_refused(cfg: bytes | None, said: str, tmp_path: Path, capsys) -> None:
+    if cfg is not None:
+        (tmp_path / "MCDynamicCrash.cfg").write_bytes(cfg)
+    assert main(["tlc", "dynamic-crash", "--spec-dir", str(tmp_path)]) == 2
+    assert said in capsys.readouterr().err

@@ -1,34 +1,58 @@
-"""A configuration of the manifest as files for TLC in anybody's editor, or on its own command line.
+"""Configurations as the two files that any TLC or editor takes: a module ``MCName.tla``, and ``MCName.cfg``.
 
-May live here: these files. Must not live here: what a configuration checks (``manifest.py``).
+``files`` makes them from an entry of the manifest. ``select_in`` reads them back, after a user has changed them.
 """
 
 from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
 
-from rallypoint.tla.tools.manifest import Config
-from rallypoint.tla.tools.modules import declared
+from rallypoint.model.errors import UnusableError
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.manifest import Config, Counts, Expected, select
+from rallypoint.tla.tools.modules import declared, read_source, uncommented
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
+_SECTION = re.compile(
+    r"\b(SPECIFICATION|INIT|NEXT|CONSTANTS?|INVARIANTS?|PROPERTY|PROPERTIES|SYMMETRY|VIEW|ALIAS|POSTCONDITION"
+    r"|(?:ACTION_)?CONSTRAINTS?|CHECK_DEADLOCK)\b"
+)
+_NUMBER = re.compile(r"\b(\w+)(\s*=\s*)(\d+)\b")
+
+
+@dataclass(frozen=True, slots=True)
+class FileConfig(Config):
+    """A configuration that has its own cfg file. ``constants`` holds only the numbers, which ``--set`` can change."""
+
+    text: str = ""
+
+    def cfg(self, *, checking: bool = True) -> str:
+        return _NUMBER.sub(lambda found: f"{found[1]}{found[2]}{self.constants.get(found[1], found[3])}", self.text)
 
 
 def module_name(config: Config) -> str:
+    if isinstance(config, FileConfig):
+        return config.module
     return "MC" + "".join(word.capitalize() for word in re.split(r"\W+", config.name))
 
 
-def files(config: Config) -> Mapping[str, str]:
-    """Name -> text: the module and the cfg file of the configuration.
+def specifications(folder: Path) -> list[Path]:
+    """Return the modules of the folder that belong to no configuration."""
+    return sorted(module for module in folder.glob("*.tla") if not module.name.startswith("MC"))
 
-    TLC calls the end of a run a deadlock unless it is told not to on its command line; here that end is a step, too.
-    """
+
+def files(config: Config) -> Mapping[str, str]:
+    """Return the text of the configuration's module and of its cfg file, by file name."""
+    name = module_name(config)
+    if isinstance(config, FileConfig):
+        return {f"{name}.tla": read_source(config.spec_dir / f"{name}.tla"), f"{name}.cfg": config.cfg()}
     source = config.source()
     formula = re.findall(rf"^{config.specification} == (.*)$", source, re.M)[-1]
     constants = {name: value for name, value in config.constants.items() if name in declared(source)}
-    name = module_name(config)
     lines = [
         f"---- MODULE {name} ----",
         *textwrap.wrap(config.about, 100, initial_indent=r"\* ", subsequent_indent=r"\* "),
@@ -44,3 +68,54 @@ def files(config: Config) -> Mapping[str, str]:
         f"{name}.tla": "\n".join(lines),
         f"{name}.cfg": replace(config, specification="Checked", constants=constants).cfg(),
     }
+
+
+def select_in(folder: Path | None, manifest: Sequence[Config], names: Sequence[str]) -> list[Config]:
+    """Return the named configurations, or all of the manifest, for the modules in a user's folder or for our own.
+
+    A name can also be that of a cfg file. In a user's folder, a configuration's MC files take the place of its entry
+    in the manifest, and only the verdict is expected. Raises UnusableError.
+    """
+    by_module = {module_name(config): config.name for config in manifest}
+    stems = (re.sub(r"\.(tla|cfg)$", "", name) for name in names)
+    wanted = dict.fromkeys(by_module.get(stem, stem) for stem in stems)
+    place = folder or SPEC_DIR
+    unlisted = [cfg.stem for cfg in sorted(place.glob("*.cfg")) if cfg.stem in wanted]
+    configs = select(manifest, [name for name in wanted if name not in unlisted]) if names else list(manifest)
+    if folder is not None:
+        configs = [_in_folder(config, folder) for config in configs]
+    for name in unlisted:
+        about = f"The configuration in {name}.cfg."
+        configs.append(_read(Config(place, name, about, name, "long", {}, Expected("holds")), name))
+    return configs
+
+
+def _in_folder(config: Config, folder: Path) -> Config:
+    moved = replace(config, spec_dir=folder, counts=Counts(), expected=replace(config.expected, steps=None))
+    if (folder / f"{module_name(config)}.cfg").is_file():
+        return _read(moved, module_name(config))
+    return moved
+
+
+def _read(entry: Config, module: str) -> FileConfig:
+    """Return the configuration in this module's cfg file, under the name and with the expectation of ``entry``."""
+    file = entry.spec_dir / f"{module}.cfg"
+    text = read_source(file)
+    _, *parts = _SECTION.split(uncommented(text))
+    sections = list(zip(parts[::2], parts[1::2], strict=True))
+    invariants = [name for word, body in sections if word.startswith("INVARIANT") for name in body.split()]
+    properties = [name for word, body in sections if word.startswith("PROPERT") for name in body.split()]
+    if not invariants and not properties:
+        raise UnusableError("nothing to check", str(file), "add an INVARIANT or a PROPERTY")
+    return FileConfig(
+        spec_dir=entry.spec_dir,
+        name=entry.name,
+        about=entry.about,
+        module=module,
+        time=entry.time,
+        constants={name: int(number) for name, _, number in _NUMBER.findall(uncommented(text))},
+        expected=entry.expected,
+        invariants=tuple(invariants),
+        properties=tuple(properties),
+        text=text,
+    )

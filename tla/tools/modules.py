@@ -8,6 +8,7 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
 
 
@@ -22,12 +23,20 @@ def declared(text: str) -> tuple[str, ...]:
     return tuple(re.findall(r"\w+", " ".join(re.findall(r"^CONSTANTS?\b([\w\s,]*?)^(?=\S)", text, re.M))))
 
 
+def read_source(file: Path) -> str:
+    """Return the text of a module or of a cfg file. Raises UnusableError."""
+    try:
+        return file.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise UnusableError(f"cannot read the file: {error}", str(file), "provide it as UTF-8 text") from error
+
+
 def sources(folder: Path, module: str) -> dict[str, str]:
     """Name -> text of a module, after those in the folder that it extends or instantiates; {} if it is not there."""
     file = folder / f"{module}.tla"
     if not file.is_file():
         return {}
-    text = file.read_text(encoding="utf-8")
+    text = read_source(file)
     found: dict[str, str] = {}
     for names in re.findall(r"(?:EXTENDS|INSTANCE) (\w+(?:, *\w+)*)", uncommented(text)):
         for name in names.split(","):

@@ -1,6 +1,6 @@
-"""The list of configurations for people, drawn from the manifest: ``python -m rallypoint.tla.tools.readme`` prints it.
+"""``python -m rallypoint.tla.tools.readme`` updates the files in ``tla/`` that are generated from the manifests.
 
-A test holds ``tla/README.md`` against it, so it cannot drift.
+These are ``configurations.md`` and the ready MC files. A test fails when one of them is out of date.
 """
 
 from __future__ import annotations
@@ -9,7 +9,39 @@ import re
 
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.editor import files
+from rallypoint.tla.tools.manifest import Config, load_manifest, select
+
+READY = (
+    *("dynamic-crash", "dynamic-without-roster", "job-crash", "v3-lost-reply"),
+    *("lost-reply", "lost-reply-upstream", "crash", "dead-participant"),
+)
+"""The configurations that have MC files in ``tla/``. ``MCMeeting`` is not in a manifest, and is not generated."""
+
+INTRODUCTION = """\
+# The configurations
+
+`python -m rallypoint.tla.tools.readme` writes this page from the files `manifest*.toml`. [README.md](README.md) says how to run a configuration.
+
+| name | meaning |
+|---|---|
+| `dynamic-x` | the dynamic rendezvous of `rallypoint-c10d` and `rallypoint-etcd-v2` |
+| `v3-x` | the protocol for etcd v3 |
+| `job-x` | the job above the rendezvous |
+| `register-x` | the compare-and-set register of the backend `etcd-v2` |
+| no such prefix | the protocol for etcd v2 |
+| `x-upstream` | `x` with PyTorch's own handler |
+| `without-x` | one of our rules is switched off, so a property must be violated |
+| `reach-x` | must be violated. This shows that the states which an invariant is about can be reached |
+| `x-live` | checks liveness |
+| `x-meeting` | checks that each step is a step of `Meeting.tla` |
+
+*States* counts the distinct states, and *edges* the steps between them. *Depth* is the number of states on the longest of the shortest paths from the
+initial state. "Violated in n steps" gives the length of the shortest counterexample. `--nnodes=MIN:MAX` stands for the constants `Min` and `Max`, and a
+*version* is a round. Names such as L-K are defects of PyTorch, which `rallypoint defects --list` explains. "Under Fair" names the
+[formula](README.md#formulas) if it is not `Spec`. Without names or `--long`, `rallypoint tlc` leaves out the configurations marked (full) or (long), and
+`rallypoint explore` those marked (long).
+"""  # noqa: E501
 
 
 def configurations() -> str:
@@ -22,7 +54,7 @@ def configurations() -> str:
         for heading, name in re.findall(r'^(?:# --- (.+?) -+|name = "(.+)")$', text, re.M):
             if heading:
                 title = titles.get(file.stem, "") + heading
-                lines.append(f"\n### {title[0].upper()}{title[1:]}\n")
+                lines.append(f"\n## {title[0].upper()}{title[1:]}\n")
             else:
                 lines.append(f"- `{name}`: {configs[name].about} {_verdict(configs[name])}")
     return "\n".join(lines).lstrip()
@@ -39,5 +71,21 @@ def _verdict(config: Config) -> str:
     return f"{text}{formula}{'' if config.time == 'quick' else f' ({config.time})'}."
 
 
+def generated() -> dict[str, str]:
+    """Return the text of each generated file, by its name."""
+    texts = {"configurations.md": f"{INTRODUCTION}\n{configurations()}\n"}
+    for config in select(load_manifest(), READY):
+        texts.update(files(config))
+    return texts
+
+
+def main() -> None:
+    for name, text in generated().items():
+        file = SPEC_DIR / name
+        if not file.is_file() or file.read_text(encoding="utf-8") != text:
+            file.write_text(text, encoding="utf-8")
+            print(f"updated {file.resolve()}")
+
+
 if __name__ == "__main__":
-    print(configurations())
+    main()
