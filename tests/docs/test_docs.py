@@ -79,7 +79,7 @@ def _rallypoint(arguments: Sequence[str]) -> None:
         file = Path(folder, "file")
         file.touch()
         known = {"FILE": str(file), "FILE...": str(file), "HOST:PORT": HERE, "N": "1", "WALKS": "1", "BEHAVIOURS": "1"}
-        known |= dict.fromkeys(("PATH", "pytorch", "traces"), folder)
+        known |= dict.fromkeys(("PATH", "DIRECTORY", "mine", "pytorch", "traces"), folder)
         known |= {word: str(file) for word in rest if re.fullmatch(r"[\w-]+\.(json|xml)", word)}
         given = [known.get(word, word) for word in rest if not word.startswith("[")]
         if given and given[-1] in {
