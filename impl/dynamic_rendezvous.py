@@ -6,32 +6,36 @@ May live here: options and endpoints. Must not live here: the run itself (``dyna
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
-from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousParameters
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
+from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import Handler, record_creation_failure
+from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.options import NO_ID, Options, parse_options
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import rendezvous_errors
-from rallypoint.impl.core.retry import retry_while_unavailable, wait_for_store
-from rallypoint.impl.dynamic.client import StateClient, StoreLocation
-from rallypoint.impl.dynamic.host import TcpStoreBackend, allow_connections
+from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, wait_for_store
+from rallypoint.impl.dynamic.client import StateClient, StoreLocation, job_key
+from rallypoint.impl.dynamic.host import TcpStoreBackend
+from rallypoint.impl.dynamic.kv import JobKeys
 from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.rendezvous import STORE_LINGER_S, DynamicRendezvous
 from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
 from rallypoint.model.dynamic.worker import Rules
+from rallypoint.model.job.record import Member
 
 HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS = (
     3,
     3,
 )  # a node is lost after so many intervals, in seconds, without a heartbeat
-HOST_SHUTDOWN_TIMEOUT_S = (
-    30 + 2 * STORE_LINGER_S
-)  # seconds that the host of a closed run may live: torchrun gives its workers 30 to stop
+TORCHRUN_STOP_TIMEOUT_S = 30  # For the workers of a job that has left no roster.
+USUAL_WORKERS_PER_NODE = 8  # A handler is not told their number. Our agent reserves more files if it has more.
 PYTORCH_HEARTBEAT_TTL_S = 12  # seconds: PyTorch's handler sends one every 5 s
 
 
@@ -44,7 +48,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
 
     Raises ValueError for unusable options, RendezvousConnectionError if something else listens at the endpoint.
     """
-    with record_creation_failure(params, "create_c10d_handler"):
+    with record_creation_failure(params, "create_c10d_handler", "dynamic_rendezvous"):
         options = parse_options(params.config, "c10d")
         if options.store_type.strip().lower() != "tcp":
             raise ValueError("store_type must be tcp: name HOST:PORT in --rdzv-endpoint")
@@ -65,11 +69,11 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
                 store = TcpStoreBackend(
                     "127.0.0.1", 0, params.run_id, timeout, is_host=True
                 )  # it needs no other job's store
-            if store.serves():
-                allow_connections(params.max_nodes)
+            if store.may_host():
+                reserve_open_files(params.max_nodes, USUAL_WORKERS_PER_NODE, hosts_store=True)
             retry_while_unavailable(store.check_endpoint, time.monotonic() + min(timeout, options.timeout))
-            if not store.serves():
-                store.wait_for_previous_job(min(HOST_SHUTDOWN_TIMEOUT_S, options.timeout))
+            if not store.serves() and store.holds_closed_run():
+                _wait_for_previous_job(store, params.run_id, options.timeout)
         port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (
@@ -79,6 +83,18 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         )
         place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves, store.close)
         return _handler(params, options, place._replace(first_node_number=FIRST_FOLLOWER_ID), LeaderClient, agent_store)
+
+
+def _wait_for_previous_job(store: TcpStoreBackend, run_id: str, timeout: float) -> None:
+    """Wait while the store holds a closed run. That is the previous job, whose host exits once its workers have."""
+    job = JobStore(JobKeys(job_key(run_id), store.rounds))
+    members: tuple[Member, ...] = ()
+    with suppress(RendezvousError):
+        members = job.read_roster(job.read_record().round_id).members
+    stop_timeout = max((member.stop_timeout for member in members), default=TORCHRUN_STOP_TIMEOUT_S)
+    deadline = time.monotonic() + min(stop_timeout + 2 * STORE_LINGER_S, timeout)
+    while time.monotonic() < deadline and store.holds_closed_run():
+        time.sleep(RETRY_PAUSE_S)
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:

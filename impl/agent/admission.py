@@ -1,58 +1,166 @@
-"""Times a node's way into the next round by what the job record says about that round.
-
-The protocols allow any delay and any length of the last call, so none of this bears on their safety.
-"""
+"""Performs what ``model/job/admission.py`` decides: it reads the job record and the leases, and keeps time."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 
+from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.options import Options
+from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
-from rallypoint.model.job import planning
+from rallypoint.model.job import admission, planning
+from rallypoint.model.job.admission import Arrivals, LastCall
+from rallypoint.model.job.record import ACTIVE, Member, Record
 
-POLL_INTERVAL_S = 0.05
-DOUBT_TIMEOUT_S = 2.0
-RESERVATION_TIMEOUT_S = 40.0  # torchrun gives workers 30 s to stop.
+POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no bell tells of its changes.
+LEASE_POLL_INTERVAL_S = 0.25
+DOUBT_TIMEOUT_S = 2.0  # A node that lives shows it within this time, on a fast store.
+RETURN_TIMEOUT_S = 15.0  # After an outage, the other members have this long to follow the first one that is back.
+STOP_MARGIN_S = 10.0  # For an agent to notice that its round is over, and to kill the workers that have not stopped.
+MAX_SHARE_OF_JOIN_TIMEOUT = 0.9
 
 
 class Admission:
-    """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep."""
+    """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
-    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, options: Options) -> None:
+    ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
+    """
+
+    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, options: Options, stop_timeout: float = 30) -> None:
         self._rendezvous = rendezvous
         self._job = job
+        self._bell = rendezvous.job_bell()
         self._options = options
         self.round_id = ""
+        self.watchdog = Watchdog(stop_timeout + STOP_MARGIN_S, self._is_awaited)
+        self._may_have_to_give_way = False
+        self._witnessed_round_id = ""
+        self._was_extended = False
+        self._judged_record: Record | None = None
+        self._members: tuple[Member, ...] = ()
+        self._judging_since = self._changed_at = 0.0
+        self._living: frozenset[str] = frozenset()
 
-    def is_everyone_here(self, joined: int) -> bool:
-        with suppress(RendezvousConnectionError):
+    def judge_last_call(self, joined: int) -> LastCall:
+        """A last call that was extended stays so while the store does not answer."""
+        try:
             record = self._job.read_record()
-            return planning.is_everyone_here(record, joined, len(self._rendezvous.living_nodes()))
-        return False
+            verdict = LastCall.AS_CONFIGURED
+            if admission.is_between_rounds(record):
+                verdict = admission.judge_last_call(record, self._observe_arrivals(record, joined))
+        except RendezvousConnectionError:
+            return LastCall.EXTEND if self._was_extended else LastCall.AS_CONFIGURED
+        self._was_extended = verdict is LastCall.EXTEND
+        return verdict
 
     def wait_for_turn(self, *, is_standby: bool) -> None:
         """Return when this node may join. Raises UnhealthyNodeError if its health command fails."""
         if self._options.health_command and (not is_standby or self._was_round_full()):
+            self.watchdog.feed(self._options.health_timeout)
             check_health(self._options.health_command, self._options.health_timeout)
-        started = certain = time.monotonic()
+        self._may_have_to_give_way = True
+        self._judged_record = None
         with suppress(RendezvousConnectionError):
-            first = record = self._job.read_record()
-            while record.round_id == first.round_id != self.round_id:
-                if planning.is_place_reserved(record, self._rendezvous.node_id):
-                    if len(self._rendezvous.living_nodes()) >= record.expected:
-                        certain = time.monotonic()
-                elif not (is_standby and planning.is_undecided(record)):
-                    return
-                if time.monotonic() > min(certain + DOUBT_TIMEOUT_S, started + RESERVATION_TIMEOUT_S):
-                    return
-                time.sleep(POLL_INTERVAL_S)
+            record = self._job.read_record()
+            self._may_have_to_give_way = self._is_outside_of(record)
+            if is_standby:
+                self._witnessed_round_id = record.round_id
+            round_id = record.round_id
+            while record.round_id == round_id != self.round_id and (changed := self._stay_out(record, is_standby)):
+                record = changed
+
+    def must_give_way(self) -> bool:
+        if self._may_have_to_give_way:
+            with suppress(RendezvousConnectionError):
                 record = self._job.read_record()
+                self._may_have_to_give_way = self._is_outside_of(record)
+                return admission.must_give_way(record, self.round_id)
+        return False
+
+    def _is_outside_of(self, record: Record) -> bool:
+        return record.phase in ACTIVE and record.round_id != self.round_id
+
+    def _is_awaited(self) -> bool:
+        return not self._rendezvous.is_member or self._rendezvous.membership_status().stale
+
+    def _observe_arrivals(self, record: Record, joined: int) -> Arrivals:
+        if record != self._judged_record:
+            self._members = self._job.read_roster(record.round_id).members
+            self._judged_record = record
+            self._judging_since = self._changed_at = time.monotonic()
+        living = self._rendezvous.living_nodes()
+        now = time.monotonic()
+        if living != self._living:
+            self._living = living
+            self._changed_at = now
+        stopping = [member for member in self._members if member.rendezvous_id in living]
+        if stopping:
+            self._witnessed_round_id = record.round_id
+        # The record may be that of a job that has died out, and then the nodes of the next one are still starting.
+        knows_round = record.round_id in (self.round_id, self._witnessed_round_id)
+        is_in_time = now - self._judging_since < self._time_to_return(stopping)
+        return Arrivals(
+            joined=joined,
+            living=len(living),
+            stopping=len(stopping) if is_in_time else 0,
+            is_settled=now - self._changed_at > self._doubt_timeout(),
+            can_tell_losses=knows_round and not self._rendezvous.had_outage_recently(),
+        )
+
+    def _stay_out(self, record: Record, is_standby: bool) -> Record | None:
+        """Wait as long as this record keeps the node out. Return the next record, or None if the node may join."""
+        if admission.must_give_way(record, self.round_id):
+            changed = self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
+            self._may_have_to_give_way = changed is not None
+            return changed
+        if planning.is_place_reserved(record, self._rendezvous.node_id):
+            limit = self._time_to_return(self._job.read_roster(record.round_id).members)
+            return self._wait_for_change(record, self._doubt_timeout(), limit_if_all_live=limit)
+        if is_standby and planning.is_undecided(record):
+            return self._wait_for_change(record, self._doubt_timeout())
+        return None
+
+    def _wait_for_change(self, record: Record, timeout: float, limit_if_all_live: float = 0.0) -> Record | None:
+        """Return the next record, or None after the timeout.
+
+        For ``limit_if_all_live`` seconds, the timeout starts anew whenever all expected nodes are seen alive.
+        """
+        started = time.monotonic()
+        deadline = started + timeout
+        while time.monotonic() < deadline:
+            self.watchdog.feed()
+            try:
+                if self._bell is not None:
+                    self._bell.listen()
+                if (current := self._job.read_record()) != record:
+                    return current
+                living = self._rendezvous.living_nodes()  # In the dynamic protocol, this sends the heartbeat, too.
+                if len(living) >= record.expected:
+                    deadline = max(deadline, min(time.monotonic() + timeout, started + limit_if_all_live))
+            except (RendezvousConnectionError, DistError):
+                time.sleep(POLL_INTERVAL_S)
+                continue
+            if self._bell is None:
+                time.sleep(POLL_INTERVAL_S)
+            else:
+                self._bell.has_rung(min(LEASE_POLL_INTERVAL_S, max(0.0, deadline - time.monotonic())))
+        return None
+
+    def _doubt_timeout(self) -> float:
+        return DOUBT_TIMEOUT_S + self._rendezvous.slack
+
+    def _time_to_return(self, members: Iterable[Member]) -> float:
+        """Return how long these members may take to join again, as far as this node can wait for them."""
+        seconds = max((member.stop_timeout for member in members), default=0.0) + STOP_MARGIN_S
+        if self._options.health_command:
+            seconds += self._options.health_timeout
+        return min(seconds + self._rendezvous.slack, MAX_SHARE_OF_JOIN_TIMEOUT * self._rendezvous.timeout)
 
     def _was_round_full(self) -> bool:
         """A round with room admits a node at once. Another slow check would make it miss every last call."""

@@ -9,14 +9,17 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
 from rallypoint.impl.core.outage import OutageMemory
+from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import Unavailable
+from rallypoint.model.job.admission import LastCall
 
 logger = logging.getLogger(__name__)
 
@@ -89,8 +92,7 @@ class ProtocolDriver(Generic[R, W]):
     """
 
     agent_store: WorkerStore | None = None
-    is_everyone_here: Callable[[int], bool] | None = None
-    """Cuts the last call short: see ``JoinPolicy``."""
+    policy: JoinPolicy | None = None
 
     def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
         self.worker = self._idle_state = nobody
@@ -103,6 +105,7 @@ class ProtocolDriver(Generic[R, W]):
         """Why nothing answers at the moment."""
         self.outages = OutageMemory(rules.keep_alive_ttl)
         self._entered_state_at = time.monotonic()
+        self._must_withdraw = False
         self._pid = os.getpid()
 
     @property
@@ -117,12 +120,16 @@ class ProtocolDriver(Generic[R, W]):
         Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
         """
         machine = self.machine
+        self._must_withdraw = False
         self._entered_state_at = time.monotonic()
         last_call_ends: tuple[int | None, str, float] | None = None
         others_known: tuple[int | None, float] | None = None
         while worker.pc not in machine.ENDED:
             self._log_wait(worker)
             now = time.monotonic()
+            if self._must_withdraw:
+                self._must_withdraw = False
+                deadline = now
             if now >= deadline:
                 worker = self._enter_state(machine.deadline(self.rules, worker), on_step)
                 deadline += WITHDRAWAL_GRACE_S + self.slack
@@ -134,12 +141,10 @@ class ProtocolDriver(Generic[R, W]):
             if machine.owns_last_call(self.rules, worker):
                 if last_call_ends is None or last_call_ends[0] != worker.version:
                     last_call_ends = (worker.version, worker.pc, now + last_call)
-                if self.is_everyone_here is not None and (joined := self._count_joined(worker)):
-                    until = now if self.is_everyone_here(joined) else min(until, now + LAST_CALL_POLL_S)
-                if now >= min(until, last_call_ends[2]):
+                if (next_look := self._next_look_in_last_call(worker, last_call_ends[2])) is None:
                     worker = self._enter_state(machine.last_call_over(worker), on_step)
                     continue
-                until = min(until, last_call_ends[2])
+                until = min(until, next_look)
             elif last_call_ends is not None and worker.pc == last_call_ends[1]:
                 last_call_ends = None  # it waits on, but no longer with min workers: the next last call is a whole one
             if machine.awaits_others(worker):
@@ -155,6 +160,10 @@ class ProtocolDriver(Generic[R, W]):
         self._log_wait(worker)
         return worker
 
+    def withdraw_early(self) -> None:
+        """Make ``run`` go on as if its deadline had come. Call this from ``on_step``."""
+        self._must_withdraw = True
+
     def request(self, request: Any, deadline: float) -> Any:
         """Perform one request outside the machine, and repeat it until it is answered. Raises Unavailable."""
         reply = retry_while_unavailable(lambda: self.client.perform(request, deadline), deadline)
@@ -162,7 +171,9 @@ class ProtocolDriver(Generic[R, W]):
         return reply
 
     def renew(self, lease: Any, deadline: float) -> bool:
-        """Renew a lease, and return whether it is still alive."""
+        """Renew a lease, unless the agent is blocked. Return False if the store says that it is gone."""
+        if self.policy is not None and self.policy.watchdog.has_fired():
+            return True
         with self.outages.timing_renewal():
             return self._send_renewal(lease, deadline)
 
@@ -196,6 +207,17 @@ class ProtocolDriver(Generic[R, W]):
     def _send_renewal(self, lease: Any, deadline: float) -> bool:
         return self.client.renew(lease, deadline)
 
+    def _next_look_in_last_call(self, worker: W, ends_at: float) -> float | None:
+        """Return until when the owner of the last call waits for the next node, or None if the last call is over."""
+        if self.policy is None or not (joined := self._count_joined(worker)):
+            return ends_at if time.monotonic() < ends_at else None
+        verdict = self.policy.judge_last_call(joined)
+        now = time.monotonic()
+        if verdict is LastCall.END or (verdict is LastCall.AS_CONFIGURED and now >= ends_at):
+            return None
+        next_poll = now + LAST_CALL_POLL_S + self.slack
+        return next_poll if verdict is LastCall.EXTEND else min(next_poll, ends_at)
+
     def _count_joined(self, worker: W) -> int:
         """Return how many nodes are in during the last call, or 0 if the protocol knows by itself whom to expect."""
         return 0
@@ -211,7 +233,8 @@ class ProtocolDriver(Generic[R, W]):
     def _perform(self, worker: W, until: float) -> Any:
         """Perform the node's next request. Return None if no reply came in time."""
         try:
-            reply = self._send_next_request(worker, until)
+            with self._waiting_for_store(until):
+                reply = self._send_next_request(worker, until)
         except Unavailable as error:
             if not self.cut_off:
                 logger.warning("%s, while %s; trying again", error, self.reason(worker))
@@ -221,6 +244,17 @@ class ProtocolDriver(Generic[R, W]):
             return None
         self.cut_off = ""
         return reply
+
+    @contextmanager
+    def _waiting_for_store(self, until: float) -> Iterator[None]:
+        """An agent that waits for a reply is not blocked, however long the wait is."""
+        if self.policy is not None:
+            self.policy.watchdog.feed(until - time.monotonic())
+        try:
+            yield
+        finally:
+            if self.policy is not None:
+                self.policy.watchdog.feed()
 
     def _send_next_request(self, worker: W, until: float) -> Any:
         return self.client.perform(self.machine.want(self.rules, worker), until)

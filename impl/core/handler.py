@@ -22,7 +22,8 @@ from torch.distributed.elastic.rendezvous import (
 from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_proved_by
 from rallypoint.impl.core.options import DEFAULTS, Options
 from rallypoint.impl.core.outage import OutageTolerance
-from rallypoint.impl.core.rendezvous import AnyRendezvous, JoinPolicy
+from rallypoint.impl.core.policy import JoinPolicy
+from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job import MembershipStatus
 
 logger = logging.getLogger(__name__)
@@ -118,7 +119,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
     def membership_status(self) -> MembershipStatus:
         """Return whether this member must join again, and log each new reason."""
-        status = self.rendezvous.membership_status()
+        status = self._ask_as_agent()
         if status.reason and status.reason != self._logged_reason:
             level = logging.WARNING if status.stale and not self._has_agent else logging.INFO
             logger.log(level, "run %r: %s", self.run_id, status.reason)
@@ -186,7 +187,13 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return RendezvousInfo(store, rank, world_size, bootstrap)
 
     def _is_round_broken(self) -> bool:
-        return self.rendezvous.membership_status().stale
+        return self._ask_as_agent().stale
+
+    def _ask_as_agent(self) -> MembershipStatus:
+        """An agent that asks about its round is not blocked."""
+        if self.rendezvous.policy is not None:
+            self.rendezvous.policy.watchdog.feed()
+        return self.rendezvous.membership_status()
 
     @contextmanager
     def _failures_recorded(self, call: str) -> Iterator[None]:
@@ -221,13 +228,11 @@ AnyHandler: TypeAlias = Handler[AnyRendezvous]
 
 
 @contextmanager
-def record_creation_failure(params: RendezvousParameters, call: str) -> Iterator[None]:
+def record_creation_failure(params: RendezvousParameters, call: str, module: str = "etcd_rendezvous") -> Iterator[None]:
     """Record a rendezvous event if the creation of a handler fails."""
     try:
         yield
     except (RendezvousError, ValueError) as error:
         message = f"{type(error).__name__}: {error}"
-        construct_and_record_rdzv_event(
-            str(params.run_id), message, NodeState.FAILED, name=f"etcd_rendezvous.py:{call}"
-        )
+        construct_and_record_rdzv_event(str(params.run_id), message, NodeState.FAILED, name=f"{module}.py:{call}")
         raise

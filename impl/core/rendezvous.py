@@ -25,6 +25,7 @@ from torch.distributed.elastic.rendezvous import (
 from rallypoint.impl.core import errors
 from rallypoint.impl.core.driver import ProtocolDriver, W
 from rallypoint.impl.core.options import ANY_PORT, check_run_id, parse_duration, parse_duration_or_zero
+from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
@@ -48,16 +49,6 @@ def rendezvous_errors(where: str) -> Iterator[None]:
         raise RendezvousConnectionError(f"{where}: {error}") from error
     except BrokenDocumentError as error:
         raise RendezvousStateError(f"{where}: {error}") from error
-
-
-class JoinPolicy(Protocol):
-    """What an agent knows about the next round, beyond what the protocol knows."""
-
-    def is_everyone_here(self, joined: int) -> bool:
-        """Can the last call end now, with so many nodes?"""
-
-    def wait_for_turn(self, *, is_standby: bool) -> None:
-        """Block while this node would take a place that is reserved for another."""
 
 
 class ChangeBell(Protocol):
@@ -95,6 +86,7 @@ class Rendezvous(ABC, Generic[W]):
         self._waits_as_standby = False
         self._was_standby_at = 0.0
         self._has_own_timeout = False
+        self._gives_way = False
         self.policy: JoinPolicy | None = None
 
     @property
@@ -302,13 +294,22 @@ class Rendezvous(ABC, Generic[W]):
 
     def _join_or_wait_as_standby(self) -> W:
         """Try to join. The time as a standby does not count towards the timeout, as long as the store answers."""
-        while (ended := self._attempt_join()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
+        while (ended := self._join_in_turn()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
             if self._waits_as_standby:
                 self._waits_as_standby, self._was_standby_at = False, self._last_contact
             if not self._was_standby_at or time.monotonic() >= self._was_standby_at + self._timeout:
                 break
             self._deadline = self._was_standby_at + self._timeout
         return ended
+
+    def _join_in_turn(self) -> W:
+        """Try to join, and try again after this node has given way to others."""
+        while True:
+            self._gives_way = False
+            ended = self._attempt_join()
+            if self.policy is None or not self._gives_way or ended.pc != "timed_out":
+                return ended
+            self.policy.wait_for_turn(is_standby=True)
 
     @property
     def _standby_waits(self) -> bool:
@@ -322,7 +323,7 @@ class Rendezvous(ABC, Generic[W]):
 
     def _run_machine(self, name: str) -> W:
         start = self._driver.machine.reenter(self._driver.rules, self._worker, name)
-        self._driver.is_everyone_here = None if self.policy is None else self.policy.is_everyone_here
+        self._driver.policy = self.policy
         return self._driver.run(start, self._deadline, self._last_call_timeout, self._on_step)
 
     def _on_step(self, worker: W) -> None:
@@ -333,6 +334,9 @@ class Rendezvous(ABC, Generic[W]):
                 self._was_standby_at = time.monotonic()
                 if self.policy is not None:
                     self.policy.wait_for_turn(is_standby=True)
+            if self.policy is not None and not self._waits_as_standby and self.policy.must_give_way():
+                self._gives_way = True
+                self._driver.withdraw_early()
 
     def _join_error(self, ended: W) -> RendezvousError:
         if ended.pc == "closed":

@@ -101,7 +101,7 @@ class StateClient:
         self._ttl = ttl
         self._plain_ttl = plain_ttl
         self._period = min(MAX_POLL_INTERVAL_S, ttl / 6)
-        self._last_call = last_call
+        self.last_call = last_call
         self._lock = threading.RLock()
         self._state = SharedState(None)
         self._token: Any = None
@@ -119,6 +119,11 @@ class StateClient:
     def last_index(self) -> int:
         """The index of the view that the calling thread got last, or 0 if there was no state."""
         return getattr(self._shown, "index", self._state.index)
+
+    @property
+    def incarnation(self) -> int:
+        """A number that changes when the store has lost the state, by the view that the calling thread got last."""
+        return self.last_index // INDEXES_PER_STATE
 
     @property
     def _document(self) -> Document:
@@ -139,7 +144,7 @@ class StateClient:
             key = round_key(self._run_id, request.round)
             address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
             # a late write for a state that is lost reaches nobody
-            ours = f"{key}/rallypoint/{self.last_index // INDEXES_PER_STATE}"
+            ours = f"{key}/rallypoint/{self.incarnation}"
             if isinstance(request, requests.Confirm):
                 return self._set_round_keys(request.round, {f"{ours}/confirmed/{request.rank}": "1"})
             if isinstance(request, requests.Publish):
@@ -175,6 +180,13 @@ class StateClient:
         with self._lock:
             return self.read_view() if time.monotonic() - self._read_at >= self._period else self._view()
 
+    def wait_for_other_document(self, document: Document, deadline: float) -> None:
+        """Return when the state says something else, or at the deadline. Raises Unavailable."""
+        with unavailable_on_error():
+            view: View | None = self.recent_view()
+            while view is not None and view.document == document:
+                view = self._wait_for_change(view, deadline)
+
     def renew(self, _: Any, deadline: float) -> bool:
         """Send a heartbeat if one is due, and return whether the state still names this node."""
         self.recent_view()
@@ -199,7 +211,7 @@ class StateClient:
 
     def _set_round_keys(self, number: int, values: dict[str, str]) -> Done:
         """A write is not repeated into a store that has come back empty: it counts as lost with the old one."""
-        life = now = self.last_index // INDEXES_PER_STATE
+        life = now = self.incarnation
         if self._unanswered == (values, life):
             found = self._backend.get_state()
             now = SharedState(found[0] if found else None).index // INDEXES_PER_STATE
@@ -289,7 +301,7 @@ class StateClient:
         with self._lock:
             while self._document == request.seen:
                 was_current = time.monotonic() - self._read_at < self._period
-                if self._write(wire.state_of(request.document, self._state.parsed, self.node, self._last_call)):
+                if self._write(wire.state_of(request.document, self._state.parsed, self.node, self.last_call)):
                     if self._wake_up_key(request.document) != (bell := self._wake_up_key(request.seen)):
                         self._store.set(bell, "1")
                         self._written.append((request.seen.round, bell))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import resource
-import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
 
@@ -12,22 +10,11 @@ from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-de
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 from rallypoint.impl.core.addresses import is_this_host
-from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
 
 NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it
-FILES_PER_NODE = 8  # A node has four connections to the store, and its workers have theirs to the node with rank 0.
-
-
-def allow_connections(nodes: int) -> None:
-    """Raise this process's soft limit of open files, often 1,024, as far as the host of so many nodes needs."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = FILES_PER_NODE * nodes if hard == resource.RLIM_INFINITY else min(hard, FILES_PER_NODE * nodes)
-    if soft != resource.RLIM_INFINITY and soft < needed:
-        with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
 
 class TcpStoreBackend:
@@ -83,12 +70,12 @@ class TcpStoreBackend:
         except DistNetworkError:
             pass  # the host may come later
 
-    def wait_for_previous_job(self, seconds: float) -> None:
-        """Wait while the store holds a closed run. That is the previous job, whose host is about to exit."""
-        deadline = time.monotonic() + seconds
+    def holds_closed_run(self) -> bool:
+        """Return whether the store answers, and its run is closed."""
         with contextlib.suppress(DistNetworkError):
-            while time.monotonic() < deadline and (found := self.get_state()) and SharedState(found[0]).document.closed:
-                time.sleep(RETRY_PAUSE_S)
+            found = self.get_state()
+            return found is not None and SharedState(found[0]).document.closed
+        return False
 
     def serve_if_host(self) -> None:
         """Start the store if this node is the endpoint, and the port is free by now."""

@@ -35,6 +35,7 @@ from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
@@ -62,6 +63,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
+        self._former_size = 0
+        self._former_incarnation = 0
+        self._last_call_ends = math.inf
 
     def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
         """Evict expired nodes and send a heartbeat, for the ``LeaseKeeper``."""
@@ -92,7 +96,19 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _send_next_request(self, worker: Worker, until: float) -> Any:
         if self.batcher is not None:
             self.batcher.submit(worker, until)
+        if worker.seen is not None and self.client.incarnation != self._former_incarnation:
+            self._wait_for_former_members(worker, worker.seen.document, until)
         return super()._send_next_request(worker, until)
+
+    def _wait_for_former_members(self, worker: Worker, document: Document, until: float) -> None:
+        """After a loss of the state, complete no smaller round than the last one before the last call is over.
+
+        A node completes a round at once if the state names nobody who waits, but the new state cannot name them yet.
+        """
+        if document.last_call:
+            self._last_call_ends = min(self._last_call_ends, time.monotonic() + self.client.last_call)
+        if worker.pc == "complete" and document.last_call and len(document.participants) < self._former_size:
+            self.client.wait_for_other_document(document, min(until, self._last_call_ends))
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if worker.pc == "publish" and not worker.address:
@@ -104,6 +120,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _enter_state(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
         self.worker = worker
         if worker.pc == machine.MEMBER:
+            self._former_size = worker.world or 0
+            self._former_incarnation = self.client.incarnation
+            self._last_call_ends = math.inf
             self._let_keeper_beat(worker)
         else:
             self._hold_leases(())

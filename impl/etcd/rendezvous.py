@@ -134,6 +134,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
             self.trace.attach(self._driver, self._side_driver)
         self._endpoint = self._http.access.endpoints[0]
         self._seen: str | None = None
+        self._last_final_version: int | None = None  # Members that still stop their workers have their keys there.
         self._cut_off = False  # etcd did not answer the last look for rank 0's address
         weakref.finalize(self, self._driver.revoke_leases)
         with contextlib.ExitStack() as unfinished, self._translated_errors():
@@ -148,6 +149,9 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     def _on_step(self, worker: Worker) -> None:
         self._seen = worker.seen or self._seen
+        is_outside = worker.pc in ("alive", "destroy")
+        if worker.pc == machine.MEMBER or (is_outside and worker.seen and docs.parse(worker.seen).status == docs.FINAL):
+            self._last_final_version = worker.version
         super()._on_step(worker)
 
     def _joined_hosts(self, worker: Worker) -> list[str]:
@@ -164,11 +168,13 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     def living_nodes(self) -> frozenset[str]:
         deadline = self._deadline_after(POLL_TIMEOUT_S)
+        keys: list[str] = []
         with self._translated_errors():
-            own = self._side_driver.request(
-                requests.List(machine.version_directory(self.rules, self.round_number)), deadline
-            )
-        keys = (*(own.keys if isinstance(own, requests.Listing) else ()), *self._read_round(deadline)[2])
+            for version in sorted({self._last_final_version or self.round_number, self.round_number}):
+                request = requests.List(machine.version_directory(self.rules, version))
+                if isinstance(listing := self._side_driver.request(request, deadline), requests.Listing):
+                    keys += listing.keys
+        keys += self._read_round(deadline)[2]
         names = (key.rpartition("/")[2].partition("_") for key in keys)
         return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
 

@@ -1,0 +1,60 @@
+"""What an agent adds to a rendezvous: its knowledge of the next round, and the proof that it still acts."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+from torch.distributed.elastic.rendezvous import RendezvousError
+
+from rallypoint.model.job.admission import LastCall
+
+logger = logging.getLogger(__name__)
+
+
+class Watchdog:
+    """Stops the heartbeat of an agent whose main thread is blocked, for example on a full log pipe.
+
+    Another thread sends the heartbeats, so the other nodes would wait for that agent for ever. The watchdog fires when
+    it has not been fed for ``patience`` seconds and the node ``is_awaited``. In a round that goes on, nobody waits.
+    """
+
+    def __init__(self, patience: float, is_awaited: Callable[[], bool]) -> None:
+        self._patience = patience
+        self._is_awaited = is_awaited
+        self._due = time.monotonic() + patience
+        self._fired_for: float | None = None
+
+    def feed(self, busy_for: float = 0.0) -> None:
+        """Note that the agent acts. It may be ``busy_for`` so many seconds, in addition to the usual patience."""
+        missed, self._due = self._due, time.monotonic() + busy_for + self._patience
+        if self._fired_for == missed:
+            idle_s = time.monotonic() - missed + self._patience
+            logger.warning("this agent was blocked for %.0f s, so the job may have gone on without it", idle_s)
+
+    def has_fired(self) -> bool:
+        """Return whether the heartbeat is to stop until the next ``feed``. This is for the thread that sends it."""
+        due = self._due
+        if self._fired_for != due and time.monotonic() > due:
+            with suppress(RendezvousError):
+                if self._is_awaited():
+                    self._fired_for = due
+        return self._fired_for == self._due
+
+
+class JoinPolicy(Protocol):
+    """What an agent knows about the next round, beyond what the protocol knows."""
+
+    watchdog: Watchdog
+
+    def judge_last_call(self, joined: int) -> LastCall:
+        """Decide about the last call that this node owns, now that so many nodes have joined."""
+
+    def wait_for_turn(self, *, is_standby: bool) -> None:
+        """Block while this node would take a place that is reserved for another."""
+
+    def must_give_way(self) -> bool:
+        """Must this node withdraw from the round in the making, and wait for its turn again?"""

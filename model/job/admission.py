@@ -1,0 +1,68 @@
+"""Who enters the next round, and when its last call ends.
+
+A rendezvous admits whoever comes first, and ends its last call by a timer. That is wrong between the rounds of a job:
+members that still stop their workers come late, and standbys come early. So the node that owns the last call waits for
+the members, and other nodes stay out while the members may need their places.
+
+These decisions only delay steps of the protocols, which allow any delay. So none of them bears on safety.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from rallypoint.model.job import planning
+from rallypoint.model.job.record import INTERRUPTED, REGROUPING, Record
+
+
+class LastCall(Enum):
+    """What becomes of a last call."""
+
+    END = "end"
+    """It ends now."""
+    EXTEND = "extend"
+    """It goes on, even after ``last_call_timeout``."""
+    AS_CONFIGURED = "as configured"
+    """It ends after ``last_call_timeout``."""
+
+
+class Arrivals(NamedTuple):
+    """What the owner of a last call knows about the nodes that are on their way."""
+
+    joined: int
+    """How many nodes are in the new round."""
+    living: int
+    """How many nodes have a lease. A node has none for a moment when it moves from one round to the next."""
+    stopping: int
+    """How many members of the last round still have their old lease, and have time left to stop their workers."""
+    is_settled: bool
+    """Whether the living nodes have been the same for longer than that moment."""
+    can_tell_losses: bool
+    """Whether a node without a lease is surely lost. After an outage of the store, it may be about to come back."""
+
+
+def is_between_rounds(record: Record) -> bool:
+    """Are the members of the recorded round on their way into the next one?"""
+    return record.phase in (INTERRUPTED, REGROUPING)
+
+
+def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
+    """Wait for every member that lives, and for no node that was lost after the record had counted it."""
+    if not is_between_rounds(record):
+        return LastCall.AS_CONFIGURED
+    if arrivals.stopping:
+        return LastCall.EXTEND
+    if planning.is_everyone_here(record, arrivals.joined, arrivals.living):
+        return LastCall.END
+    if not arrivals.is_settled:
+        return LastCall.EXTEND
+    # Members that regroup have lost their leases, so a missing lease says nothing about them.
+    if record.phase == INTERRUPTED and arrivals.can_tell_losses and arrivals.joined >= arrivals.living:
+        return LastCall.END
+    return LastCall.AS_CONFIGURED
+
+
+def must_give_way(record: Record, own_round_id: str) -> bool:
+    """Must a node withdraw from a round in the making, because members whose workers still run need all places?"""
+    return record.phase == REGROUPING and record.round_id != own_round_id
