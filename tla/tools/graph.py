@@ -112,28 +112,29 @@ def _state(label: str) -> State:
 
 
 @collector_off()
-def compare(tlc: Graph, model: Graph) -> str:
+def compare(tlc: Graph, model: Graph, names: tuple[str, str] = ("TLC", "model")) -> str:
     """How the graphs differ in states, initial states, or edges with their numbers; "" if they do not.
 
     It tells the first difference, how much differs in all, a shortest path there, and what each side can do there.
+    The text calls the two graphs by their ``names``.
     """
     model = _sharing(tlc, model)
     if tlc == model:
         return ""
-    totals = f"Only in TLC: {_only(tlc, model)}. Only in model: {_only(model, tlc)}."
+    totals = f"Only in {names[0]}: {_only(tlc, model)}. Only in {names[1]}: {_only(model, tlc)}."
     if tlc.initial != model.initial:
         odd = min(tlc.initial ^ model.initial, key=show)
-        return f"Only {'TLC' if odd in tlc.initial else 'model'} starts in: {show(odd)}\n{totals}"
+        return f"Only {names[0] if odd in tlc.initial else names[1]} starts in: {show(odd)}\n{totals}"
     of_tlc, of_model = tlc.moves(), model.moves()
     queue = sorted(tlc.initial, key=show)
     came_from: dict[State, tuple[str, State] | None] = dict.fromkeys(queue)
     for state in queue:
         theirs, ours = of_tlc[state], of_model[state]
         if theirs != ours:
-            lines = [_headline(state, theirs, ours, tlc.states & model.states), totals]
+            lines = [_headline(state, theirs, ours, tlc.states & model.states, names), totals]
             lines += ["", "Path to the last common state:", *_path_lines(state, came_from)]
-            lines += ["", "Enabled there in TLC:", *_moves_lines(state, theirs, ours)]
-            lines += ["", "Enabled there in model:", *_moves_lines(state, ours, theirs)]
+            lines += ["", f"Enabled there in {names[0]}:", *_moves_lines(state, theirs, ours)]
+            lines += ["", f"Enabled there in {names[1]}:", *_moves_lines(state, ours, theirs)]
             return "\n".join(lines)
         for action, target in theirs:
             if target not in came_from:
@@ -150,10 +151,10 @@ def _sharing(left: Graph, right: Graph) -> Graph:
     return Graph(frozenset(same.values()), frozenset(same[state] for state in right.initial), Counter(edges))
 
 
-def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State]) -> str:
+def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State], names: tuple[str, str]) -> str:
     """Names one move that the sides do not share, preferring one that leads to a state of one side only."""
     move = min((tlc - model) + (model - tlc), key=lambda move: (move[1] in shared, move[0], show(move[1])))
-    (least, fewer), (most, more) = sorted([(tlc[move], "TLC"), (model[move], "model")])
+    (least, fewer), (most, more) = sorted([(tlc[move], names[0]), (model[move], names[1])])
     action, to = move[0], _effect(state, move[1])
     if least:
         return f"{more} has {action} {most} times and {fewer} {least} times, to: {to}"
