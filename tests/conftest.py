@@ -73,8 +73,9 @@ settings.load_profile(os.environ.get("RALLYPOINT_PROFILE") or ("ci" if IN_CI els
 @pytest.hookimpl(trylast=True)  # after hypothesis has loaded the profile that its option names
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.hypothesis_seed is not None:  # a profile that draws the same in every run would ignore it
-        settings.register_profile("seeded", settings(), derandomize=False)
-        settings.load_profile("seeded")
+        name = settings.get_current_profile_name()
+        settings.register_profile(name, settings(), derandomize=False)
+        settings.load_profile(name)
 
 
 @pytest.hookimpl(wrapper=True)

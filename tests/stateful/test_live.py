@@ -9,11 +9,14 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from hypothesis import Phase, settings
+from hypothesis.database import InMemoryExampleDatabase
+from real_settings import real_settings
 
 from rallypoint.live.machine import worker
-from rallypoint.live.machine.draw import JobSpace
+from rallypoint.live.machine.draw import HARMS_SERVER, JobSpace, explore
 from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.run import PROFILES, Profile, in_session, run_machine, sample_profile
+from rallypoint.live.machine.run import in_session, run_property
 from rallypoint.live.machine.script import KINDS, OURS, Script, arrival
 from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.traces.record import LEASE, MEET, History, Met, Record
@@ -36,19 +39,38 @@ def played() -> RecordedRun:
 
 
 @pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in backends()])
+@pytest.mark.timeout(0)
 def test_random_jobs_hold(backend: str) -> None:
-    result = run_machine(
-        PROFILES["ci"] if backend == JobSpace().backend else sample_profile(10), JobSpace(backend), seed=1
-    )
+    chosen = real_settings(examples=16 if backend == JobSpace().backend else 10, steps=20)
+    result = run_property(JobSpace(backend), chosen)
     print(f"{result.size()}; {result.seconds:.0f} s")
     assert (result.verdict, result.failure) == (HOLDS, None)
-    assert result.counts["events validated"] >= 100
+    assert result.counts["examples"] >= chosen.max_examples
+    assert result.counts["events validated"] >= 5 * (chosen.max_examples - 1)
 
 
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
+@pytest.mark.timeout(0)
 def test_random_jobs_with_upstream_among_them_hold(backend: str) -> None:
-    result = run_machine(Profile(8, 20, {"processes": 10, "groups": 2}), JobSpace(backend, KINDS), seed=1)
+    chosen = real_settings(examples=8, steps=20)
+    result = run_property(JobSpace(backend, KINDS), chosen)
     assert (result.verdict, result.failure) == (HOLDS, None)
+    assert result.counts["groups"] >= min(2, chosen.max_examples // 4)
+
+
+def test_a_failure_on_the_users_etcd_goes_to_the_example_database_and_leaves_no_key(own_etcd, pytestconfig) -> None:
+    database = InMemoryExampleDatabase()
+    chosen = settings(max_examples=50, derandomize=False, database=database, phases=[Phase.generate])
+    result = run_property(JobSpace(fault="rank_always_zero", endpoint=own_etcd.get_endpoint()), chosen)
+    assert result.verdict == "violated"
+    assert any(database.data.values()) == (pytestconfig.option.hypothesis_seed is None)  # A seed switches it off.
+    assert [leaf.key for leaf in own_etcd.get_client().read("/", recursive=True).leaves if leaf.key] == []
+
+
+def test_no_job_on_the_users_etcd_harms_it() -> None:
+    scripts: list[Script] = []
+    explore(JobSpace(endpoint="host"), scripts.append, 1, 60, 20)
+    assert not {step.do for script in scripts for step in script.steps} & set(HARMS_SERVER)
 
 
 # --- mutants of a recorded run ------------------------------------------------------------------------------------

@@ -54,6 +54,9 @@ class Backend(ABC):
         """PyTorch's own handler, in a worker's process. It calls ``on_version`` with each version that it meets in."""
         raise NotImplementedError
 
+    def handler_options(self) -> Mapping[str, Any]:
+        return self.options
+
     @abstractmethod
     def sight(self) -> RunSnapshot:
         """What the server holds now."""

@@ -21,6 +21,7 @@ from rallypoint.live.machine.registry import backends
 from rallypoint.live.machine.script import MOMENTS, ON_WORKERS, OURS, Script, Step, arrival
 
 WORKERS = 6  # of a job at most
+HARMS_SERVER = ("restart", "kill_leader", "clear_history")
 SIZES = ((1, 1), (1, 2), (2, 2), (2, 3), (1, 3))
 FATES = st.one_of(
     st.builds("{} {}".format, st.sampled_from(MOMENTS[:2]), st.integers(1, 14)),  # a meeting takes 5 to 12 requests
@@ -30,13 +31,17 @@ WORKER = st.integers(0, WORKERS - 1)
 
 
 class JobSpace(NamedTuple):
-    """Which are drawn. ``kinds``: of workers; ``most``: members of a group; the others as of ``Script``."""
+    """Which are drawn. ``kinds``: of workers; ``most``: members of a group; the others as of ``Script``.
+
+    ``endpoint`` names an etcd that is already running. No step then harms the server.
+    """
 
     backend: str = "rallypoint-etcd"
     kinds: tuple[str, ...] = (OURS,)
     members: int = 1
     fault: str | None = None
     most: int = WORKERS
+    endpoint: str = ""
 
     @property
     def on(self) -> type[Backend]:
@@ -79,7 +84,8 @@ class JobMachine(RuleBasedStateMachine):
     def begin(self, data: st.DataObject) -> None:
         jobs = self.jobs
         racing = ("race",) * 3 * (jobs.kinds == (OURS,))
-        mood = data.draw(st.sampled_from(("quick", "quick", "quick", *racing, "wait", *jobs.on.rare)))
+        rare = [step for step in jobs.on.rare if not (jobs.endpoint and step in HARMS_SERVER)]
+        mood = data.draw(st.sampled_from(("quick", "quick", "quick", *racing, "wait", *rare)))
         self.mood = "restart" if jobs.members == 1 and mood == "kill_leader" else mood
         if mood == "race":
             self.script = data.draw(races(jobs))
@@ -99,6 +105,8 @@ class JobMachine(RuleBasedStateMachine):
         if sys.exc_info()[0] is None:  # else hypothesis has given this example up, or is interrupted
             if OURS not in self.jobs.kinds:  # it will not be healed
                 self.take("run")
+            for step in self.script.steps:
+                hypothesis.event(step.do)
             self.check(self.script)
 
     def _may_be_rare(self) -> bool:
@@ -201,4 +209,15 @@ def explore(jobs: JobSpace, check: Callable[[Script], object], seed: int, exampl
         print_blob=False,
         report_multiple_bugs=False,
     )
+    run_state_machine_as_test(machine, settings=settings)  # type: ignore[no-untyped-call,unused-ignore]
+
+
+def explore_with(settings: hypothesis.settings, jobs: JobSpace, check: Callable[[Script], object]) -> None:
+    """Do the same as one property test, with the caller's settings and with hypothesis's own choice of the seed."""
+
+    def machine() -> JobMachine:
+        return JobMachine(jobs, check)
+
+    machine.__name__ = f"{jobs.backend} {' '.join(jobs.kinds)}"  # It is part of the key in the example database.
+    settings = hypothesis.settings(settings, deadline=None, suppress_health_check=list(HealthCheck))
     run_state_machine_as_test(machine, settings=settings)  # type: ignore[no-untyped-call,unused-ignore]

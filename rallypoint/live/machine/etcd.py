@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -167,7 +167,7 @@ class Etcd(Backend):
 
     def __init__(self, *run: Any) -> None:
         super().__init__(*run)
-        self._root = f"/torchelastic/p2p/run_{self.run_id}"
+        self._root = f"{self.server.prefix}/run_{self.run_id}"
         self._active = f"{self._root}/rdzv/active_version"
         self._changes: list[tuple[str, int]] = []  # key and index
         self._lost: list[tuple[AppliedWrite, int]] = []
@@ -183,6 +183,9 @@ class Etcd(Backend):
         setup = handler._rdzv_impl.setup_kv_store
         handler._rdzv_impl.setup_kv_store = lambda version: on_version(version) or setup(version)
         return handler
+
+    def handler_options(self) -> Mapping[str, Any]:
+        return {**self.options, "etcd_prefix": self.server.prefix}
 
     def sight(self) -> RunSnapshot:
         node = self.server.node(self._active)

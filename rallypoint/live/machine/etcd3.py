@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from rallypoint.impl.etcd3.client import prefix_range, view_of
@@ -36,8 +37,11 @@ class Etcd3(Backend):
     server_type = LiveEtcd3
     judge_type = Etcd3Judge
 
+    def handler_options(self) -> Mapping[str, Any]:
+        return {**self.options, "etcd_prefix": self.server.prefix}
+
     def sight(self) -> RunSnapshot:
-        rules = machine.Rules(1, 1, root=f"/torchelastic/p2p/run_{self.run_id}/rdzv3")
+        rules = machine.Rules(1, 1, root=f"{self.server.prefix}/run_{self.run_id}/rdzv3")
         view = self._view(machine.root_prefix(rules))
         if (closed := machine.closed_marker(rules, view)) is not None:
             return RunSnapshot(CLOSED, int(closed.version), text=str(closed))

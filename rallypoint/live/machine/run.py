@@ -13,11 +13,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import hypothesis
+from hypothesis.statistics import collector, note_statistics
 
 from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.script import KINDS, OURS, UPSTREAM, Script, dumps
+from rallypoint.live.machine.servers import RunningEtcd
 from rallypoint.live.machine.session import ROUND, VALIDATED, Session
 from rallypoint.live.model_walks.coverage import Coverage
 from rallypoint.live.processes.fork_server import ForkServer
@@ -155,12 +159,18 @@ def in_session(
     def inside(leased: Mapping[str, str]) -> Result:
         with (
             contextlib.closing(ForkServer(device, leased)) as nursery,
-            contextlib.closing(jobs.on.server_type(jobs.members, nursery)) as server,
+            contextlib.closing(_open_server(jobs, nursery)) as server,
         ):
             return work(Session(server, nursery, jobs))
 
     with lease_for(device, environment or os.environ, jobs.most) as leased:
-        return isolated(SESSION)(inside)(leased) if jobs.on.listens else inside(leased)
+        return isolated(SESSION)(inside)(leased) if jobs.on.listens and not jobs.endpoint else inside(leased)
+
+
+def _open_server(jobs: JobSpace, nursery: ForkServer) -> Any:
+    if jobs.endpoint:
+        return RunningEtcd(jobs.endpoint, jobs.on.server_type.client)
+    return jobs.on.server_type(jobs.members, nursery)
 
 
 def _result(work: Callable[[Session], object], session: Session) -> MachineResult:
@@ -194,9 +204,34 @@ def run_machine(
         return MachineResult(NOT_CHECKED, failure=str(error))
 
 
-def run_shares(profile: Profile, jobs: JobSpace, seed: int, tell: Callable[[str], object]) -> MachineResult:
+def run_property(jobs: JobSpace, settings: hypothesis.settings) -> MachineResult:
+    """Run the machine as a property test: hypothesis's settings, seed, database and statistics apply, and no floors.
+
+    Raises as ``in_session``.
+    """
+
+    def search(session: Session) -> tuple[MachineResult, list[Any]]:
+        statistics: list[Any] = []  # The session may run in another process, where pytest would not see them.
+        with collector.with_value(statistics.append):  # type: ignore[arg-type,unused-ignore]
+            return _result(lambda _: session.explore_with(settings), session), statistics
+
+    result, statistics = in_session(jobs, search)
+    for entry in statistics:
+        note_statistics(entry)
+    return apply_floors(result, {"examples": 1})
+
+
+def run_shares(
+    profile: Profile,
+    jobs: JobSpace,
+    seed: int,
+    tell: Callable[[str], object],
+    device: str = "cpu",
+    environment: Mapping[str, str] | None = None,
+) -> MachineResult:
     """As ``run_machine``, in several processes at once."""
-    share = functools.partial(run_machine, replace(profile, examples=min(SHARE, profile.examples), floors={}), jobs)
+    one_share = replace(profile, examples=min(SHARE, profile.examples), floors={})
+    share = functools.partial(run_machine, one_share, jobs, device=device, environment=environment)
     floors = profile.floors_for(jobs)
     whole, begun = MachineResult(HOLDS), 0
     while whole.verdict == HOLDS and not has_played_enough(whole.counts, profile.examples, floors):

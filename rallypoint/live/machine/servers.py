@@ -18,10 +18,12 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Node
 from rallypoint.impl.transport.tcpstore import TcpStore, serve
 from rallypoint.live.processes.fork_server import ForkServer
+from rallypoint.live.processes.shared_etcd import SharedEtcd
 from rallypoint.model.etcd3.store import Put
 
 ANSWER = 20.0  # seconds for a server to answer the harness, a new leader's election included
 HISTORY = 1000  # events that etcd's v2 API remembers
+RUN_NAME = "machine"  # Each run id begins with it.
 ASIDE = "/live-harness"  # a key of no run
 
 
@@ -29,6 +31,8 @@ class LiveEtcd:
     """With its v2 API. ``members``: 1 or 3."""
 
     client: Any = EtcdHttp
+    run_name = RUN_NAME
+    prefix = "/torchelastic/p2p"
     _etcd: Any
 
     def __init__(self, members: int, _: ForkServer) -> None:
@@ -96,10 +100,34 @@ class LiveEtcd3(LiveEtcd):
         return self.call("/kv/put", put_fields(Put(ASIDE, "x", None)))
 
 
+class RunningEtcd(LiveEtcd):
+    """Somebody else's etcd. The runs have a prefix of their own, and the server is not harmed."""
+
+    members = 1
+
+    def __init__(self, endpoint: str, client: Any) -> None:
+        self._shared = SharedEtcd(endpoint, {}, needs_v2=client is EtcdHttp)
+        self.run_name = self._shared.name
+        self.prefix = self._shared.prefix
+        self.address = self._shared.access.endpoints[0]
+        self._http = client(self._shared.access)
+
+    def close(self) -> None:
+        self._http.close()
+        self._shared.remove_keys()
+
+    def restart(self) -> None:
+        """It is not ours to restart."""
+
+    def clear_history(self) -> None:
+        """Others may need its history."""
+
+
 class LiveStore:
     """torch's TCPStore in a process of its own. For a network of its own, in which its usual port is free."""
 
     members = 1
+    run_name = RUN_NAME
     address = ("127.0.0.1", 29400)
 
     def __init__(self, _: int, nursery: ForkServer) -> None:

@@ -8,13 +8,15 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from rallypoint.live.machine.draw import JobSpace, explore
+import hypothesis
+
+from rallypoint.live.machine.draw import JobSpace, explore, explore_with
 from rallypoint.live.machine.judge import Finding
 from rallypoint.live.machine.player import Player
 from rallypoint.live.machine.script import OURS, UPSTREAM, Script
@@ -65,7 +67,7 @@ class Session:
         """To its end, or to the first finding that counts: that, and the script of the steps that did something."""
         self.counts["examples"] += 1
         against = OURS if OURS in self.jobs.kinds else UPSTREAM
-        backend = self.jobs.on(self.server, f"machine-{self.counts['examples']}", script)
+        backend = self.jobs.on(self.server, f"{self.server.run_name}-{self.counts['examples']}", script)
         with TemporaryDirectory(prefix="rallypoint-live-") as folder:
             with contextlib.closing(Player(script, backend, self.nursery, against, Path(folder))) as player:
                 for step in script.steps:
@@ -119,29 +121,50 @@ class Session:
 
     def explore(self, seed: int, steps: int, enough: Callable[[], bool]) -> int:
         """Check drawn jobs until it is enough, or one has failed and was made smaller; the next seed."""
-        broken: list[Exception] = []  # what is no finding is nothing to make smaller
         played: set[Script] = set()
 
         def check(script: Script) -> None:
-            late = time.monotonic() - self.failed_at > self.shrinking if self.failures else enough()
-            if late or broken:
+            if self._is_shrinking_over() if self.failures else enough():
                 raise StopSearch
-            if script not in played:
+            if script not in played or script in self.failures:
                 played.add(script)
-                try:
-                    self.check(script)
-                except Exception as error:
-                    broken.append(error)
-            if script in self.failures:
-                raise ViolationError
+                self._check_example(script)
 
         while not (enough() or self.failures):
-            with contextlib.suppress(ViolationError, StopSearch):
+            with self._searching():
                 explore(self.jobs, check, seed, ROUND, steps)
-            if broken:
-                raise broken[0]
             seed += 1
         return seed
+
+    def explore_with(self, settings: hypothesis.settings) -> None:
+        """Check as many jobs as the settings say, or fewer if one fails."""
+        with self._searching():
+            explore_with(settings, self.jobs, self._check_example)
+
+    def _check_example(self, script: Script) -> None:
+        """A job that has failed is not run again, because hypothesis needs the same answer each time."""
+        if script not in self.failures:
+            if self.failures and self._is_shrinking_over():
+                raise StopSearch
+            try:
+                self.check(script)
+            except Exception as error:  # It is no finding, so there is nothing to shrink.
+                raise StopSearch from error
+        if script in self.failures:
+            raise ViolationError
+
+    def _is_shrinking_over(self) -> bool:
+        return time.monotonic() - self.failed_at > self.shrinking
+
+    @contextlib.contextmanager
+    def _searching(self) -> Iterator[None]:
+        try:
+            yield
+        except ViolationError:
+            pass
+        except StopSearch as stop:
+            if stop.__cause__ is not None:
+                raise stop.__cause__ from None
 
     def smallest(self) -> tuple[Finding, Script]:
         """Of all scripts that fail."""

@@ -85,7 +85,7 @@ class RunUnderTest:
                 "min_nodes": script.min_workers,
                 "max_nodes": script.max_workers,
                 "last_call_timeout": script.last_call,
-                **backend.options,
+                **backend.handler_options(),
             },
         }
         seat.pid, seat.pipe = self.nursery.start(worker.main, job)
