@@ -111,7 +111,7 @@ def sight(document: dict[str, Any] | None, leases=("/a", "/b")) -> RunSnapshot:
     """Of an etcd that holds these."""
     children = [SimpleNamespace(key=key) for key in leases]
     node = document and SimpleNamespace(value=json.dumps(document), children=children)
-    return Etcd(SimpleNamespace(prefix="/torchelastic/p2p", node=lambda _: node), "x", Script(1, 3)).sight()
+    return Etcd(SimpleNamespace(node=lambda _: node), "x", Script(1, 3)).sight()
 
 
 def found(one: Judge) -> list[tuple[str, str, str]]:

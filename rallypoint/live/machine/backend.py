@@ -16,6 +16,7 @@ from rallypoint.impl import torchrun
 from rallypoint.live.machine.judge import Judge, RunSnapshot
 from rallypoint.live.machine.script import KINDS, Script
 from rallypoint.live.machine.seat import AppliedWrite, NodeController, NodeGate
+from rallypoint.live.machine.servers import PREFIX
 from rallypoint.live.model_walks.coverage import Coverage
 from rallypoint.live.proxies.proxy import Exchange
 from rallypoint.live.traces.files import Source
@@ -39,8 +40,9 @@ class Backend(ABC):
     door_type: ClassVar[type[NodeGate]] = NodeGate
     judge_type: ClassVar[type[Judge]] = Judge
 
-    def __init__(self, server: Any, run_id: str, script: Script) -> None:
+    def __init__(self, server: Any, run_id: str, script: Script, prefix: str = PREFIX) -> None:
         self.server = server
+        self.prefix = prefix
         self.run_id = run_id
         self.judge = self.judge_type(script.min_workers, script.max_workers, self.closed_ttl)
 

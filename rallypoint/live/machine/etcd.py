@@ -167,7 +167,7 @@ class Etcd(Backend):
 
     def __init__(self, *run: Any) -> None:
         super().__init__(*run)
-        self._root = f"{self.server.prefix}/run_{self.run_id}"
+        self._root = f"{self.prefix}/run_{self.run_id}"
         self._active = f"{self._root}/rdzv/active_version"
         self._changes: list[tuple[str, int]] = []  # key and index
         self._lost: list[tuple[AppliedWrite, int]] = []
@@ -185,7 +185,7 @@ class Etcd(Backend):
         return handler
 
     def handler_options(self) -> Mapping[str, Any]:
-        return {**self.options, "etcd_prefix": self.server.prefix}
+        return {**self.options, "etcd_prefix": self.prefix}
 
     def sight(self) -> RunSnapshot:
         node = self.server.node(self._active)

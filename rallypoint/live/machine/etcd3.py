@@ -38,10 +38,10 @@ class Etcd3(Backend):
     judge_type = Etcd3Judge
 
     def handler_options(self) -> Mapping[str, Any]:
-        return {**self.options, "etcd_prefix": self.server.prefix}
+        return {**self.options, "etcd_prefix": self.prefix}
 
     def sight(self) -> RunSnapshot:
-        rules = machine.Rules(1, 1, root=f"{self.server.prefix}/run_{self.run_id}/rdzv3")
+        rules = machine.Rules(1, 1, root=f"{self.prefix}/run_{self.run_id}/rdzv3")
         view = self._view(machine.root_prefix(rules))
         if (closed := machine.closed_marker(rules, view)) is not None:
             return RunSnapshot(CLOSED, int(closed.version), text=str(closed))

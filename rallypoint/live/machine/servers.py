@@ -23,6 +23,7 @@ from rallypoint.model.etcd3.store import Put
 
 ANSWER = 20.0  # seconds for a server to answer the harness, a new leader's election included
 HISTORY = 1000  # events that etcd's v2 API remembers
+PREFIX = "/torchelastic/p2p"
 RUN_NAME = "machine"  # Each run id begins with it.
 ASIDE = "/live-harness"  # a key of no run
 
@@ -32,7 +33,7 @@ class LiveEtcd:
 
     client: Any = EtcdHttp
     run_name = RUN_NAME
-    prefix = "/torchelastic/p2p"
+    prefix = PREFIX
     _etcd: Any
 
     def __init__(self, members: int, _: ForkServer) -> None:
@@ -128,6 +129,7 @@ class LiveStore:
 
     members = 1
     run_name = RUN_NAME
+    prefix = PREFIX
     address = ("127.0.0.1", 29400)
 
     def __init__(self, _: int, nursery: ForkServer) -> None:

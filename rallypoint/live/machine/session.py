@@ -67,7 +67,8 @@ class Session:
         """To its end, or to the first finding that counts: that, and the script of the steps that did something."""
         self.counts["examples"] += 1
         against = OURS if OURS in self.jobs.kinds else UPSTREAM
-        backend = self.jobs.on(self.server, f"{self.server.run_name}-{self.counts['examples']}", script)
+        run_id = f"{self.server.run_name}-{self.counts['examples']}"
+        backend = self.jobs.on(self.server, run_id, script, self.server.prefix)
         with TemporaryDirectory(prefix="rallypoint-live-") as folder:
             with contextlib.closing(Player(script, backend, self.nursery, against, Path(folder))) as player:
                 for step in script.steps:
