@@ -28,6 +28,7 @@ PLACE = "RALLYPOINT_NPU"
 CLASH = "Duplicated key"  # what libc10 says of the second of two equal names of allocator options
 REMEDY = f"pip install --no-deps --target DIRECTORY torch-npu pyyaml, and set {PLACE}=DIRECTORY"
 IMPORTING = 240.0  # seconds to import torch and torch_npu and to open a device, with the default time limit
+EMULATED = "CANN: emulated"
 EMULATED_DEVICES = 8
 MIN_CONNECT_TIMEOUT_S = 120  # HCCL accepts no shorter one.
 # A collective with a dead member must raise an error; by default torch_npu would end the process.
@@ -67,7 +68,7 @@ def find_cann(devices: int | None = None) -> Cann:
         chosen = _choose(visible or list(range(devices or EMULATED_DEVICES)), devices)
         libraries = build.built(torch, torch_npu, version_of(torch_npu))
         environment = build.environment(libraries, torch_npu) | {"RALLYPOINT_EMULATED_NPUS": str(chosen[-1] + 1)}
-        text = f"CANN: emulated ({len(chosen)} devices)"
+        text = f"{EMULATED} ({len(chosen)} devices)"
     else:
         path = os.pathsep.join(filter(None, [str(torch_npu.parent), os.environ.get("PYTHONPATH")]))
         environment = {**os.environ, "PYTHONPATH": path}

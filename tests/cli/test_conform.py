@@ -138,7 +138,7 @@ def test_the_record_tells_each_test_apart(
         assert (of_side["ran"], of_side["ok"]) == (7, 2)
         assert runs[side, True]["verdict"] == NOT_CHECKED
     text = record.read_text()
-    assert "| etcd_mixed_test | 2/7 不成立 | 2/7 不成立 | 未检查 | 未检查 |" in text
+    assert "| etcd_mixed_test |" + " 2/8 通过，5 失败，1 跳过 |" * 2 + " 未检查 | 未检查 |" in text
     assert "未安装 torch_npu" in text
     assert str(tmp_path) not in text
     assert r"ValueError: \\x1b\[31m \[red\]a\|b\[/red\] \*c\* \<img\>" in text
@@ -194,6 +194,8 @@ def test_a_server_test_without_local_addr_is_repaired_in_a_copy(tmp_path: Path) 
     assert after.text == expected.replace("again)\n", 'again, local_addr="127.0.0.1")\n')
     assert after.name == "etcd_server_test (repaired)"
     assert after.incomplete_calls == []
+    subprocess.run(["git", "apply", "-p0"], input=after.patch, cwd=tmp_path, text=True, timeout=60, check=True)
+    assert path.read_text() == after.text
 
 
 def failure(error: str, text: str = "", trace: str = "", causes: str = "") -> Failure:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.npu.cann import find_cann, find_torch_npu
+from rallypoint.npu.cann import EMULATED, find_cann, find_torch_npu
 
 DEVICES = 1  # The tests use no device, so one is enough.
 
@@ -19,6 +19,10 @@ class Npu:
     installed: bool
     text: str
     environment: Mapping[str, str] | None = field(default=None, repr=False)
+
+    @property
+    def emulated(self) -> bool:
+        return self.text.startswith(EMULATED)
 
 
 def find_npu() -> Npu:

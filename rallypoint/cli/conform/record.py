@@ -1,12 +1,15 @@
-"""The Markdown record of ``rallypoint conform``: environment, files, commands, results, conclusion."""
+"""The Markdown record of ``rallypoint conform``, for one version of torch or several, to be pasted into an issue."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
+from rallypoint.cli.conform.apis import APIS
+from rallypoint.cli.conform.child import UPSTREAM
 from rallypoint.cli.conform.report import Report, cell, conclusion, failures, heads
 from rallypoint.cli.conform.run import differences
+from rallypoint.cli.conform.tests import FOLDER
 from rallypoint.cli.conform.words import Words
 from rallypoint.cli.shared.console import markdown_table
 from rallypoint.model.text import printable
@@ -21,58 +24,127 @@ ETCD = (
 )
 
 
-def paragraphs(report: Report, words: Words) -> Iterator[str]:
-    yield words("# Conformance record of the etcd rendezvous", "# etcd rendezvous 一致性验证记录")
+def record_text(reports: Sequence[Report], words: Words) -> str:
+    return "\n\n".join(paragraphs(reports[0], words, *reports[1:])) + "\n"
+
+
+def paragraphs(report: Report, words: Words, *more: Report) -> Iterator[str]:
+    """Yield the record of one report, or of several with a column and a section for each."""
+    reports = (report, *more)
+    yield _title(reports, words)
     yield words("## Environment", "## 验证环境")
-    rows = [(words("date", "日期"), report.date), *report.environment.items(), ("NPU", report.npu.text)]
-    yield _table([words("item", "项目"), words("value", "取值")], rows)
-    yield words("## Test files", "## 用例文件")
+    yield _environment(reports, words)
+    yield words("## APIs and their official tests", "## API 与官方用例")
     yield words(
-        "PyTorch's own files, read where the user has them; the hash tells which version was run.",
-        "PyTorch 自带的用例，取自用户指定的位置；哈希值标明所用版本。",
+        f"The tests are PyTorch's own, from `{FOLDER}`. They ran on PyTorch's modules, with torch_npu loaded wherever "
+        "it is installed.",
+        f"用例均为 PyTorch 官方用例，位于 `{FOLDER}`。"
+        "下表是在 PyTorch 自身模块上的结果；凡已安装 torch_npu 的环境均已将其加载。",
     )
-    yield _table([heads(words)[0], "SHA-256"], [(file.name, file.sha256[:16]) for file in report.files])
-    if any(file.repaired for file in report.files):
-        yield words(
-            "A repaired file is a copy with the missing argument local_addr, and a leading slash for its prefix: "
-            "without the slash PyTorch's store finds no key of its own (defect L-H) and the test fails after 300 s.",
-            "“repaired” 为修补后的副本：补上缺少的参数 local_addr，并给 prefix 加上开头的斜杠；"
-            "若无斜杠，PyTorch 的 store 找不到自己写入的键（缺陷 L-H），用例会在 300 秒后失败。",
+    yield _apis(reports, words)
+    for each in reports:
+        yield f"## {_plain(each.versions)}"
+        yield from _commands(each, words)
+        yield from _results(each, words)
+    yield words("## Conclusion", "## 结论")
+    for each in reports:
+        yield f"**{_plain(each.versions)}**"
+        yield _list(conclusion(each, words))
+
+
+def _title(reports: Sequence[Report], words: Words) -> str:
+    title = words("# Verification record of the etcd rendezvous", "# etcd rendezvous 验证记录")
+    emulated = [report for report in reports if report.npu.emulated]
+    if len(emulated) == len(reports):
+        return title + words(" (EMULATED CANN, no real NPU)", "（CANN 为仿真，未使用真实 NPU）")
+    if emulated:
+        versions = _plain("; ".join(report.versions for report in emulated))
+        return title + words(
+            f" (EMULATED CANN, no real NPU, for {versions})", f"（{versions} 的 CANN 为仿真，未使用真实 NPU）"
         )
-    yield words("## Commands", "## 执行命令")
+    if not any(run.with_npu and run.ran for report in reports for run in report.runs):
+        return title + words(" (without torch_npu)", "（未加载 torch_npu）")
+    return title
+
+
+def _environment(reports: Sequence[Report], words: Words) -> str:
+    columns = [{"date": report.date, "CANN and NPUs": report.npu.text, **report.environment} for report in reports]
+    names = dict.fromkeys(name for column in columns for name in column)
+    rows = ([words.item(name), *(column.get(name, "") for column in columns)] for name in names)
+    return _table([words("item", "项目"), *(report.versions for report in reports)], rows)
+
+
+def _apis(reports: Sequence[Report], words: Words) -> str:
+    rows = []
+    for api, tests in APIS.items():
+        verdicts = (words[report.api_status(api, UPSTREAM)] for report in reports)
+        rows.append([f"**`{api}`**", "", *(f"**{verdict}**" for verdict in verdicts)])
+        for test in tests:
+            statuses = (words[report.test_status(test, UPSTREAM)] for report in reports)
+            rows.append(["", f"{test.file}: {test.method}", *statuses])
+    versions = (_plain(report.versions) for report in reports)
+    return markdown_table(["API", words("official test", "官方用例"), *versions], rows)
+
+
+def _commands(report: Report, words: Words) -> Iterator[str]:
+    patches = {file.name: file for file in report.files if file.patch}
+    if report.transcripts:
+        yield words("### Commands", "### 执行命令")
+        yield words(
+            "Start them in the folder of the tests. The first line is needed only if PATH has no `etcd` with the "
+            "v2 API. Of their output, only the summary is shown.",
+            "在用例所在目录中执行。若 PATH 中已有支持 v2 API 的 `etcd`，可省略第一行。输出仅保留汇总行。",
+        )
+        lines = [f"$ {ETCD}", ""]
+        for transcript in report.transcripts:
+            if file := patches.get(transcript.file):
+                lines.append(f"$ patch {file.path.name} {file.path.stem}.patch")
+            lines += [f"$ {transcript.command}", transcript.output, ""]
+        yield _code("console", "\n".join(lines))
+    for file in patches.values():
+        yield words("### Patch: ", "### 补丁：") + _plain(f"{file.path.stem}.patch")
+        yield words(
+            "The test lacks the argument `local_addr`. Its prefix also needs a leading slash: without one, PyTorch's "
+            "store finds none of its keys, and the test fails after 300 s. "
+            'Below, the patched file is called "repaired".',
+            "该用例缺少参数 `local_addr`。其 prefix 还须以斜杠开头，否则 PyTorch 的 store 找不到自己写入的键，"
+            "用例会在 300 秒后失败。下文以“repaired”表示打过补丁的文件。",
+        )
+        yield _code("diff", file.patch)
+
+
+def _results(report: Report, words: Words) -> Iterator[str]:
+    yield words("### Results", "### 结果汇总")
     yield words(
-        "All of it: the first line. One file on one side, without torch_npu: the others, from a folder that holds it.",
-        "第一行执行全部用例；其余各行在用例所在目录中执行单个文件，不加载 torch_npu。",
+        "`rallypoint conform --tests PATH` ran each file on PyTorch's etcd modules and on rallypoint's.",
+        "`rallypoint conform --tests PATH` 分别在 PyTorch 和 rallypoint 的 etcd 模块上执行了每个文件。",
     )
-    commands = dict.fromkeys(run.command for run in report.asked if not run.with_npu)
-    yield "\n".join(["```", "rallypoint conform --tests PATH --record RECORD", ETCD, *commands, "```"])
-    yield words("## Summary", "## 结果汇总")
-    yield words("ok/ran and the verdict.", "通过数/执行数与结论。")
-    yield _table(heads(words), ([it.name, *(cell(run, words) for run in report.runs_of(it))] for it in report.files))
+    rows = [[file.name, *(cell(run, words) for run in report.runs_of(file)), file.sha256[:16]] for file in report.files]
+    rows += [[name, *[words["missing"]] * 4, ""] for name in report.missing_files]
+    yield _table([*heads(words), "SHA-256"], rows)
     for title, lines in (
         (words("What did not pass, and why", "未通过的用例及原因"), failures(report, words)),
-        (words("Differences between the sides", "两侧结果的差异"), map(words.difference, differences(report.runs))),
-        (words("Conclusion", "结论"), conclusion(report, words)),
+        (words("Differences between the columns", "各列结果的差异"), map(words.difference, differences(report.runs))),
     ):
-        yield f"## {title}"
-        yield "\n".join(f"* {_plain(line)}" for line in lines) or words("Nothing.", "无。")
-    yield words("## Each test", "## 逐条结果")
-    yield _table([words("test", "用例"), *heads(words)[1:]], _each_test(report, words))
+        if items := _list(lines):
+            yield f"### {title}"
+            yield items
+
+
+def _list(lines: Iterable[str]) -> str:
+    return "\n".join(f"* {_plain(line)}" for line in lines)
 
 
 def _table(first: list[str], rows: Iterable[Iterable[str]]) -> str:
-    return markdown_table(first, (map(_plain, row) for row in rows))
+    return markdown_table(list(map(_plain, first)), (map(_plain, row) for row in rows))
+
+
+def _code(language: str, text: str) -> str:
+    """Return a code block whose fence is longer than any run of backticks in it."""
+    fence = "`" * max([3, *(len(run) + 1 for run in re.findall("`+", text))])
+    return "\n".join([fence + language, printable(text.rstrip("\n"), "\n"), fence])
 
 
 def _plain(text: str) -> str:
     """On one line, with nothing in it that is Markdown or HTML: what a test has said is shown as it said it."""
     return MARKDOWN.sub(r"\\\g<0>", printable(" ".join(text.split())))
-
-
-def _each_test(report: Report, words: Words) -> Iterator[list[str]]:
-    for file in report.files:
-        outcomes = [{one.test: one for one in run.outcomes} for run in report.runs_of(file)]
-        for test in dict.fromkeys(test for of_run in outcomes for test in of_run):
-            found = [of_run.get(test) for of_run in outcomes]
-            cells = [f"{words[one.outcome]}, {one.seconds:.2f} s" if one else "" for one in found]
-            yield [f"{file.name}: {test.partition('.')[2] or test}", *cells]

@@ -6,17 +6,22 @@ May live here: counts, reasons and the conclusion, in a language's words. Must n
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from rallypoint.cli.conform.apis import APIS, FILES, OfficialTest
 from rallypoint.cli.conform.child import OURS, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
-from rallypoint.cli.conform.run import Run, differences
+from rallypoint.cli.conform.plain import Transcript
+from rallypoint.cli.conform.run import NOT_RUN, OK, SKIPPED, Run, differences
 from rallypoint.cli.conform.tests import TEST_BUG, Reason, TestFile
 from rallypoint.cli.conform.words import Words
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 
 COLUMNS = ((UPSTREAM, False), (OURS, False), (UPSTREAM, True), (OURS, True))
+PASSED, PATCHED, FAILED, MISSING = "passed", "passed with the patch", "failed", "missing"
+STATUSES = (PASSED, PATCHED, SKIPPED, NOT_RUN, MISSING, FAILED)
+"""Of an official test, from the best to the worst. An API has the worst status of its tests."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +33,7 @@ class Report:
     npu: Npu
     environment: Mapping[str, str]
     date: str
+    transcripts: list[Transcript] = field(default_factory=list)
 
     def runs_of(self, file: TestFile) -> list[Run]:
         return [one for one in self.runs if one.file == file]
@@ -38,9 +44,49 @@ class Report:
         return [one for one in self.runs if self.npu.installed or not one.with_npu]
 
     @property
+    def versions(self) -> str:
+        """The name of this report in a record of several."""
+        torch = f"torch {self.environment.get('torch')}"
+        return f"{torch}, torch-npu {self.environment.get('torch-npu')}" if self.npu.installed else torch
+
+    @property
+    def missing_files(self) -> list[str]:
+        """The official test files that the user's folder lacks."""
+        return [name for name in FILES if name not in {file.name for file in self.files}]
+
+    def test_status(self, test: OfficialTest, side: str) -> str:
+        """Return one of ``STATUSES``, for the run with torch_npu if that is installed."""
+        runs = [run for run in self.asked if (run.side, run.with_npu) == (side, self.npu.installed)]
+        statuses = {run.file.repaired: _status(run, test) for run in runs if run.file.path.stem == test.file}
+        original = statuses.get(False, MISSING)
+        return PATCHED if original == FAILED and statuses.get(True) == PASSED else original
+
+    def api_status(self, api: str, side: str) -> str:
+        return max((self.test_status(test, side) for test in APIS[api]), key=STATUSES.index)
+
+    @property
+    def contradictions(self) -> list[Transcript]:
+        """The plain commands whose result is not that of the single tests."""
+        runs = [run for run in self.asked if (run.side, run.with_npu) == (UPSTREAM, self.npu.installed)]
+        expected = {"": True} | {run.file.name: run.ok == run.ran for run in runs if run.ran}
+        return [plain for plain in self.transcripts if plain.succeeded != expected.get(plain.file, plain.succeeded)]
+
+    @property
     def holds(self) -> bool:
-        """Whether every run that counts holds."""
-        return bool(self.asked) and all(one.verdict == HOLDS for one in self.asked)
+        """Whether every run that counts holds, and all six APIs pass. A folder of other tests is judged by those."""
+        statuses = {self.api_status(api, side) for api in APIS for side in (UPSTREAM, OURS)}
+        is_complete = statuses <= {PASSED, PATCHED} or len(self.missing_files) == len(FILES)
+        runs_hold = bool(self.asked) and all(one.verdict == HOLDS for one in self.asked)
+        return runs_hold and is_complete and not self.contradictions
+
+
+def _status(run: Run, test: OfficialTest) -> str:
+    if run.broken or run.odd:
+        return NOT_RUN
+    outcome = next((found.outcome for found in run.outcomes if found.test.endswith(f".{test.method}")), MISSING)
+    if outcome == OK:
+        return PASSED
+    return outcome if outcome in STATUSES else FAILED
 
 
 def heads(words: Words) -> list[str]:
@@ -48,8 +94,15 @@ def heads(words: Words) -> list[str]:
 
 
 def cell(run: Run, words: Words) -> str:
-    """ "15/15 holds", or the verdict alone if nothing ran."""
-    return f"{run.ok}/{run.ran} {words[run.verdict]}" if run.ran else words[run.verdict]
+    """Return a text such as "1/2 passed, 1 failed", or the verdict if the run is no evidence."""
+    if run.broken or not run.outcomes:
+        return words[run.verdict]
+    outcomes = [found.outcome for found in run.outcomes]
+    others = {FAILED: run.ran - run.ok, SKIPPED: outcomes.count(SKIPPED), NOT_RUN: outcomes.count(NOT_RUN)}
+    parts = [f"{count} {words[status]}" for status, count in others.items() if count]
+    if run.ok:
+        parts.insert(0, f"{run.ok}/{len(outcomes)} {words[PASSED]}")
+    return words(", ", "，").join(parts)
 
 
 def failures(report: Report, words: Words) -> Iterator[str]:
@@ -83,19 +136,28 @@ def _some(tests: list[str], words: Words) -> str:
 
 def conclusion(report: Report, words: Words) -> Iterator[str]:
     """Whether it holds, what torch_npu changes, and what all this cannot show."""
-    asked, files = report.asked, len(report.files)
-    ran, ok = sum(run.ran for run in asked), sum(run.ok for run in asked)
-    bugs = sum(one.reason.kind == TEST_BUG for run in asked for one in run.outcomes if one.reason)
+    asked = report.asked
+    yield _headline(report, words)
+    for side in (UPSTREAM, OURS):
+        yield _apis_line(report, side, words)
+    if report.missing_files:
+        names = ", ".join(f"{name}.py" for name in report.missing_files)
+        yield words(f"Official test files that are missing: {names}.", f"缺失的官方用例文件：{names}。")
     if bad := sum(run.verdict != HOLDS for run in asked):
         yield words(
-            f"Not everything holds: {bad} of {len(asked)} runs of a file do not. See the reasons above.",
-            f"并非全部成立：{len(asked)} 次文件执行中有 {bad} 次不成立，原因见上文。",
+            f"{bad} of {len(asked)} runs of a file do not hold. See the reasons above.",
+            f"{len(asked)} 次文件执行中有 {bad} 次不成立，原因见上文。",
         )
-    else:
+    for plain in report.contradictions:
         yield words(
-            f"Everything that was asked holds: {files} files, {ran} test runs, {ok} ok, "
-            f"{bugs} failed by bugs of the tests.",
-            f"所检查的内容全部成立：{files} 个文件，执行 {ran} 次，通过 {ok} 次，{bugs} 次失败属于用例自身缺陷。",
+            f"This command did not give the expected result: {plain.command}",
+            f"以下命令的结果与预期不符：{plain.command}",
+        )
+    bugs = {one.test for run in asked for one in run.outcomes if one.reason and one.reason.kind == TEST_BUG}
+    if bugs:
+        yield words(
+            f"Tests that failed because of a bug in the test itself: {len(bugs)}.",
+            f"有 {len(bugs)} 条用例因其自身缺陷而失败。",
         )
     compared = all(run.ran for run in asked)
     if not report.npu.installed:
@@ -111,10 +173,34 @@ def conclusion(report: Report, words: Words) -> Iterator[str]:
         yield words(
             "Loading torch_npu changes the outcome of no test.", "加载 torch_npu 后没有任何用例的结果发生变化。"
         )
+    if report.npu.emulated:
+        yield words("CANN was emulated. No real NPU was used.", "CANN 为仿真，未使用真实 NPU。")
     yield words(
         "The rendezvous is the control plane: these tests touch no device, so they say nothing about training on one.",
         "rendezvous 属于控制面：这些用例不涉及设备，因此不能说明在设备上训练的情况。",
     )
+
+
+def _headline(report: Report, words: Words) -> str:
+    if not report.holds:
+        return words("Not verified.", "验证未通过。")
+    if report.missing_files:
+        return words(
+            "The given tests hold, but they are not the official tests of the six APIs.",
+            "所给用例成立，但它们不是这六个 API 的官方用例。",
+        )
+    return words("Verified by the official tests.", "官方用例验证通过。")
+
+
+def _apis_line(report: Report, side: str, words: Words) -> str:
+    statuses = {api: report.api_status(api, side) for api in APIS}
+    passed = sum(status in (PASSED, PATCHED) for status in statuses.values())
+    column = words.column(side, report.npu.installed)
+    line = words(f"{column}: {passed} of {len(APIS)} APIs pass.", f"{column}：{len(APIS)} 个 API 中 {passed} 个通过。")
+    for status in STATUSES[1:]:
+        if names := ", ".join(api for api in APIS if statuses[api] == status):
+            line += words(f" {status.capitalize()}: {names}.", f"{words[status]}：{names}。")
+    return line
 
 
 def as_json(report: Report) -> dict[str, Any]:
@@ -124,7 +210,13 @@ def as_json(report: Report) -> dict[str, Any]:
         "date": report.date,
         "environment": dict(report.environment),
         "cann": report.npu.text,
-        "files": [{"name": file.name, "sha256": file.sha256, "repaired": file.repaired} for file in report.files],
+        "emulated": report.npu.emulated,
+        "apis": {api: {side: report.api_status(api, side) for side in (UPSTREAM, OURS)} for api in APIS},
+        "unittest": [asdict(transcript) for transcript in report.transcripts],
+        "files": [
+            {"name": file.name, "sha256": file.sha256, "repaired": file.repaired, "patch": file.patch}
+            for file in report.files
+        ],
         "runs": [_run_as_json(run) for run in report.runs],
         "differences": [Words("en").difference(one) for one in differences(report.runs)],
     }

@@ -31,6 +31,7 @@ from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLAT
 
 BOUND = 400.0  # seconds for one file: upstream's store alone may wait for 300 s
 OK, ERROR, SKIPPED, NOT_RUN = "ok", "error", "skipped", "not run"
+OUTCOMES = (OK, "failed", ERROR, SKIPPED, NOT_RUN)
 COMMAND = "python -m rallypoint.cli.conform.child"
 
 
@@ -73,13 +74,13 @@ class Run:
 
     @property
     def verdict(self) -> str:
-        """ "violated" if the API is the reason of a failure; a test's own bug is none."""
+        """ "violated" if the API is the reason of a failure, which a test's own bug is not. "holds" needs a pass."""
         kinds = {one.reason.kind for one in self.outcomes if one.reason} | ({self.odd.kind} if self.odd else set())
         if self.broken:
             return HARNESS_FAILED
         if API in kinds:
             return VIOLATED
-        return NOT_CHECKED if ENVIRONMENT in kinds or not self.ran else HOLDS
+        return NOT_CHECKED if ENVIRONMENT in kinds or not self.ok else HOLDS
 
     @property
     def command(self) -> str:
@@ -98,15 +99,12 @@ def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) ->
         result = replace(empty, odd=Reason(ENVIRONMENT, npu.text))
         yield lambda: result
         return
-    with tempfile.TemporaryDirectory(prefix="rallypoint_conform_", ignore_cleanup_errors=True) as folder:
-        place, tests = Path(folder), Path(folder, "tests")
-        shutil.copytree(file.path.parent, tests, ignore=_not_python)
-        (tests / file.path.name).write_text(file.text, encoding="utf-8")
-        (place / "tmp").mkdir()
+    with working_copy(file) as place:
+        tests = place / "tests"
         findings, mode = place / "findings", "with" if npu else "without"
         findings.touch()
         command = [sys.executable, "-m", "rallypoint.cli.conform.child", side, str(tests / file.path.name), mode]
-        environment = {**((npu and npu.environment) or os.environ), **_environment(place / "tmp")}
+        environment = {**((npu and npu.environment) or os.environ), **child_environment(place)}
         with _child([*command, str(findings)], place, environment, bound) as ended:
 
             def finish() -> Run:
@@ -118,14 +116,26 @@ def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) ->
             yield finish
 
 
+@contextlib.contextmanager
+def working_copy(file: TestFile) -> Iterator[Path]:
+    """Yield a temporary folder, in whose subfolder "tests" the file is with its neighbours."""
+    with tempfile.TemporaryDirectory(prefix="rallypoint_conform_", ignore_cleanup_errors=True) as folder:
+        place = Path(folder)
+        shutil.copytree(file.path.parent, place / "tests", ignore=_not_python)
+        (place / "tests" / file.path.name).write_text(file.text, encoding="utf-8")
+        (place / "tmp").mkdir()
+        yield place
+
+
 def _not_python(folder: str, names: list[str]) -> list[str]:
     """A folder of tests may have large neighbours, and an editor's links to nowhere: its Python files are enough."""
     return [name for name in names if not name.endswith(".py") or not Path(folder, name).is_file()]
 
 
-def _environment(temporary: Path) -> dict[str, str]:
+def child_environment(place: Path) -> dict[str, str]:
+    """Return the variables of a process that runs tests in this ``working_copy``."""
     more = {
-        "TMPDIR": str(temporary),
+        "TMPDIR": str(place / "tmp"),
         "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",  # torch_npu is imported by the child or not at all
         "TORCH_CPP_LOG_LEVEL": "FATAL",
         "OMP_NUM_THREADS": "1",

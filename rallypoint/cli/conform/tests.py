@@ -7,6 +7,7 @@ a test is run (``child``, ``run``), or a word of PyTorch's files: they are read 
 from __future__ import annotations
 
 import ast
+import difflib
 import hashlib
 import re
 from collections.abc import Callable
@@ -35,6 +36,10 @@ class TestFile:
     path: Path
     text: str
     repaired: bool = False
+    patch: str = ""
+    """The repair, as a unified diff."""
+    stored_sha256: str = ""
+    """For a file of stored results, which do not have its text."""
 
     @property
     def name(self) -> str:
@@ -43,7 +48,7 @@ class TestFile:
 
     @property
     def sha256(self) -> str:
-        return hashlib.sha256(self.text.encode()).hexdigest()
+        return self.stored_sha256 or hashlib.sha256(self.text.encode()).hexdigest()
 
     def calls(self, name: str) -> list[ast.Call]:
         """Of the class with this name; none if this is no Python."""
@@ -97,7 +102,9 @@ def repair(file: TestFile) -> TestFile:
     for row, start, end, new in sorted(places, reverse=True):
         line = lines[row - 1]
         lines[row - 1] = line[:start] + new.encode() + line[end:]
-    return TestFile(file.path, b"".join(lines).decode(), repaired=True)
+    text, name = b"".join(lines).decode(), file.path.name
+    patch = difflib.unified_diff(file.text.splitlines(keepends=True), text.splitlines(keepends=True), name, name)
+    return TestFile(file.path, text, repaired=True, patch="".join(patch))
 
 
 @dataclass(frozen=True)

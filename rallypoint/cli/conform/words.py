@@ -22,6 +22,17 @@ _TERMS_ZH = {
     "error": "错误",
     "skipped": "跳过",
     "not run": "未执行",
+    "passed": "通过",
+    "passed with the patch": "打补丁后通过（原用例失败）",
+    "missing": "缺失",
+}
+_ITEMS_ZH = {
+    "date": "日期",
+    "CANN and NPUs": "CANN 与 NPU",
+    "OS": "操作系统",
+    "server": "服务器型号",
+    "NPU driver": "NPU 驱动",
+    "system": "架构与 CPU",
 }
 _REASONS_ZH = (
     "缺少用例所需的 Python 包",
@@ -55,6 +66,10 @@ class Words:
     def __getitem__(self, term: str) -> str:
         """A verdict, an outcome, or a kind of reason."""
         return self(term, _TERMS_ZH[term])
+
+    def item(self, name: str) -> str:
+        """The name of a row in the table of the environment."""
+        return self(name, _ITEMS_ZH.get(name, name))
 
     def reason(self, text: str) -> str:
         """A known reason in the language; what an exception said is not translated."""
