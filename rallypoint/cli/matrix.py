@@ -300,7 +300,7 @@ def _conform(column: Column, tests: Path | None) -> Iterator[Result]:
     found, words = load_report(report), Words("en")
     for run in found.runs:
         reasons = dict.fromkeys(outcome.reason.text for outcome in run.outcomes if outcome.reason)
-        detail = "; ".join(filter(None, [run.broken, run.odd and run.odd.text, *reasons]))
+        detail = "; ".join(filter(None, [run.broken, run.odd.text if run.odd else "", *reasons]))
         size = cell(run, words) if run.outcomes else ""
         yield Result(column.version, f"{run.file.name}, {run.side}", run.with_npu, run.verdict, size, detail)
     verdict, detail = (HOLDS, "") if found.holds else (VIOLATED, " ".join(conclusion(found, words)))

@@ -76,6 +76,10 @@ def find_cann(devices: int | None = None) -> Cann:
         # CANN reads the list up to the first id that does not exist.
         chosen = _choose(visible[:count] if visible else list(range(count)), devices)
         text = f"CANN {_cann_version()}, {count} x {name}"
+        if os.geteuid() != 0:
+            # Jobs run in mount namespaces. Unless root made it, the driver takes one for an ordinary container, and
+            # lets no second one have its devices.
+            variables[pool.ONE_JOB] = "1"
     return Cann(is_emulated, len(chosen), text, environment | variables | pool.pool_variables(chosen))
 
 

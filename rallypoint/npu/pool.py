@@ -23,6 +23,7 @@ from rallypoint.model.errors import UnusableError
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
 LOCKS = "RALLYPOINT_NPU_LOCKS"
 TIMEOUT = "RALLYPOINT_NPU_TIMEOUT"
+ONE_JOB = "RALLYPOINT_NPU_ONE_JOB"  # If it is set, each job leases the whole pool.
 DEFAULT_TIMEOUT_S = 120.0
 MAX_TIMEOUT_S = 7200.0  # HCCL accepts no longer one.
 WAIT_S = 12 * 3600.0  # The parts of a long check take their turns.
@@ -92,6 +93,8 @@ def lease_devices(environment: Mapping[str, str], count: int, wait_s: float = WA
     pool = visible_devices(environment) or []
     if count > len(pool):
         raise UnusableError(f"{len(pool)} NPUs where {count} are needed", VISIBLE, "run a smaller job, or show more")
+    if environment.get(ONE_JOB):
+        count = len(pool)
     folder, started, is_reported = Path(environment[LOCKS]), time.monotonic(), False
     while True:
         # A job takes all its devices or none, so two jobs never wait for each other.

@@ -25,6 +25,14 @@ def environment(tmp_path):
     return {VISIBLE: "2,3,5,7", LOCKS: str(tmp_path / "locks")}
 
 
+def fake_driver(count, folder, monkeypatch):
+    monkeypatch.setattr(cann, "DRIVER", folder)
+    monkeypatch.setattr(cann, "find_torch_npu", lambda: folder / "torch_npu")
+    monkeypatch.setattr(cann, "_ask_driver", lambda _: (count, "Ascend910B4"))
+    monkeypatch.setenv(LOCKS, str(folder))
+    monkeypatch.delenv(VISIBLE, raising=False)
+
+
 def test_jobs_get_different_devices_and_ports(environment):
     with lease_devices(environment, 2) as first, lease_devices(environment, 2) as second:
         assert (first[VISIBLE], second[VISIBLE]) == ("2,3", "5,7")
@@ -96,11 +104,8 @@ def test_a_bad_variable_is_named(variable, text, monkeypatch):
     [(None, 8, None, "0,1,2,3,4,5,6,7"), (None, 1, None, "0"), ("4,5,6", 3, 2, "4,5"), ("1,3,8", 2, None, "1,3")],
 )
 def test_the_pool_is_the_visible_devices_of_a_real_machine(visible, count, asked, expected, tmp_path, monkeypatch):
-    monkeypatch.setattr(cann, "DRIVER", tmp_path)
-    monkeypatch.setattr(cann, "find_torch_npu", lambda: tmp_path / "torch_npu")
-    monkeypatch.setattr(cann, "_ask_driver", lambda _: (count, "Ascend910B4"))
+    fake_driver(count, tmp_path, monkeypatch)
     monkeypatch.setenv(TIMEOUT, "300")
-    monkeypatch.delenv(VISIBLE, raising=False)
     if visible:
         monkeypatch.setenv(VISIBLE, visible)
     found = cann.find_cann(asked)
@@ -108,6 +113,14 @@ def test_the_pool_is_the_visible_devices_of_a_real_machine(visible, count, asked
     assert found.devices == pool.pool_size(found.environment)
     with pytest.raises(UnusableError, match=f"{count} NPUs where 9 are needed"):
         cann.find_cann(9)
+
+
+@pytest.mark.parametrize(("user", "expected"), [(0, "0"), (1000, "0,1,2")])
+def test_on_a_real_machine_only_root_runs_jobs_side_by_side(user, expected, tmp_path, monkeypatch):
+    fake_driver(3, tmp_path, monkeypatch)
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    with lease_devices(cann.find_cann().environment, 1) as job:
+        assert job[VISIBLE] == expected
 
 
 @pytest.mark.parametrize("version", ["2.9.0rc1", "2.9.0.dev20260101", "2.9.0+git1a2b3c4", "2.9.0.post2+gitab", "2.9"])
