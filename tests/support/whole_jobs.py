@@ -1,13 +1,33 @@
 """Steps that tests with a ``Cluster`` share."""
 
+import shutil
+
+import pytest
+
 from rallypoint.live.jobs.cluster import Cluster
 from rallypoint.live.jobs.invariants import RESTARTS, find_violations
 from rallypoint.live.processes.torchrun_agents import wait_until
 
 PATIENCE_S = 90
+ON_ETCD = (
+    "rallypoint",
+    "rallypoint-etcd-v2",
+    pytest.param("rallypoint-etcd3", marks=pytest.mark.v3),
+    pytest.param("rallypoint", marks=pytest.mark.v3, id="rallypoint-on-v3"),
+)
+"""For tests with a parameter ``backend``: each of our backends, on an etcd that it is for."""
 
 
 class Job(Cluster):
+    def __enter__(self):
+        """Outside ``network.isolated``, the ``with`` statement ends the job's processes."""
+        return self
+
+    def __exit__(self, *exception):
+        for node in self.agents:
+            self.kill(node)
+        shutil.rmtree(self.path)
+
     def until(self, condition):
         assert wait_until(condition, PATIENCE_S), self.logs()
 

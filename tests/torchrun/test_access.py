@@ -14,9 +14,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 import trustme
-from crew import OURS
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+from whole_jobs import ON_ETCD
 
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd3.client import EtcdV3
@@ -77,12 +77,12 @@ def tls_options(files: Path) -> dict[str, Any]:
     return {"protocol": "https", **{option: str(files / name) for option, name in names}}
 
 
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_members_meet_over_https(backend: str, tls_etcd: EtcdServer, tls_files: Path, prefix: str) -> None:
     meets(backend, tls_etcd.get_endpoint(), prefix[6:], **tls_options(tls_files))
 
 
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_what_is_wrong_with_a_certificate_is_said(
     backend: str, tls_etcd: EtcdServer, tls_files: Path, expired: Path, prefix: str
 ) -> None:
@@ -96,7 +96,7 @@ def test_what_is_wrong_with_a_certificate_is_said(
     assert "certificate" in said(cert=str(expired / "cert.pem"), key=str(expired / "key.pem"))
 
 
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_an_expired_server_certificate_is_said(backend: str, api: str, expired: Path) -> None:
     cert, key, authority = (str(expired / name) for name in ("cert.pem", "key.pem", "ca.pem"))
     with EtcdServer(enable_v2=api == "v2", tls=ServerTls(cert, key, authority)) as etcd:
@@ -153,7 +153,7 @@ def guarded_etcd(own_etcd: EtcdServer, api: str) -> EtcdServer:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_R84_a_user_gets_in_by_password(
     backend: str, guarded_etcd: EtcdServer, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -169,7 +169,7 @@ def test_R84_a_user_gets_in_by_password(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_a_password_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: str, tmp_path: Path) -> None:
     """torchrun logs its options: the place for a secret is a file."""
     file = tmp_path / "password"
@@ -183,7 +183,7 @@ def test_a_password_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: 
         handler(backend, endpoint, prefix[6:], **options)
 
 
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_secrets_are_not_shown(backend: str, guarded_etcd: EtcdServer, prefix: str) -> None:
     one = handler(backend, guarded_etcd.get_endpoint(), prefix[6:], username="worker", password=PASSWORD)
     seen: list[str] = []

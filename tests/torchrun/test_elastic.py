@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import signal
 import time
+import uuid
 
 import pytest
-from crew import OURS, Crew
+from whole_jobs import ON_ETCD, Job
 
 from rallypoint.impl.dynamic.wire import document_of, unpickle_state
 from rallypoint.impl.etcd3.client import EtcdV3
@@ -13,6 +15,7 @@ from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 
 def names_of(pid: int, server: EtcdServer, api: str, run: str) -> list[str]:
@@ -29,35 +32,29 @@ def names_of(pid: int, server: EtcdServer, api: str, run: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_D_A_an_agent_joins_later_leaves_and_comes_back(backend: str, server: EtcdServer, api: str) -> None:
     """Also R01, R06, R33 and R36: the signal that ends B neither closes the run nor ends A, and B may come back."""
-    with Crew(backend, server.get_endpoint()) as crew:
-        crew.start("A")
-        assert crew.trains("A", 0, 40), crew.log()
+    run_id = f"elastic-{uuid.uuid4().hex}"
+    with Job(backend, "1:2", conf="last_call_timeout=1", device="cpu", endpoint=server.get_endpoint()) as job:
+        job.start("A", f"--rdzv-id={run_id}")
+        job.trains("A")
         for _ in range(2):
-            mark = crew.mark()
-            crew.start("B")
-            assert crew.trains("AB", mark, 40), crew.log()
-            mark = crew.mark()
-            pid = crew.agents["B"].pid
-            assert names_of(pid, server, api, crew.path.name) != []
-            assert crew.terminate("B") != 0
-            assert names_of(pid, server, api, crew.path.name) == []  # nobody has to wait for its TTL
-            assert crew.trains("A", mark, 40), crew.log()
-        mark = crew.mark()
-        crew.start("B")
-        assert crew.trains("AB", mark, 40), crew.log()
-        assert crew.finish() == {"A": 0, "B": 0}, crew.log()
+            job.start("B", f"--rdzv-id={run_id}")
+            pid = job.trains("AB").agents["B"].pid
+            assert names_of(pid, server, api, run_id) != []
+            job.send_signal("B", signal.SIGTERM)
+            job.ends(B=1)
+            assert names_of(pid, server, api, run_id) == []  # nobody has to wait for its TTL
+            job.trains("A")
+        job.start("B", f"--rdzv-id={run_id}")
+        job.trains("AB").finishes("AB")
 
 
 @pytest.mark.slow
-def test_D_A_upstreams_own_handler_hangs_in_the_same_sequence(etcd_server: EtcdServer) -> None:
+def test_D_A_upstreams_own_handler_hangs_in_the_same_sequence(own_etcd: EtcdServer) -> None:
     """What ours is compared with: B joins, and 30 s later the group of two still has not made a step."""
-    with Crew("etcd-v2", etcd_server.get_endpoint()) as crew:
-        crew.start("A")
-        assert crew.trains("A", 0, 40), crew.log()
-        mark = crew.mark()
-        crew.start("B")
-        assert not crew.trains("AB", mark, 30), crew.steps()
-        assert crew.steps()[mark:] == []
+    conf = "last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=5"
+    with Job("etcd-v2", "1:2", "--max-restarts=5", conf=conf, device="cpu", endpoint=own_etcd.get_endpoint()) as job:
+        job.started("A").start("B")
+        assert not wait_until(lambda: len(job.events("connected")) > 1, 30), job.logs()

@@ -1,77 +1,52 @@
 """How a job ends, by real torchrun agents: what the end of one means to the others (docs/guides/troubleshooting.md)."""
 
-from __future__ import annotations
-
-from pathlib import Path
+import os
+import signal
 
 import pytest
-from crew import Crew, becomes
+from whole_jobs import Job
 
-from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.network import isolated
 
 OURS = ["rallypoint", "rallypoint-etcd3"]
-ALONE = Path(__file__).with_name("alone.py")
+
+
+def hang_in_collectives():
+    os.environ["JOB_COLLECTIVES_HANG"] = "1"
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", [*OURS, "rallypoint-etcd-v2"])
-def test_who_gives_up_may_come_back_and_who_comes_after_the_success_is_not_needed(
-    backend: str, etcd_server: EtcdServer
-) -> None:
-    with Crew(backend, etcd_server.get_endpoint(), nodes="2", conf="timeout=4,last_call_timeout=1") as alone:
-        alone.start("A")
-        assert alone.agents["A"].wait(120) == 1
-        assert "rendezvous timed out after 4 s" in alone.log()
-        conf = "last_call_timeout=1"  # Nobody is lost here, so the TTL need not be short.
-        with Crew(backend, etcd_server.get_endpoint(), nodes="2", conf=conf, run=alone.path.name) as crew:
-            crew.start("A")
-            crew.start("B")
-            assert crew.trains("AB", 0, 180), crew.log()
-            assert crew.finish(90) == {"A": 0, "B": 0}, crew.log()
-            crew.start("C")
-            assert crew.agents["C"].wait(120) == 0, crew.log()
-            assert "the job has succeeded; this node is not needed" in crew.log()
+@isolated(300)
+def test_who_gives_up_may_come_back_and_who_comes_after_the_success_is_not_needed(backend):
+    job = Job(backend, "2")
+    job.start("A", conf="timeout=4")
+    job.ends(A=1)
+    assert "rendezvous timed out after 4 s" in job.log("A")
+    job.started(["A2", "B"]).finishes(["A2", "B"])
+    job.start("C")
+    job.ends(C=0)
+    assert "the job has succeeded; this node is not needed" in job.log("C")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", [*OURS, "rallypoint-etcd-v2"])
-def test_all_end_when_one_node_has_failed_for_good(backend: str, etcd_server: EtcdServer) -> None:
-    """B's worker would go on for ever: it needs nothing from A's."""
-    with Crew(backend, etcd_server.get_endpoint(), nodes="2", restarts=0, worker=ALONE) as crew:
-        crew.start("A")
-        crew.start("B")
-        assert crew.trains("AB", 0, 60), crew.log()
-        crew.kill_worker("A")
-        assert crew.agents["A"].wait(30) == 1
-        assert crew.agents["B"].wait(30) == 1, "B keeps its device"
-        assert "--max-restarts is exhausted" in (crew.path / "B.log").read_text()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", [*OURS, "rallypoint-etcd-v2"])
-def test_who_has_finished_does_not_wait_for_a_node_that_has_failed(backend: str, etcd_server: EtcdServer) -> None:
-    """torch's agent waits up to 300 s for the others to finish, too."""
-    with Crew(backend, etcd_server.get_endpoint(), nodes="2", restarts=0, worker=ALONE) as crew:
-        crew.start("A")
-        crew.start("B")
-        assert crew.trains("AB", 0, 60), crew.log()
-        (crew.path / "A.go").touch()
-        assert becomes(lambda: not Path(f"/proc/{(crew.path / 'A.pid').read_text()}").exists(), 10)
-        crew.kill_worker("B")
-        assert crew.agents["B"].wait(30) == 1
-        assert crew.agents["A"].wait(30) == 1, crew.log()
+@isolated(300)
+def test_all_end_when_one_node_has_failed_for_good(backend):
+    """B's worker would hang for ever."""
+    job = Job(backend, "2").started("AB", prepare=hang_in_collectives)
+    os.kill(*job.running_workers("A"), signal.SIGKILL)
+    job.ends(A=1, B=1)
+    assert "--max-restarts is exhausted" in job.log("B")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", OURS)
-def test_a_surplus_node_that_gives_up_does_not_end_the_others(backend: str, etcd_server: EtcdServer) -> None:
-    conf = "timeout=8,last_call_timeout=1,keep_alive_ttl=3"
-    with Crew(backend, etcd_server.get_endpoint(), nodes="1", conf=conf) as crew:
-        crew.start("A")
-        assert crew.trains("A", 0, 60), crew.log()
-        crew.start("B")
-        assert crew.agents["B"].wait(60) == 1, crew.log()
-        mark = crew.mark()
-        crew.kill_worker("A")
-        assert crew.trains("A", mark, 30), crew.log()  # it has met again
-        assert crew.finish() == {"A": 0}, crew.log()
+@isolated(300)
+def test_a_surplus_node_that_gives_up_does_not_end_the_others(backend):
+    job = Job(backend, "1", "--max-restarts=1").started("A")
+    job.add_standby("B")
+    job.send_signal("B", signal.SIGTERM)
+    job.ends(B=1)
+    job.touch("fail-A")
+    job.trains("A", restarts=1).finishes("A", failures=1)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from typing import Any
 
 import pytest
-from crew import OURS, Crew, becomes
 from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+from whole_jobs import ON_ETCD, Job
 
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.torchrun_agents import wait_until
 
 BOUND = 6.0  # seconds for one question: two polls, one of them by the heartbeat that is under way, and room
 
@@ -27,38 +30,32 @@ def member(backend: str, endpoint: str, run_id: str, **options: Any) -> Rendezvo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("away", [2, 8])
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_G_A_agents_and_workers_outlive_an_outage(backend: str, away: float, own_etcd: EtcdServer) -> None:
     """Shorter than every TTL: nobody restarts, and the run ends well."""
-    with Crew(backend, own_etcd.get_endpoint(), nodes="2:2", conf="last_call_timeout=1") as crew:
-        crew.start("A")
-        crew.start("B")
-        assert crew.trains("AB", 0, 40), crew.log()
-        mark = crew.mark()
+    with Job(backend, "2", endpoint=own_etcd.get_endpoint()) as job:
+        job.started("AB")
         own_etcd.kill()
         time.sleep(away)
-        assert crew.steps_on("A"), crew.log()
-        assert crew.steps_on("B"), crew.log()
+        assert job.training_nodes() == ["A", "B"], job.logs()
         own_etcd.start()
         time.sleep(4)  # every agent has asked again, and its heartbeat has been due
-        assert crew.steps_on("A"), crew.log()
-        assert crew.finish() == {"A": 0, "B": 0}, crew.log()
-        assert crew.steps()[mark:] == []
+        job.finishes("AB")
+        assert job.rounds() == 1
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_D_I_a_worker_failure_is_noticed_while_etcd_hangs(backend: str, own_etcd: EtcdServer) -> None:
-    conf = "last_call_timeout=1" + ",close_timeout=5" * (backend == "rallypoint-etcd-v2")
-    with Crew(backend, own_etcd.get_endpoint(), nodes="1:1", restarts=0, conf=conf) as crew:
-        crew.start("A")
-        assert crew.trains("A", 0, 40), crew.log()
+    conf = "close_timeout=5" if backend == "rallypoint-etcd-v2" else ""
+    with Job(backend, "1", conf=conf, endpoint=own_etcd.get_endpoint()) as job:
+        job.started("A")
         own_etcd.pause()
         time.sleep(6)  # a heartbeat has been due, and its request hangs
-        crew.kill_worker("A")
+        os.kill(*job.running_workers("A"), signal.SIGKILL)
         failed = time.monotonic()
-        assert becomes(lambda: "exitcode: -9" in crew.log(), 2 * BOUND), crew.log()
-        assert crew.agents["A"].wait(30) == 1, crew.log()
+        assert wait_until(lambda: "exitcode: -9" in job.log("A"), 2 * BOUND), job.logs()
+        job.ends(A=1)
         assert time.monotonic() - failed < 30
         own_etcd.resume()
 
@@ -69,7 +66,7 @@ def wait_out_memory(backend: str) -> None:
         time.sleep(1.1)
 
 
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_D_I_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str, own_etcd: EtcdServer) -> None:
     handler = member(backend, own_etcd.get_endpoint(), "run")
     own_etcd.pause()
@@ -80,10 +77,10 @@ def test_D_I_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str
     own_etcd.resume()
     assert handler.num_nodes_waiting() == 0
     assert handler.shutdown()
-    assert becomes(handler.is_closed, 30)
+    assert wait_until(handler.is_closed, 30)
 
 
-@pytest.mark.parametrize("backend", OURS)
+@pytest.mark.parametrize("backend", ON_ETCD)
 def test_G_A_P_A_the_configured_address_is_tried_again_after_an_outage(backend: str, api: str) -> None:
     """Etcd advertises an address where nobody listens; clients know it by another."""
     with EtcdServer(enable_v2=api == "v2", extra_args=["--advertise-client-urls", "http://127.0.0.1:9"]) as etcd:
@@ -93,4 +90,4 @@ def test_G_A_P_A_the_configured_address_is_tried_again_after_an_outage(backend: 
         assert not handler.is_closed()
         etcd.start()
         assert handler.shutdown()
-        assert becomes(handler.is_closed, 30)
+        assert wait_until(handler.is_closed, 30)

@@ -142,16 +142,27 @@ class Cluster:
         log = os.open(f"{node}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(log, 1)
         os.dup2(log, 2)
-        sys.stderr, sys.argv = sys.__stderr__, ["torchrun", *arguments]
-        for name in ("", "rallypoint"):  # A test runner's handlers would swallow the log.
-            logging.getLogger(name).handlers.clear()
-        os.environ.update({**ENVIRONMENT, "JOB_NODE": node})
+        _undo_capturing()
+        sys.argv = ["torchrun", *arguments]
+        os.environ.update({**ENVIRONMENT, "JOB_NODE": node, "TMPDIR": str(self.path)})
+        tempfile.tempdir = None  # torchrun leaves a folder there.
         if prepare is not None:
             prepare()
         if self._launcher:
             _run_launcher([*self._launcher, *arguments])
         else:
             torchrun.main(arguments)
+
+
+def _undo_capturing() -> None:
+    """A test runner's streams and handlers would swallow the agent's log."""
+    sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
+    for name in ("", "rallypoint"):
+        logging.getLogger(name).handlers.clear()
+    for logger in logging.root.manager.loggerDict.values():
+        for handler in getattr(logger, "handlers", ()):
+            if type(handler) is logging.StreamHandler:
+                handler.stream = sys.stderr
 
 
 def _run_launcher(command: list[str]) -> None:
