@@ -80,7 +80,7 @@ def source(name: str) -> str:
 
 
 def spelled(reference: str) -> str:
-    """FILE:NAME as the comments of the TLA+ modules have it: "worker.reenter" for "model/etcd/worker.py:reenter"."""
+    """Return FILE:NAME as MODULE.NAME: "worker.reenter" for "model/etcd/worker.py:reenter"."""
     file, _, name = reference.partition(":")
     return f"{Path(file).stem}.{name.lstrip(':')}"
 
@@ -109,10 +109,15 @@ def code(reference: str) -> Place | None:
     return Place(file, definition.line) if definition else None
 
 
+def definition_at(place: Place) -> Definition:
+    """Return the definition that contains this place."""
+    before = [definition for definition in definitions_in(place.file).values() if definition.line <= place.line]
+    return max(before, key=lambda definition: definition.line)
+
+
 def text_at(place: Place) -> str:
     """Return the source of the definition that contains this place."""
-    before = [definition for definition in definitions_in(place.file).values() if definition.line <= place.line]
-    return max(before, key=lambda definition: definition.line).text
+    return definition_at(place).text
 
 
 @cache

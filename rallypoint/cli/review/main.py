@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from rallypoint.cli.review import document
 from rallypoint.cli.review.clause_text import HEADERS, detail_lines, table_row, to_json, to_markdown
 from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
 from rallypoint.cli.shared.console import coloured, table, wide_console
@@ -19,6 +20,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import IS_CLONE, ROOT
 from rallypoint.tla.tools.manifest import load_manifest
 
@@ -28,6 +30,12 @@ LAST = ROOT / ".venv"
 
 @click.command("review")
 @click.argument("ids", metavar="[CLAUSE]...", nargs=-1)
+@click.option(
+    "--since",
+    "revision",
+    metavar="REV",
+    help="Review the changes since this git revision, and run the checks that they concern.",
+)
 @click.option(
     "--code", metavar="TEXT", help="Only clauses that name code or tests with this text, such as worker.reenter."
 )
@@ -44,10 +52,11 @@ LAST = ROOT / ".venv"
     help="The search results: the file of `rallypoint explore --json FILE`. Default: as for --tests.",
 )
 @click.option("--fail-on-gaps", is_flag=True, help="Also exit with 1 if a clause is violated or not checked.")
-@file_option("--markdown", "markdown", "Write the matrix to this file as Markdown.")
+@file_option("--markdown", "markdown", "Also write the report to this file as Markdown.")
 @json_option
 def command(
     ids: tuple[str, ...],
+    revision: str | None,
     code: str | None,
     results: Path | None,
     searches: Path | None,
@@ -60,7 +69,14 @@ def command(
     A CLAUSE is an id of spec/clauses.toml, or a property such as RankUnique; it is shown in full. Evidence comes only
     from runs on today's sources. Without it, a clause is "not checked". The exit code is 1 if a property, function or
     test that a clause names does not exist.
+
+    With --since, show the changed decisions beside their TLA+ definitions, their clauses, and how the state graphs
+    differ. The exit code is then 1 unless every check that the change concerns holds.
     """
+    if revision is not None:
+        if ids or code is not None or results or searches or fail_on_gaps:
+            raise click.UsageError("--since chooses its own clauses and checks, and takes only --markdown and --json")
+        return _review_change(revision, markdown, json_file)
     chosen = _chosen(clauses.load_clauses(), ids, code)
     console, manifest = wide_console(), load_manifest()
     results, searches = results or _last("tests.xml"), searches or _last("explored.json")
@@ -89,6 +105,25 @@ def command(
         write_text(markdown, to_markdown(reviewed), "the matrix")
     write_json(json_file, {"clauses": list(map(to_json, reviewed)), "unresolved": lost, "gaps": gaps})
     return 1 if lost or (fail_on_gaps and gaps) else 0
+
+
+def _review_change(revision: str, markdown: Path | None, json_file: Path | None) -> int:
+    try:  # The change may have broken any of these modules.
+        for protocol in MODELLED:
+            protocol.load()
+        from rallypoint.cli.review import since
+    except Exception as error:
+        raise UnusableError("the models cannot be loaded", repr(error), "correct the code") from error
+    console = wide_console()
+    with console.status("reading the changes") as status:
+        reviewed = since.review_since(revision, status.update)
+    blocks = list(since.to_blocks(reviewed))
+    document.print_blocks(console, blocks)
+    console.print(since.summary(reviewed), style="bold green" if reviewed.holds else "bold red")
+    if markdown:
+        write_text(markdown, document.to_markdown(blocks), "the review")
+    write_json(json_file, since.to_json(reviewed))
+    return 0 if reviewed.holds else 1
 
 
 def _print_gaps(console: Console, reviewed: Sequence[Reviewed]) -> None:

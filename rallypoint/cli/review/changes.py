@@ -1,0 +1,116 @@
+"""Find the definitions that differ between a revision in git and the files of today."""
+
+from __future__ import annotations
+
+import difflib
+import io
+import subprocess
+import tarfile
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.spec.clauses import Clause, definitions_in
+from rallypoint.spec.definitions import REST, Definition, parse_definitions
+from rallypoint.spec.sources import IS_CLONE, ROOT
+
+GIT_TIMEOUT_S = 60
+CONTEXT_LINES = 8
+REVIEWED_FOLDERS = ("model/", "spec/", "tla/", "impl/")
+
+
+@dataclass(frozen=True)
+class Change:
+    """A definition whose meaning has changed. ``before`` is None if it is new, and ``after`` if it is gone."""
+
+    file: str
+    name: str
+    before: Definition | None
+    after: Definition | None
+
+    @property
+    def reference(self) -> str:
+        """Its name as a clause spells it."""
+        return f"{self.file}{'::' if self.file.startswith('tests/') else ':'}{self.name}"
+
+    @property
+    def is_tla(self) -> bool:
+        return self.file.endswith(".tla")
+
+    def diff(self) -> str:
+        before, after = (side.text.splitlines() if side else [] for side in (self.before, self.after))
+        lines = list(difflib.unified_diff(before, after, n=CONTEXT_LINES))[3:]  # without the header
+        return "\n".join(" ..." if line.startswith("@@") else line for line in lines)
+
+
+def _git(*arguments: str, failure: str = "git has failed") -> bytes:
+    try:
+        done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, timeout=GIT_TIMEOUT_S, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise UnusableError("git cannot be run", str(error), "install git") from error
+    if done.returncode:
+        where = done.stderr.decode(errors="replace").strip().partition("\n")[0] or f"git {arguments[0]}"
+        raise UnusableError(failure, where, "name a commit, branch or tag of this clone, such as main or HEAD~1")
+    return done.stdout
+
+
+def find_base(revision: str) -> str:
+    """Return the last commit that HEAD shares with the revision, as a pull request does. Raises UnusableError."""
+    if not IS_CLONE or not (ROOT / ".git").exists():
+        raise UnusableError("--since needs a clone of rallypoint", str(ROOT), "clone it, and run `make setup` there")
+    failure = f"no revision {revision!r} that shares a commit with HEAD"
+    return _git("merge-base", "--end-of-options", revision, "HEAD", failure=failure).decode().strip()
+
+
+def unpack(commit: str, folder: Path) -> None:
+    """Write the regular files of a commit into a folder."""
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", commit))) as archive:
+        for member in archive:
+            if member.isfile() and ".." not in Path(member.name).parts and (content := archive.extractfile(member)):
+                (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
+                (folder / member.name).write_bytes(content.read())
+
+
+def changed_files(commit: str) -> list[str]:
+    """Return the files that differ from a commit, including those that are not committed yet."""
+    tracked = _git("diff", "--name-only", "--no-renames", "-z", commit)
+    new = _git("ls-files", "--others", "--exclude-standard", "-z")
+    return sorted(set((tracked + new).decode(errors="replace").split("\0")) - {""})
+
+
+def changed_definitions(files: Sequence[str], old_root: Path, clauses: Sequence[Clause]) -> list[Change]:
+    """Return the changes of the model, the specification and the drivers, and of whatever else a clause names.
+
+    A definition that has only moved to another file, or has got other comments, has not changed.
+    """
+    named = {name for clause in clauses for name in (*clause.code, *clause.tests)}
+    changes = [
+        change
+        for file in files
+        if file.endswith((".py", ".tla"))
+        for change in _changes_in(file, old_root)
+        if file.startswith(REVIEWED_FOLDERS) or change.reference in named
+    ]
+    removed = Counter(_identity(change.before) for change in changes if change.before and not change.after)
+    added = Counter(_identity(change.after) for change in changes if change.after and not change.before)
+    moved = removed & added
+    return [change for change in changes if _identity(change.before or change.after) not in moved]
+
+
+def _identity(definition: Definition | None) -> tuple[Path, str, str] | None:
+    return (Path(definition.file).parent, definition.name, definition.meaning) if definition else None
+
+
+def _changes_in(file: str, old_root: Path) -> Iterator[Change]:
+    old_file = old_root / file
+    try:
+        old = parse_definitions(file, old_file.read_text(encoding="utf-8")) if old_file.is_file() else {}
+        new = definitions_in(file)
+    except (SyntaxError, ValueError) as error:
+        raise UnusableError(f"{file} cannot be parsed", str(error), "correct the file") from error
+    for name in sorted({**new, **old}, key=lambda name: name == REST):
+        before, after = old.get(name), new.get(name)
+        if before is None or after is None or before.meaning != after.meaning:
+            yield Change(file, name, before, after)

@@ -1,0 +1,229 @@
+"""Choose and run the checks that a change concerns, so that a small change takes about a minute.
+
+Searches of the model are cheap, so all small ones of a changed protocol run. They also tell which few configurations
+are worth a start of TLC: those whose graph has changed, and enough others to take every action once.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from rallypoint.cli.check.formal import check_proof
+from rallypoint.cli.check.rows import Row, checking
+from rallypoint.cli.review.evidence import FAILED, PASSED, read_tests
+from rallypoint.cli.review.impact import Impact, evaluates, has_same_size
+from rallypoint.cli.shared import spaces
+from rallypoint.cli.shared.spaces import Found
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.sources import ROOT
+from rallypoint.tla.tools.graph import Graph, compare
+from rallypoint.tla.tools.manifest import Config
+from rallypoint.tla.tools.tlc import state_graphs
+
+MAX_SEARCHED_STATES = 5_000
+MAX_GRAPH_STATES = 20_000
+MAX_CONFIGS_PER_REASON = 3
+TLC_TIMEOUT_S = 120.0
+TESTS_TIMEOUT_S = 300.0
+NO_TESTS_COLLECTED = 5  # an exit code of pytest
+
+
+@dataclass(frozen=True)
+class GraphChange:
+    """The state graph of one configuration before and after the change. Sizes are (states, edges)."""
+
+    config: str
+    before: tuple[int, int]
+    after: tuple[int, int]
+    difference: str
+    """The first difference with the path to it, or "" if the graphs are equal."""
+
+
+@dataclass
+class Results:
+    """What the checks of a change have found."""
+
+    rows: list[Row] = field(default_factory=list)
+    graphs: list[GraphChange] = field(default_factory=list)
+    counterexamples: list[Found] = field(default_factory=list)
+    """The searches that have found a violation that the manifest does not expect."""
+    left_out: list[str] = field(default_factory=list)
+    """A sentence for each check that the change concerns, and that takes too long to run here."""
+
+
+def check_protocol(
+    impact: Impact, old_manifest: Sequence[Config], results: Results, on_progress: Callable[[str], None]
+) -> None:
+    """Search the model, run TLC on today's specification and on the old one, and compare the graphs."""
+    old = {config.name: config for config in old_manifest}
+    small = sorted((config for config in impact.configs if _is_small(config)), key=_size)
+    on_progress(f"{impact.protocol.title}: searching the model")
+    searches = _search(impact, small, results)
+    chosen = _choose_for_tlc(impact, small, searches, old)
+    on_progress(f"{impact.protocol.title}: running TLC on {len(chosen)} configurations")
+    of_tlc = _run_tlc(impact, chosen, results)
+    comparable = [config for config in chosen if not config.expected.property and not spaces.left_to_tlc(config)]
+    unchanged = [config for config in comparable if config.name in old and has_same_size(config, old[config.name])]
+    before = of_tlc
+    if impact.changes_tla_steps:
+        on_progress(f"{impact.protocol.title}: running TLC on the old specification")
+        before = _old_graphs(impact, [old[config.name] for config in unchanged], results)
+    for config in comparable:
+        of_model = _compare_sides(impact, config, of_tlc.get(config.name), searches.get(config.name), results)
+        after = of_tlc.get(config.name, of_model) if impact.changes_tla_steps else of_model
+        if config in unchanged and after and (earlier := before.get(config.name)):
+            difference = compare(earlier, after, ("the old graph", "the new graph"))
+            results.graphs.append(GraphChange(config.name, _graph_size(earlier), _graph_size(after), difference))
+    results.left_out.append(
+        f"{impact.protocol.title}: of its {len(impact.configs)} configurations, the model has searched "
+        f"{len(searches)} and TLC {len(chosen)}. `rallypoint tlc --long` runs all."
+    )
+    if impact.changes_tla_steps or impact.properties:
+        results.left_out.append(f"{impact.protocol.title}: `rallypoint prove` runs the proofs.")
+
+
+def _size(config: Config) -> int:
+    """A search that ends with its violation has no count, and is short."""
+    return config.counts.states or 0
+
+
+def _is_small(config: Config) -> bool:
+    return config.time != "long" and _size(config) <= MAX_SEARCHED_STATES
+
+
+def _graph_size(graph: Graph) -> tuple[int, int]:
+    return len(graph.states), graph.edges.total()
+
+
+def _search(impact: Impact, configs: Iterable[Config], results: Results) -> dict[str, Found]:
+    searches: dict[str, Found] = {}
+    for config in configs:
+        if spaces.left_to_tlc(config):
+            continue
+        with checking(impact.protocol.title, "model", config.name) as row:
+            found = searches[config.name] = spaces.explore(config)
+            row.detail = "; ".join(found.surprises())
+        results.rows.append(row)
+        if row.verdict == HARNESS_FAILED or not (found.complete or found.runs):
+            break  # The others would crash, too, or also take minutes to reach the limit of states.
+        if found.runs and not config.expected.property:
+            results.counterexamples.append(found)
+    return searches
+
+
+def _choose_for_tlc(
+    impact: Impact, small: Sequence[Config], searches: Mapping[str, Found], old: Mapping[str, Config]
+) -> list[Config]:
+    holding = [config for config in small if config.name in searches and not config.expected.property]
+    resized = [
+        config
+        for config in holding
+        if config.name in old and searches[config.name].edges != old[config.name].counts.edges
+    ]
+    must_fail = [config for config in small if config.expected.property in impact.properties]
+    edited = [config for config in small if config in impact.new_configs]
+    chosen = [config for group in (resized, must_fail, edited) for config in group[:MAX_CONFIGS_PER_REASON]]
+    if impact.python or impact.tla:
+        chosen += _cover_actions(holding, searches, chosen)
+    for change in impact.tla:
+        if not any(evaluates(config, change) for config in chosen):
+            chosen += [config for config in (*holding, *small) if evaluates(config, change)][:1]
+    return list({config.name: config for config in chosen}.values())
+
+
+def _cover_actions(configs: Sequence[Config], searches: Mapping[str, Found], chosen: Sequence[Config]) -> list[Config]:
+    """Return a few of the configurations, which take all the actions that the chosen ones do not."""
+    missing = {action for config in configs for action in searches[config.name].actions}
+    missing -= {action for config in configs if config in chosen for action in searches[config.name].actions}
+    cover = []
+    while missing:
+        best = max(configs, key=lambda config: len(missing & searches[config.name].actions.keys()))
+        missing -= searches[best.name].actions.keys()
+        cover.append(best)
+    return cover
+
+
+def _run_tlc(impact: Impact, configs: Sequence[Config], results: Results) -> dict[str, Graph]:
+    graphs = {}
+    jobs = [replace(config.job(), timeout_s=TLC_TIMEOUT_S) for config in configs]
+    for index, result, graph in state_graphs(jobs, os.cpu_count() or 1):
+        config, surprises = configs[index], configs[index].surprises(result)
+        verdict = VIOLATED if surprises else HOLDS
+        if result.verdict == HARNESS_FAILED:
+            verdict = HARNESS_FAILED
+        detail = "; ".join(surprises)
+        results.rows.append(Row("TLC", config.name, "", verdict, result.seconds, detail, impact.protocol.title))
+        if graph is not None:
+            graphs[config.name] = graph
+    return graphs
+
+
+def _old_graphs(impact: Impact, configs: Sequence[Config], results: Results) -> dict[str, Graph]:
+    graphs = {}
+    jobs = [replace(config.job(checking=False), timeout_s=TLC_TIMEOUT_S) for config in configs]
+    for index, result, graph in state_graphs(jobs, os.cpu_count() or 1):
+        name = configs[index].name
+        if graph is None:
+            results.left_out.append(f"{impact.protocol.title}: TLC gave no old graph of `{name}` ({result.reason}).")
+        else:
+            graphs[name] = graph
+    return graphs
+
+
+def _compare_sides(
+    impact: Impact, config: Config, of_tlc: Graph | None, found: Found | None, results: Results
+) -> Graph | None:
+    """Add the row that says whether the model and the specification have the same graph, and return the model's."""
+    of_model = None
+    with checking(impact.protocol.title, "TLC = model", config.name) as row:
+        if found and found.complete and found.states <= MAX_GRAPH_STATES:
+            of_model = spaces.graph(config)
+        if of_tlc and of_model:
+            row.detail = compare(of_tlc, of_model)
+    if row.verdict == HOLDS and not (of_tlc and of_model):
+        row.verdict, row.detail = NOT_CHECKED, f"{'the model' if of_tlc else 'TLC'} gave no complete graph"
+    results.rows.append(row)
+    return of_model
+
+
+def check_changed_proofs(files: Iterable[str], results: Results) -> None:
+    """Run each proof whose own module has changed."""
+    modules = {Path(file).stem.removesuffix("Proof") for file in files if file.endswith("Proof.tla")}
+    if modules and importlib.util.find_spec("z3") is None:
+        results.rows.append(Row("proof", "the proofs", "", NOT_CHECKED, detail="run `pip install z3-solver`"))
+    elif modules:
+        from rallypoint.tla.tools.proof import PROOFS
+
+        results.rows += [row for name in PROOFS if PROOFS[name] in modules for row in check_proof(name).rows]
+
+
+def run_quick_tests(tests: Sequence[str], results: Results) -> None:
+    """Run those of the tests that ``make test`` runs, and name the others."""
+    with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
+        file = Path(folder, "tests.xml")
+        command = [sys.executable, "-m", "pytest", "-m", "not ci and not slow", f"--junitxml={file}", *tests]
+        try:
+            done = subprocess.run(
+                command, cwd=ROOT, capture_output=True, text=True, timeout=TESTS_TIMEOUT_S, check=False
+            )
+            if done.returncode not in (0, 1, NO_TESTS_COLLECTED) or not file.is_file():
+                raise subprocess.SubprocessError((done.stdout + done.stderr).strip()[-500:])
+        except subprocess.SubprocessError as error:
+            results.rows.append(Row("tests", "pytest", "", HARNESS_FAILED, detail=str(error)))
+            return
+        outcomes = {} if done.returncode == NO_TESTS_COLLECTED else read_tests(file)
+    ran = [test for test in tests if test in outcomes and (outcomes[test][PASSED] or outcomes[test][FAILED])]
+    for test in ran:
+        row = Row("tests", test, "", HOLDS)
+        if outcomes[test][FAILED]:
+            row.verdict, row.detail = VIOLATED, "it fails"
+        results.rows.append(row)
+    if others := [test for test in tests if test not in ran]:
+        results.left_out.append(f"The longer tests of these clauses: `pytest {' '.join(others)}`")

@@ -1,0 +1,263 @@
+"""What a change means: the protocols, properties and clauses that it concerns, and what a reviewer must not miss."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+
+from rallypoint.cli.review.changes import Change
+from rallypoint.spec import clauses
+from rallypoint.spec.clauses import Clause, definitions_in
+from rallypoint.spec.definitions import REST, Definition
+from rallypoint.spec.protocols import MODELLED, Protocol, of_module
+from rallypoint.spec.sources import ROOT, protocol_files, tla_modules
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.manifest import Config, Counts, replacements
+from rallypoint.tla.tools.modules import sources
+
+
+@dataclass(frozen=True)
+class Impact:
+    """What a change means for one protocol."""
+
+    protocol: Protocol
+    configs: Sequence[Config]
+    """All its configurations."""
+    python: Sequence[Change]
+    """The changes of its model and predicates, and of the code that they import."""
+    tla: Sequence[Change]
+    """The changes of the TLA+ modules that its configurations use."""
+    new_configs: Sequence[Config]
+    """The configurations whose entries in the manifest are new or have changed."""
+
+    @property
+    def changes_tla_steps(self) -> bool:
+        """Can the state graphs of the specification have changed?"""
+        return any(_affects_steps(change, self.configs) for change in self.tla)
+
+    @property
+    def properties(self) -> list[str]:
+        """The properties whose own formula or predicate has changed."""
+        return sorted({name for change in (*self.python, *self.tla) for name in self.properties_changed_by(change)})
+
+    def properties_changed_by(self, change: Change) -> set[str]:
+        names = {name for config in self.configs for name in (*config.invariants, *config.properties)}
+        if change.is_tla and not _affects_steps(change, self.configs):
+            modules = {config.module for config in self.configs}
+            return {name for name in names if any(change.name in _tla_uses(module, name) for module in modules)}
+        if change.file.startswith("spec/"):
+            uses = {name: _predicate_uses(name, self.protocol) for name in names}
+            in_table = set(re.findall(r'"(\w+)"', "\n".join(re.findall(r"^[+-].*", change.diff(), re.M))))
+            return {name for name in names if (change.file, change.name) in uses[name] or name in in_table}
+        return set()
+
+
+def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Sequence[Config]) -> list[Impact]:
+    """Return the impact on each protocol that the changes or the differences of the two manifests concern."""
+    old_entries = {config.name: _entry(config) for config in old}
+    impacts = []
+    for protocol in MODELLED:
+        configs = [config for config in manifest if of_module(config.module) == protocol]
+        modules = {file for config in configs for file in _module_files(config.module)}
+        python = [change for change in changes if not change.is_tla and change.file in protocol_files(protocol)]
+        tla = [change for change in changes if change.file in modules]
+        new_configs = [config for config in configs if _entry(config) != old_entries.get(config.name)]
+        if python or tla or new_configs:
+            impacts.append(Impact(protocol, configs, python, tla, new_configs))
+    return impacts
+
+
+def _entry(config: Config) -> Config:
+    return replace(config, spec_dir=SPEC_DIR, about="")
+
+
+def has_same_size(config: Config, other: Config) -> bool:
+    """Do two entries of manifests describe the same nodes, rules and faults?"""
+    shared = config.constants.keys() & other.constants.keys()
+    same_constants = all(config.constants[name] == other.constants[name] for name in shared)
+    return same_constants and (config.specification, config.without) == (other.specification, other.without)
+
+
+# --- which definition uses which --------------------------------------------------------------------------------------
+
+
+@cache
+def _module_files(module: str) -> tuple[str, ...]:
+    return tuple(f"tla/{name}.tla" for name in sources(SPEC_DIR, module))
+
+
+def _used_by(roots: Iterable[Definition], known: Sequence[Definition]) -> list[Definition]:
+    """Return the roots and all known definitions that they use, directly or not. Names are matched without types."""
+    found = list(roots)
+    for definition in found:  # The list grows while it is read.
+        found += [other for other in known if _short_name(other.name) in definition.uses and other not in found]
+    return found
+
+
+def _short_name(name: str) -> str:
+    return name.rpartition(".")[2]
+
+
+@cache
+def _tla_uses(module: str, name: str) -> frozenset[str]:
+    known = [definition for file in _module_files(module) for definition in definitions_in(file).values()]
+    return frozenset(used.name for used in _used_by((root for root in known if root.name == name), known))
+
+
+@cache
+def _predicate_uses(name: str, protocol: Protocol) -> frozenset[tuple[str, str]]:
+    place = clauses.predicate(name, protocol)
+    if place is None:
+        return frozenset()
+    files = [file for file in protocol_files(protocol) if file.startswith("spec/")]
+    known = [definition for file in files for definition in definitions_in(file).values()]
+    return frozenset((used.file, used.name) for used in _used_by([clauses.definition_at(place)], known))
+
+
+def _affects_steps(change: Change, configs: Iterable[Config]) -> bool:
+    return any(_is_used(change, config, (config.specification, *config.replaced.values())) for config in configs)
+
+
+def evaluates(config: Config, change: Change) -> bool:
+    """Does TLC need this changed definition for the configuration?"""
+    roots = (config.specification, *config.replaced.values(), *config.invariants, *config.properties)
+    return change.name not in config.replaced and _is_used(change, config, roots)
+
+
+def _is_used(change: Change, config: Config, roots: Iterable[str]) -> bool:
+    if change.file not in _module_files(config.module):
+        return False
+    return change.name == REST or any(change.name in _tla_uses(config.module, root) for root in roots)
+
+
+# --- clauses and twins ------------------------------------------------------------------------------------------------
+
+
+def clauses_of(change: Change, impacts: Sequence[Impact], known: Sequence[Clause]) -> list[Clause]:
+    """Return the clauses of the changed property, or else those that name the definition or its nearest callers."""
+    properties = {(impact.protocol, name) for impact in impacts for name in _properties(impact, change)}
+    if properties:
+        return [clause for clause in known if any((clause.protocol, name) in properties for name in clause.properties)]
+    folder = Path(change.file).parent
+    files = [change.file] if change.is_tla else [str(file.relative_to(ROOT)) for file in (ROOT / folder).glob("*.py")]
+    unvisited = [other for file in files for other in definitions_in(file).values() if other.name != REST]
+    level = [definition for definition in (change.after or change.before,) if definition]
+    while level:
+        python = [twin for definition in level for twin in _in_python(definition)]
+        if found := [clause for clause in known if any(_names(clause, definition) for definition in python)]:
+            return found
+        names = {_short_name(definition.name) for definition in level}
+        level = [caller for caller in unvisited if caller.uses & names]
+        unvisited = [other for other in unvisited if other not in level]
+    return []
+
+
+def _properties(impact: Impact, change: Change) -> set[str]:
+    return impact.properties_changed_by(change) if change in (*impact.python, *impact.tla) else set()
+
+
+def _in_python(definition: Definition) -> list[Definition]:
+    return list(filter(None, [twin_of(definition)])) if definition.is_tla else [definition]
+
+
+def _names(clause: Clause, definition: Definition) -> bool:
+    """A clause that names a class names its methods, too."""
+    references = {reference.replace("::", ":") for reference in (*clause.code, *clause.tests)}
+    return any(f"{definition.file}:{name}" in references for name in (definition.name, definition.name.split(".")[0]))
+
+
+def twin_of(definition: Definition) -> Definition | None:
+    """Return the same definition on the other side: ``IsBroken`` for ``is_broken``, and the reverse."""
+    for protocol in MODELLED:
+        python = [file for file in sorted(protocol_files(protocol), reverse=True) if is_own_file(file, protocol)]
+        own, other = (tla_modules(protocol), python) if definition.is_tla else (python, tla_modules(protocol))
+        if definition.file in own and definition.name != REST:
+            name = _spelling(definition.name)
+            names = {name}.union(*(pair for pair in _rule_names(protocol) if name in pair))
+            candidates = (twin for file in other for twin in definitions_in(file).values())
+            return next((twin for twin in candidates if _spelling(twin.name) in names), None)
+    return None
+
+
+@cache
+def _rule_names(protocol: Protocol) -> list[set[str]]:
+    """Pair each method in the ``METHODS`` of a model's variants with the operator that the same variant replaces."""
+    if "METHODS" not in definitions_in(f"model/{protocol.name}/variants.py"):
+        return []
+    methods = import_module(f"rallypoint.model.{protocol.name}.variants").METHODS
+    return [
+        {_spelling(methods[rule]), *map(_spelling, replacements(f"manifest_{protocol.name}.toml", rule))}
+        for rule in methods
+    ]
+
+
+def _spelling(name: str) -> str:
+    return _short_name(name).replace("_", "").lower()
+
+
+def is_own_file(file: str, protocol: Protocol) -> bool:
+    """Does this Python file hold the protocol's own model or predicates, unlike the shared ones?"""
+    return file.startswith(f"model/{protocol.name}/") or file == f"spec/{protocol.name}.py"
+
+
+# --- warnings ---------------------------------------------------------------------------------------------------------
+
+
+def protocol_warnings(impact: Impact) -> Iterator[str]:
+    title = impact.protocol.title
+    for name in impact.properties:
+        in_python, in_tla = (
+            any(name in impact.properties_changed_by(change) for change in side) for side in (impact.python, impact.tla)
+        )
+        where = "in Python and in TLA+" if in_python and in_tla else f"only in {'TLA+' if in_tla else 'Python'}"
+        yield f"{title}: the property `{name}` has changed, {where}. Make sure that it has not become weaker."
+    changes_model = any(change.file.startswith(f"model/{impact.protocol.name}/") for change in impact.python)
+    if changes_model and not impact.changes_tla_steps:
+        yield f"{title}: the model has changed, but the steps of the TLA+ specification have not."
+    if impact.changes_tla_steps and not changes_model:
+        yield f"{title}: the steps of the TLA+ specification have changed, but the model has not."
+
+
+def manifest_warnings(old: Sequence[Config], new: Sequence[Config]) -> Iterator[str]:
+    """Yield each way in which the manifest checks less than before, or expects another verdict."""
+    today = {config.name: config for config in new}
+    names: dict[str, list[str]] = {}
+    for config in old:
+        for difference in _differences(config, today.get(config.name)):
+            names.setdefault(difference, []).append(f"`{config.name}`")
+    for difference, configs in names.items():
+        others = f" and {len(configs) - 5} more" if len(configs) > 5 else ""
+        yield f"{difference}: {', '.join(configs[:5])}{others}."
+
+
+def _differences(old: Config, new: Config | None) -> Iterator[str]:
+    if new is None:
+        yield "Removed from the manifest"
+        return
+    for name in sorted({*old.invariants, *old.properties} - {*new.invariants, *new.properties}):
+        yield f"`{name}` is no longer checked in"
+    if old.expected.property != new.expected.property:
+        yield "The manifest expects another verdict for"
+    if not has_same_size(old, new):
+        yield "Other constants or rules than before"
+    if new.time == "long" and old.time != "long":
+        yield "No longer run by CI"
+    if new.counts == Counts() != old.counts:
+        yield "The number of states is no longer compared in"
+
+
+def clause_warnings(old: Sequence[Clause], new: Sequence[Clause]) -> Iterator[str]:
+    today = {clause.id: clause for clause in new}
+    for before in old:
+        after = today.get(before.id)
+        if after is None:
+            yield f"The clause {before.id} was removed. It said: {before.statement}"
+            continue
+        if after.statement != before.statement:
+            yield f'The clause {before.id} said "{before.statement}" It now says "{after.statement}"'
+        for name in sorted(set(before.properties) - set(after.properties)):
+            yield f"The clause {before.id} no longer asks for `{name}`."

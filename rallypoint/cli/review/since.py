@@ -1,0 +1,205 @@
+"""``rallypoint review --since REV``: what a change means, and whether the checks that it concerns still hold."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from rallypoint.cli.check.rows import Row
+from rallypoint.cli.check.summary import headline
+from rallypoint.cli.review import checks
+from rallypoint.cli.review.changes import Change, changed_definitions, changed_files, find_base, unpack
+from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, SideBySide, Table
+from rallypoint.cli.review.impact import (
+    Impact,
+    clause_warnings,
+    clauses_of,
+    find_impacts,
+    manifest_warnings,
+    protocol_warnings,
+    twin_of,
+)
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec import clauses
+from rallypoint.spec.clauses import Clause, load_clauses
+from rallypoint.spec.definitions import REST, Definition
+from rallypoint.tla.tools.manifest import load_manifest
+
+MAX_FAILURES_SHOWN = 8
+
+
+@dataclass(frozen=True)
+class ChangeReview:
+    """All that is known about the changes since one commit."""
+
+    commit: str
+    files: Sequence[str]
+    """All changed files."""
+    changes: Sequence[Change]
+    impacts: Sequence[Impact]
+    clauses: dict[str, list[Clause]]
+    """The clauses of each change, by its reference."""
+    warnings: Sequence[str]
+    results: checks.Results
+
+    @property
+    def holds(self) -> bool:
+        return all(row.verdict == HOLDS for row in self.results.rows)
+
+
+def review_since(revision: str, on_progress: Callable[[str], None]) -> ChangeReview:
+    """Compare today's files with a revision, and run the checks that the difference concerns."""
+    commit = find_base(revision)
+    files, known, manifest = changed_files(commit), load_clauses(), load_manifest()
+    results = checks.Results()
+    with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
+        old_root = Path(folder)
+        unpack(commit, old_root)
+        old_manifests, old_clauses = sorted(old_root.glob("tla/manifest*.toml")), old_root / "spec/clauses.toml"
+        if not old_manifests or not old_clauses.is_file():
+            raise UnusableError(f"{revision} has no manifest or no clauses", commit[:7], "name a later revision")
+        old_manifest = load_manifest(*old_manifests)
+        changes = changed_definitions(files, old_root, known)
+        impacts = find_impacts(changes, manifest, old_manifest)
+        warnings = [warning for impact in impacts for warning in protocol_warnings(impact)]
+        warnings += [*manifest_warnings(old_manifest, manifest), *clause_warnings(load_clauses(old_clauses), known)]
+        for impact in impacts:
+            checks.check_protocol(impact, old_manifest, results, on_progress)
+    on_progress("running the proofs and tests")
+    checks.check_changed_proofs((change.file for change in changes), results)
+    concerned = {change.reference: clauses_of(change, impacts, known) for change in changes}
+    tests = {test for found in concerned.values() for clause in found for test in clause.tests if clauses.code(test)}
+    if tests:
+        checks.run_quick_tests(sorted(tests), results)
+    for clause in known:
+        for name in (name for name in (*clause.code, *clause.tests) if not clauses.code(name)):
+            results.rows.append(
+                Row("clauses", clause.id, "", VIOLATED, detail=f"it names {name}, which does not exist")
+            )
+    if changes and not results.rows:
+        detail = "no quick check concerns it; run `make test CI=1`"
+        results.rows.append(Row("tests", "the changed code", "", NOT_CHECKED, detail=detail))
+    return ChangeReview(commit, files, changes, impacts, concerned, warnings, results)
+
+
+def to_json(review: ChangeReview) -> dict[str, Any]:
+    return {
+        "since": review.commit,
+        "holds": review.holds,
+        "warnings": review.warnings,
+        "changes": [
+            {
+                "name": change.reference,
+                "diff": change.diff(),
+                "clauses": [clause.id for clause in review.clauses[change.reference]],
+            }
+            for change in review.changes
+        ],
+        "graphs": list(map(asdict, review.results.graphs)),
+        "checks": list(map(asdict, review.results.rows)),
+        "left_out": review.results.left_out,
+    }
+
+
+def summary(review: ChangeReview) -> str:
+    checked = headline(review.results.rows) if review.results.rows else "none is concerned"
+    counts = f"Changed files: {len(review.files)}. Changed definitions: {len(review.changes)}."
+    return f"{counts} Warnings: {len(review.warnings)}. Checks: {checked}."
+
+
+def to_blocks(review: ChangeReview) -> Iterator[Block]:
+    yield Heading(f"Review of the changes since {review.commit[:7]}", 1)
+    yield summary(review)
+    if review.warnings:
+        yield from (Heading("Warnings"), Bullets(review.warnings))
+    yield from _definition_blocks(review)
+    concerned = {clause.id: clause for found in review.clauses.values() for clause in found}
+    if concerned:
+        yield Heading("Clauses")
+        rows = [(clause.id, clause.statement, ", ".join(clause.properties) or "-") for clause in concerned.values()]
+        yield Table(("clause", "statement", "properties"), rows)
+    yield from _graph_blocks(review.results.graphs)
+    yield from _check_blocks(review.results)
+    if review.results.left_out:
+        yield from (Heading("Not run here"), Bullets(review.results.left_out))
+
+
+def _definition_blocks(review: ChangeReview) -> Iterator[Block]:
+    """Show each change once: beside its twin, or beside the other changes of its protocol that have none."""
+    remaining = {change.reference: change for change in review.changes}
+    for impact in review.impacts:
+        changes = [change for change in (*impact.python, *impact.tla) if change.reference in remaining]
+        if changes:
+            yield Heading(f"Changed definitions: {impact.protocol.title}")
+        single = []
+        for change in changes:
+            if remaining.pop(change.reference, None) is None:
+                continue
+            twin = twin_of(change.after) if change.after else None
+            if twin is None:
+                single.append(change)
+                continue
+            changed_twin = remaining.pop(f"{twin.file}:{twin.name}", None)
+            own, other = [_diff(review, change)], [_diff(review, changed_twin) if changed_twin else _unchanged(twin)]
+            yield SideBySide(other, own) if change.is_tla else SideBySide(own, other)
+        python = [_diff(review, change) for change in single if not change.is_tla]
+        tla = [_diff(review, change) for change in single if change.is_tla]
+        yield from [SideBySide(python, tla)] if python and tla else [*python, *tla]
+    if remaining:
+        yield Heading("Changed definitions: drivers, tests and tools")
+        yield from (_diff(review, change) for change in remaining.values())
+
+
+def _diff(review: ChangeReview, change: Change) -> Listing:
+    ids = ", ".join(clause.id for clause in review.clauses[change.reference]) or "no clause"
+    return Listing(
+        f"{change.file} {REST}" if change.name == REST else f"{change.reference} ({ids})", change.diff(), "diff"
+    )
+
+
+def _unchanged(twin: Definition) -> Listing:
+    return Listing(f"{twin.file}:{twin.name} (unchanged)", twin.text, "tla" if twin.is_tla else "python")
+
+
+def _graph_blocks(graphs: Sequence[checks.GraphChange]) -> Iterator[Block]:
+    if not graphs:
+        return
+    yield Heading("State graphs")
+    size = "{:,} states, {:,} edges".format
+    rows = [
+        (graph.config, size(*graph.before), size(*graph.after), "different" if graph.difference else "equal")
+        for graph in graphs
+    ]
+    yield Table(("configuration", "before", "after", "graphs"), rows)
+    if different := [graph for graph in graphs if graph.difference]:
+        smallest = min(different, key=lambda graph: graph.before)
+        yield Listing(f"The first difference in {smallest.config}", smallest.difference)
+
+
+def _check_blocks(results: checks.Results) -> Iterator[Block]:
+    if not results.rows:
+        return
+    yield Heading("Checks")
+    groups: dict[tuple[str, str], list[Row]] = {}
+    for row in results.rows:
+        groups.setdefault((row.subject or "clauses", row.part), []).append(row)
+    yield Table(("subject", "check", "result"), [(*group, headline(rows)) for group, rows in groups.items()])
+    for (_, kind), rows in groups.items():
+        failures = [row for row in rows if row.verdict != HOLDS]
+        lines = [f"{row.verdict}: {kind}, `{row.what}`: {row.detail.partition(chr(10))[0]}" for row in failures]
+        if len(lines) > MAX_FAILURES_SHOWN:
+            lines[MAX_FAILURES_SHOWN:] = [f"and {len(lines) - MAX_FAILURES_SHOWN} more"]
+        if lines:
+            yield Bullets(lines)
+    if results.counterexamples:
+        runs = [(found, name, run) for found in results.counterexamples for name, run in found.runs.items()]
+        found, name, run = min(runs, key=lambda item: len(item[2]))
+        steps = found.model.rows(run)
+        yield f"The shortest violation is that of `{name}` in `{found.config.name}`:"
+        yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
+    elif any(row.part == "model" and " where " in row.detail for row in results.rows):
+        yield "If the new sizes are intended, `python -m rallypoint.cli.pins` writes them into the manifests."
