@@ -132,6 +132,7 @@ def compare(tlc: Graph, model: Graph, names: tuple[str, str] = ("TLC", "model"))
         theirs, ours = of_tlc[state], of_model[state]
         if theirs != ours:
             lines = [_headline(state, theirs, ours, tlc.states & model.states, names), totals]
+            lines += _same_action_lines(theirs, ours, names)
             lines += ["", "Path to the last common state:", *_path_lines(state, came_from)]
             lines += ["", f"Enabled there in {names[0]}:", *_moves_lines(state, theirs, ours)]
             lines += ["", f"Enabled there in {names[1]}:", *_moves_lines(state, ours, theirs)]
@@ -160,6 +161,16 @@ def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State], 
         return f"{more} has {action} {most} times and {fewer} {least} times, to: {to}"
     unknown = "" if move[1] in shared else f" (a state that {fewer} never reaches)"
     return f"Only {more} has {action}, to: {to}{unknown}"
+
+
+def _same_action_lines(left: Moves, right: Moves, names: tuple[str, str]) -> list[str]:
+    """If the sides differ only in where one action leads, name the values in which its two results differ."""
+    only_left, only_right = list(left - right), list(right - left)
+    if len(only_left) != 1 or len(only_right) != 1 or only_left[0][0] != only_right[0][0]:
+        return []
+    (action, left_state), (_, right_state) = only_left[0], only_right[0]
+    results = _effect(right_state, left_state), _effect(left_state, right_state)
+    return [f"After {action}, {names[0]} has {results[0]}, and {names[1]} has {results[1]}."]
 
 
 def _effect(before: State, after: State) -> str:

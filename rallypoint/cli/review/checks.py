@@ -30,6 +30,7 @@ from rallypoint.tla.tools.tlc import state_graphs
 MAX_SEARCHED_STATES = 5_000
 MAX_GRAPH_STATES = 20_000
 MAX_CONFIGS_PER_REASON = 3
+TLC_START_STATES = 1_500  # A start of TLC takes as long as comparing a graph of about this size.
 TLC_TIMEOUT_S = 120.0
 TESTS_TIMEOUT_S = 300.0
 NO_TESTS_COLLECTED = 5  # an exit code of pytest
@@ -144,7 +145,11 @@ def _cover_actions(configs: Sequence[Config], searches: Mapping[str, Found], cho
     missing -= {action for config in configs if config in chosen for action in searches[config.name].actions}
     cover = []
     while missing:
-        best = max(configs, key=lambda config: len(missing & searches[config.name].actions.keys()))
+        gains = [
+            len(missing & searches[config.name].actions.keys()) / (_size(config) + TLC_START_STATES)
+            for config in configs
+        ]
+        best = configs[gains.index(max(gains))]
         missing -= searches[best.name].actions.keys()
         cover.append(best)
     return cover

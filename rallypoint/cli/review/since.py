@@ -29,7 +29,7 @@ from rallypoint.spec.clauses import Clause, load_clauses
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.tla.tools.manifest import load_manifest
 
-MAX_FAILURES_SHOWN = 8
+MAX_FAILURES_SHOWN = 5
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ def to_blocks(review: ChangeReview) -> Iterator[Block]:
         rows = [(clause.id, clause.statement, ", ".join(clause.properties) or "-") for clause in concerned.values()]
         yield Table(("clause", "statement", "properties"), rows)
     yield from _graph_blocks(review.results.graphs)
-    yield from _check_blocks(review.results)
+    yield from _check_blocks(review.results, has_tla_changed=any(impact.changes_tla_steps for impact in review.impacts))
     if review.results.left_out:
         yield from (Heading("Not run here"), Bullets(review.results.left_out))
 
@@ -180,7 +180,15 @@ def _graph_blocks(graphs: Sequence[checks.GraphChange]) -> Iterator[Block]:
         yield Listing(f"The first difference in {smallest.config}", smallest.difference)
 
 
-def _check_blocks(results: checks.Results) -> Iterator[Block]:
+def _is_mismatch(row: Row) -> bool:
+    return row.part == "TLC = model" and row.verdict == VIOLATED
+
+
+def _brief(row: Row) -> str:
+    return "the graphs differ" if _is_mismatch(row) else " ".join(row.detail.split())
+
+
+def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator[Block]:
     if not results.rows:
         return
     yield Heading("Checks")
@@ -188,13 +196,16 @@ def _check_blocks(results: checks.Results) -> Iterator[Block]:
     for row in results.rows:
         groups.setdefault((row.subject or "clauses", row.part), []).append(row)
     yield Table(("subject", "check", "result"), [(*group, headline(rows)) for group, rows in groups.items()])
+    unexpected = {found.config.name for found in results.counterexamples}
     for (_, kind), rows in groups.items():
-        failures = [row for row in rows if row.verdict != HOLDS]
-        lines = [f"{row.verdict}: {kind}, `{row.what}`: {row.detail.partition(chr(10))[0]}" for row in failures]
+        failures = sorted((row for row in rows if row.verdict != HOLDS), key=lambda row: row.what not in unexpected)
+        lines = [f"{row.verdict}: {kind}, `{row.what}`: {_brief(row)}" for row in failures]
         if len(lines) > MAX_FAILURES_SHOWN:
             lines[MAX_FAILURES_SHOWN:] = [f"and {len(lines) - MAX_FAILURES_SHOWN} more"]
         if lines:
             yield Bullets(lines)
+    if has_tla_changed and (mismatch := next(filter(_is_mismatch, results.rows), None)):  # Otherwise it stands above.
+        yield Listing(f"The first difference between TLC and the model in {mismatch.what}", mismatch.detail)
     if results.counterexamples:
         runs = [(found, name, run) for found in results.counterexamples for name, run in found.runs.items()]
         found, name, run = min(runs, key=lambda item: len(item[2]))
