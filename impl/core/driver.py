@@ -172,10 +172,13 @@ class ProtocolDriver(Generic[R, W]):
 
     def renew(self, lease: Any, deadline: float) -> bool:
         """Renew a lease, unless the agent is blocked. Return False if the store says that it is gone."""
-        if self.policy is not None and self.policy.watchdog.has_fired():
+        if self.policy is not None and self.policy.watchdog.has_fired:
             return True
         with self.outages.timing_renewal():
-            return self._send_renewal(lease, deadline)
+            is_alive = self._send_renewal(lease, deadline)
+        if self.policy is not None:
+            self.policy.watchdog.check()
+        return is_alive
 
     def prepare_worker_store(self, store: WorkerStore) -> None:
         """Close the previous workers' store, and use this one from now on."""

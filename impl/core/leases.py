@@ -23,6 +23,7 @@ from rallypoint.model.errors import Unavailable, UnusableError
 logger = logging.getLogger(__name__)
 
 MAX_WAIT_S = 3600.0  # seconds; what a Condition can wait is limited, and a TTL need not be
+MIN_PAUSE_S = 0.01  # On a slow store, renewals without a pause would keep the client's lock from the agent.
 RENEWAL_RETRY_S = 0.5  # seconds between two attempts to renew while the store cannot be reached
 
 
@@ -130,7 +131,8 @@ class LeaseKeeper:
         if not alive:
             held.lost = True
             return RENEWAL_RETRY_S
-        return began + lease.ttl / 3 - time.monotonic()  # The TTL may have run since long before a late reply.
+        # The TTL may have run since long before a late reply.
+        return max(MIN_PAUSE_S, began + lease.ttl / 3 - time.monotonic())
 
 
 KEEPER = LeaseKeeper()

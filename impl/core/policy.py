@@ -14,12 +14,15 @@ from rallypoint.model.job.admission import LastCall
 
 logger = logging.getLogger(__name__)
 
+MAX_UNNOTICED_S = 300.0
+
 
 class Watchdog:
     """Stops the heartbeat of an agent whose main thread is blocked, for example on a full log pipe.
 
     Another thread sends the heartbeats, so the other nodes would wait for that agent for ever. The watchdog fires when
-    it has not been fed for ``patience`` seconds and the node ``is_awaited``. In a round that goes on, nobody waits.
+    it has not been fed for ``patience`` seconds and the node ``is_awaited``. In a round that seems to go on, it fires
+    MAX_UNNOTICED_S later, because the agent may never have started its workers.
     """
 
     def __init__(self, patience: float, is_awaited: Callable[[], bool]) -> None:
@@ -35,14 +38,18 @@ class Watchdog:
             idle_s = time.monotonic() - missed + self._patience
             logger.warning("this agent was blocked for %.0f s, so the job may have gone on without it", idle_s)
 
+    @property
     def has_fired(self) -> bool:
-        """Return whether the heartbeat is to stop until the next ``feed``. This is for the thread that sends it."""
-        due = self._due
-        if self._fired_for != due and time.monotonic() > due:
-            with suppress(RendezvousError):
-                if self._is_awaited():
-                    self._fired_for = due
+        """Whether the heartbeat is to stop until the next ``feed``."""
         return self._fired_for == self._due
+
+    def check(self) -> None:
+        """Fire if the agent is blocked. This is for the thread that sends the heartbeats, and may ask the store."""
+        due = self._due
+        overdue_s = time.monotonic() - due
+        with suppress(RendezvousError):
+            if overdue_s > MAX_UNNOTICED_S or (overdue_s > 0 and self._is_awaited()):
+                self._fired_for = due
 
 
 class JoinPolicy(Protocol):

@@ -96,6 +96,7 @@ class StateClient:
     ) -> None:
         self._backend = place.backend
         self._store = place.rounds
+        self._slack = place.slack
         self._run_id = run_id
         self.node = node
         self._ttl = ttl
@@ -316,7 +317,7 @@ class StateClient:
         if mine is None or self.has_withdrawn or began - mine.new < self._ttl / 3 * min(2, self._heartbeat_scale()):
             return False
         while self.node in self._state.names and not self._write(wire.with_heartbeat(self._state.parsed, self.node)):
-            if time.monotonic() - began > self._period:
+            if time.monotonic() - began > self._period + self._slack():
                 break
         return True
 

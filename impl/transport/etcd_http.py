@@ -164,7 +164,7 @@ class Endpoints:
                 self._latency.note_reply(time.monotonic() - began)
         except (OSError, EtcdUnavailable, UnusableError) as error:
             if isinstance(error, TimeoutError):
-                self._latency.note_timeout()
+                self._latency.note_timeout(time.monotonic() - began)
             self.turn = max(self.turn, turn + 1)  # several threads that find this at once all do the same
             if not isinstance(error, OSError):
                 raise

@@ -26,8 +26,9 @@ class Latency:
         """Return the seconds to add to the deadline of one operation."""
         return min(MAX_SLACK_S, REQUESTS_PER_OPERATION * self._recent_s())
 
-    def note_timeout(self) -> None:
-        self._has_timed_out = True
+    def note_timeout(self, seconds: float) -> None:
+        """Note an attempt that was given up after so many seconds. A short one was only sent just before a deadline."""
+        self._has_timed_out |= seconds >= LATENCY_AFTER_TIMEOUT_S
 
     def note_reply(self, seconds: float) -> None:
         if self._has_timed_out:  # A server with a slow disk may answer reads at once, and no write in time.

@@ -1,0 +1,33 @@
+"""When a last call ends, and who gives way."""
+
+import pytest
+
+from rallypoint.model.job.admission import Arrivals, LastCall, judge_last_call, must_give_way
+from rallypoint.model.job.record import INTERRUPTED, NOT_STARTED, REGROUPING, RUNNING, Record
+
+ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell_losses=True)
+
+
+@pytest.mark.parametrize(
+    ("phase", "change", "verdict"),
+    [
+        (INTERRUPTED, {}, LastCall.END),
+        (INTERRUPTED, {"joined": 3, "living": 3, "is_settled": False}, LastCall.END),
+        (INTERRUPTED, {"living": 3, "stopping": 1}, LastCall.EXTEND),
+        (INTERRUPTED, {"is_settled": False}, LastCall.EXTEND),
+        (INTERRUPTED, {"living": 3}, LastCall.AS_CONFIGURED),
+        (INTERRUPTED, {"can_tell_losses": False}, LastCall.AS_CONFIGURED),
+        (REGROUPING, {}, LastCall.AS_CONFIGURED),
+        (REGROUPING, {"joined": 3, "living": 3}, LastCall.END),
+        (NOT_STARTED, {"joined": 3, "living": 3}, LastCall.AS_CONFIGURED),
+        (RUNNING, {"living": 3, "stopping": 1}, LastCall.AS_CONFIGURED),
+    ],
+)
+def test_a_last_call_that_expects_three_nodes(phase, change, verdict):
+    assert judge_last_call(Record(phase=phase, expected=3), ONE_IS_GONE._replace(**change)) is verdict
+
+
+def test_only_other_nodes_give_way_and_only_to_members_that_regroup():
+    assert must_give_way(Record(round_id="second", phase=REGROUPING), "first")
+    assert not must_give_way(Record(round_id="second", phase=REGROUPING), "second")
+    assert not must_give_way(Record(round_id="second", phase=INTERRUPTED), "first")

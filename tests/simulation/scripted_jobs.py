@@ -1,0 +1,40 @@
+"""Steps that the scripts of simulated jobs share."""
+
+import pytest
+
+from rallypoint.testing.cluster import NodeSpec
+from rallypoint.testing.simulation import BACKENDS
+
+C10D, ETCD3, ETCD, ETCD_V2 = BACKENDS
+EVERY_BACKEND = [ETCD3, *(pytest.param(backend, marks=pytest.mark.ci) for backend in (C10D, ETCD, ETCD_V2))]
+"""Outside CI, only one of them runs."""
+
+
+def seconds_until_training(cluster, nodes, limit_s=200):
+    """Wait for a group of these nodes that has started from now on."""
+    began, known = cluster.now, len(cluster.workers())
+
+    def is_training():
+        is_new = any(worker.is_running for worker in cluster.workers()[known:])
+        return is_new and sorted(cluster.training_nodes()) == sorted(nodes)
+
+    assert cluster.wait_until(is_training, limit_s), cluster.timeline()
+    assert cluster.world.crashes == []
+    return cluster.now - began
+
+
+def start(cluster, nodes, standbys="", **specs):
+    for name in nodes:
+        cluster.start_node(name, specs.get(name, NodeSpec()))
+    seconds_until_training(cluster, nodes)
+    for name in standbys:
+        cluster.start_node(name)
+    cluster.advance(3)
+
+
+def round_sizes(cluster):
+    return list({worker.environment["RALLYPOINT_ROUND"]: worker.world_size for worker in cluster.workers()}.values())
+
+
+def log_of(cluster, node):
+    return "\n".join(line.text for line in cluster.logs() if line.node == node)

@@ -1,0 +1,105 @@
+"""The next round waits for every member that lives and acts, and for nobody else."""
+
+import pytest
+from scripted_jobs import C10D, ETCD3, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
+
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
+
+HEARTBEAT_TIMEOUT_S = 10
+STOP_TIMEOUT_S = 30
+
+
+@pytest.mark.parametrize("backend", EVERY_BACKEND)
+def test_a_member_that_stops_more_slowly_than_the_last_call_is_waited_for(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 3, conf={"last_call_timeout": "3"})) as cluster:
+        start(cluster, "AB", B=NodeSpec(stop_s=8))
+        cluster.start_node("C", NodeSpec(stop_s=8))
+        seconds_until_training(cluster, "ABC", 8 + 4)
+        assert round_sizes(cluster) == [2, 3]
+
+
+@pytest.mark.parametrize("backend", EVERY_BACKEND)
+def test_a_node_that_dies_during_a_restart_costs_a_heartbeat_timeout_and_no_last_call(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 3, max_restarts=1, collectives_hang=True)) as cluster:
+        start(cluster, "ABC", C=NodeSpec(stop_s=20))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(4)
+        cluster.inject(Fault(FaultKind.KILL, "C"))
+        seconds_until_training(cluster, "AB", HEARTBEAT_TIMEOUT_S + 3)
+
+
+def restart_with_a_slow_node(cluster):
+    start(cluster, "ABC", C=NodeSpec(stop_s=5))
+    cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+    cluster.advance(4)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("at_request", [0, 3], ids=["while it stops", "while it joins"])
+def test_a_blocked_agent_is_left_behind_and_joins_again_later(backend, at_request):
+    job = JobSpec(backend, 2, 3, max_restarts=1, conf={"last_call_timeout": "5"}, collectives_hang=True)
+    with SimulatedCluster(job) as cluster:
+        restart_with_a_slow_node(cluster)
+        cluster.inject(Fault(FaultKind.BLOCK, "C", 70, at_request=at_request, within="next_rendezvous"))
+        seconds_until_training(cluster, "AB", STOP_TIMEOUT_S + 3 * HEARTBEAT_TIMEOUT_S)
+        seconds_until_training(cluster, "ABC", 70)
+
+
+@pytest.mark.ci
+def test_an_agent_that_is_blocked_before_it_starts_its_workers_is_left_behind():
+    with SimulatedCluster(JobSpec(C10D, 2, 3, max_restarts=1, collectives_hang=True)) as cluster:
+        restart_with_a_slow_node(cluster)
+        cluster.inject(Fault(FaultKind.BLOCK, "C", 370, at_request=1, within="forget_earlier_rounds"))
+        seconds_until_training(cluster, "AB", 300 + STOP_TIMEOUT_S + 3 * HEARTBEAT_TIMEOUT_S)
+        seconds_until_training(cluster, "ABC", 70)
+        assert "this agent was blocked for 370 s" in log_of(cluster, "C")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", [C10D, ETCD3])
+def test_a_blocked_agent_for_which_nobody_waits_restarts_nothing(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 3)) as cluster:
+        start(cluster, "ABC")
+        cluster.inject(Fault(FaultKind.BLOCK, "C", 70))
+        cluster.advance(80)
+        assert (cluster.training_nodes(), round_sizes(cluster)) == (list("ABC"), [3]), cluster.timeline()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("backend", "standby_is_cut_s"), [*((backend, 18) for backend in BACKENDS), (ETCD3, 0)])
+def test_a_standby_takes_no_place_of_members_that_come_back_after_it(backend, standby_is_cut_s):
+    with SimulatedCluster(JobSpec(backend, 3, 3)) as cluster:
+        start(cluster, "ABC", standbys="S")
+        cluster.inject(Fault(FaultKind.CUT_STORE, "S", standby_is_cut_s))
+        cluster.advance(4)
+        for name in "BC" if backend == C10D else "ABC":
+            cluster.inject(Fault(FaultKind.CUT_STORE, name, 20))
+        cluster.advance(40)
+        assert (cluster.training_nodes(), round_sizes(cluster)) == (list("ABC"), [3]), cluster.timeline()
+        cluster.inject(Fault(FaultKind.KILL, "B"))
+        seconds_until_training(cluster, "ACS", 2)
+
+
+@pytest.mark.parametrize("max_nodes", [3, 4])
+def test_all_nodes_keep_their_ranks_when_the_host_of_the_store_comes_back(max_nodes):
+    with SimulatedCluster(JobSpec(C10D, 1, max_nodes, max_restarts=1, conf={"last_call_timeout": "10"})) as cluster:
+        start(cluster, "ABC")
+        cluster.inject(Fault(FaultKind.KILL, "A"))
+        cluster.advance(2)
+        cluster.start_node("A2", NodeSpec(host="A"))
+        seconds_until_training(cluster, ["A2", "B", "C"], 2)
+        assert (cluster.training_nodes(), round_sizes(cluster)) == (["A2", "B", "C"], [3, 3])
+
+
+@pytest.mark.ci
+def test_a_node_that_was_lost_with_the_store_costs_one_last_call():
+    with SimulatedCluster(JobSpec(C10D, 1, 3, max_restarts=1, conf={"last_call_timeout": "10"})) as cluster:
+        start(cluster, "ABC")
+        for name in "AC":
+            cluster.inject(Fault(FaultKind.KILL, name))
+        cluster.advance(2)
+        cluster.start_node("A2", NodeSpec(host="A"))
+        seconds_until_training(cluster, ["A2", "B"], 10 + 2)
+        assert round_sizes(cluster) == [3, 2]

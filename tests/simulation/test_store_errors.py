@@ -1,0 +1,93 @@
+"""An error of the store that can pass ends no node, and is named in the log."""
+
+import pytest
+from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
+
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
+from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
+
+
+@pytest.mark.parametrize("backend", [*EVERY_BACKEND, pytest.param("rallypoint", marks=pytest.mark.ci)])
+def test_a_node_that_starts_during_an_outage_waits_for_the_store(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 2)) as cluster:
+        cluster.start_node("A")
+        cluster.start_node("B")
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 40))
+        assert 40 < seconds_until_training(cluster, "AB") < 40 + 5
+        assert "trying again" in log_of(cluster, "B")
+
+
+@pytest.mark.parametrize("backend", ["rallypoint", ETCD3, ETCD, ETCD_V2])
+def test_a_node_that_finds_no_etcd_gives_up_after_the_join_timeout(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 2, conf={"join_timeout": "20"})) as cluster:
+        cluster.inject(Fault(FaultKind.STORE_RESTART, seconds=100))
+        cluster.start_node("A")
+        cluster.advance(1)
+        assert "trying again for 20 s" in log_of(cluster, "A")
+        assert ("--rdzv-backend=rallypoint-c10d" in log_of(cluster, "A")) == (backend == "rallypoint")
+        assert cluster.wait_until(cluster.exit_codes, 20)
+        assert cluster.now > 20
+        assert "RendezvousConnectionError" in log_of(cluster, "A")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("backend", "overload", "conf"),
+    [*((backend, 1, {}) for backend in BACKENDS), (ETCD3, 2, {}), (ETCD, 2, {}), (ETCD3, 5, {"keep_alive_ttl": "40"})],
+)
+def test_a_job_starts_restarts_and_ends_on_a_slow_store(backend, overload, conf):
+    """Each overload delays every reply by 1.1 s."""
+    with SimulatedCluster(JobSpec(backend, 2, 3, max_restarts=1, conf=conf)) as cluster:
+        cluster.start_node("A")
+        cluster.advance(0.3)
+        for _ in range(overload):
+            cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=3000))
+        cluster.start_node("B")
+        seconds_until_training(cluster, "AB", 200 * overload)
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+        seconds_until_training(cluster, "AB", 200 * overload)
+        cluster.finish_training()
+        cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 200 * overload)
+        assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2, 2]), cluster.timeline()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("when", ["start", "restart"])
+def test_a_full_etcd_is_waited_for(when):
+    with SimulatedCluster(JobSpec(ETCD3, 2, 2, max_restarts=1)) as cluster:
+        if when == "restart":
+            start(cluster, "AB")
+            cluster.inject(Fault(FaultKind.FAIL_WORKER, "B", at_request=1))
+            cluster.inject(Fault(FaultKind.STORE_FULL, seconds=30, at_request=1, within="next_rendezvous"))
+        else:
+            cluster.inject(Fault(FaultKind.STORE_FULL, seconds=30))
+            cluster.start_node("A")
+            cluster.start_node("B")
+        assert 30 < seconds_until_training(cluster, "AB") < 35
+        assert "etcd's database is full" in log_of(cluster, "A")
+
+
+@pytest.mark.parametrize("backend", [ETCD3, pytest.param(ETCD, marks=pytest.mark.ci)])
+def test_a_lease_whose_grant_is_answered_late_is_renewed_in_time(backend):
+    for request in range(1, 5):
+        with SimulatedCluster(JobSpec(backend, 3, 3, conf={"keep_alive_ttl": "6"})) as cluster:
+            for name in "AB":
+                cluster.start_node(name)
+            cluster.advance(1)
+            cluster.start_node("C")
+            cluster.inject(Fault(FaultKind.DELAY_REPLY, "C", 4.5, at_request=request, within="next_rendezvous"))
+            seconds_until_training(cluster, "ABC")
+            cluster.advance(5)
+            assert "is lost" not in log_of(cluster, "C"), cluster.timeline()
+            assert round_sizes(cluster) == [3]
+
+
+@pytest.mark.ci
+def test_a_job_without_etcd_does_not_speak_of_it():
+    with SimulatedCluster(JobSpec(C10D, 1, 2)) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(FaultKind.BLOCK, "B", 25))
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 15))
+        cluster.advance(25)
+        assert "is lost" in log_of(cluster, "B")
+        assert "etcd" not in cluster.timeline()
