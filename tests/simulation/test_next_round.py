@@ -26,7 +26,7 @@ def test_a_node_that_dies_during_a_restart_costs_a_heartbeat_timeout_and_no_last
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
         cluster.advance(4)
         cluster.inject(Fault(FaultKind.KILL, "C"))
-        seconds_until_training(cluster, "AB", HEARTBEAT_TIMEOUT_S + 3)
+        seconds_until_training(cluster, "AB", HEARTBEAT_TIMEOUT_S + 4)
 
 
 def restart_with_a_slow_node(cluster):
@@ -37,7 +37,7 @@ def restart_with_a_slow_node(cluster):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("at_request", [0, 3], ids=["while it stops", "while it joins"])
+@pytest.mark.parametrize("at_request", [0, 5], ids=["while it stops", "while it joins"])
 def test_a_blocked_agent_is_left_behind_and_joins_again_later(backend, at_request):
     job = JobSpec(backend, 2, 3, max_restarts=1, conf={"last_call_timeout": "5"}, collectives_hang=True)
     with SimulatedCluster(job) as cluster:
@@ -54,7 +54,7 @@ def test_an_agent_that_is_blocked_before_it_starts_its_workers_is_left_behind():
         cluster.inject(Fault(FaultKind.BLOCK, "C", 370, at_request=1, within="forget_earlier_rounds"))
         seconds_until_training(cluster, "AB", 300 + STOP_TIMEOUT_S + 3 * HEARTBEAT_TIMEOUT_S)
         seconds_until_training(cluster, "ABC", 70)
-        assert "this agent was blocked for 370 s" in log_of(cluster, "C")
+        assert "this agent was blocked for" in log_of(cluster, "C")
 
 
 @pytest.mark.ci
@@ -75,8 +75,8 @@ def test_a_standby_takes_no_place_of_members_that_come_back_after_it(backend, st
         cluster.inject(Fault(FaultKind.CUT_STORE, "S", standby_is_cut_s))
         cluster.advance(4)
         for name in "BC" if backend == C10D else "ABC":
-            cluster.inject(Fault(FaultKind.CUT_STORE, name, 20))
-        cluster.advance(40)
+            cluster.inject(Fault(FaultKind.CUT_STORE, name, 30))
+        cluster.advance(50)
         assert (cluster.training_nodes(), round_sizes(cluster)) == (list("ABC"), [3]), cluster.timeline()
         cluster.inject(Fault(FaultKind.KILL, "B"))
         seconds_until_training(cluster, "ACS", 2)

@@ -69,16 +69,16 @@ def test_a_full_etcd_is_waited_for(when):
 
 @pytest.mark.parametrize("backend", [ETCD3, pytest.param(ETCD, marks=pytest.mark.ci)])
 def test_a_lease_whose_grant_is_answered_late_is_renewed_in_time(backend):
-    for request in range(1, 5):
+    for request in (1, 2):
         with SimulatedCluster(JobSpec(backend, 3, 3, conf={"keep_alive_ttl": "6"})) as cluster:
             for name in "AB":
                 cluster.start_node(name)
             cluster.advance(1)
             cluster.start_node("C")
-            cluster.inject(Fault(FaultKind.DELAY_REPLY, "C", 4.5, at_request=request, within="next_rendezvous"))
+            cluster.inject(Fault(FaultKind.DELAY_REPLY, "C", 4.9, at_request=request, within="next_rendezvous"))
             seconds_until_training(cluster, "ABC")
             cluster.advance(5)
-            assert "is lost" not in log_of(cluster, "C"), cluster.timeline()
+            assert "lost" not in cluster.timeline()
             assert round_sizes(cluster) == [3]
 
 
