@@ -1,4 +1,4 @@
-"""Text for people: what others have written, made safe to show, and the phrases that all protocols share."""
+"""Text for people: the phrases that all protocols share, and a way to show untrusted text safely."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ MAX_NAMES = 5
 
 
 def printable(text: str, kept: str = "") -> str:
-    """The text with an escape for each character that would steer a terminal or a page, and for line ends not in
-    ``kept``; all others stay as they are."""
+    """Escape every control character, so that the text cannot manipulate a terminal or a page.
+
+    Line ends are escaped too, unless they are in ``kept``.
+    """
     if text.isprintable():
         return text
     return "".join(
@@ -20,13 +22,13 @@ def printable(text: str, kept: str = "") -> str:
 
 
 def is_number(text: str) -> bool:
-    """Decimal text of a count; longer ones than any count are refused, and would make int() raise."""
+    """Return whether the text is a decimal count. The length is limited, because int() refuses very long texts."""
     return len(text) <= 18 and text.isascii() and text.isdecimal()
 
 
 def count_nodes(count: int) -> str:
     """Return "1 node", "2 nodes", and so on."""
-    return f"{count} node{'s' * (count != 1)}"
+    return "1 node" if count == 1 else f"{count} nodes"
 
 
 def list_names(names: Sequence[str]) -> str:
@@ -35,11 +37,20 @@ def list_names(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMES]) + more
 
 
+def abbreviate_names(names: Sequence[str]) -> str:
+    """Return the first three names, followed by "and others" if there are more."""
+    listed = ", ".join(names[:3])
+    return f"{listed} and others" if len(names) > 3 else listed
+
+
 def describe_joined(count: int, min_nodes: int, max_nodes: int) -> str:
     """Say how many nodes have joined a round, and how many it takes."""
+    is_elastic = min_nodes < max_nodes
     if count < min_nodes:
-        return f"{count} of {'at least ' * (min_nodes < max_nodes)}{count_nodes(min_nodes)} joined"
-    joined = f"{count} of {'up to ' * (min_nodes < max_nodes)}{count_nodes(max_nodes)} joined"
+        at_least = "at least " if is_elastic else ""
+        return f"{count} of {at_least}{count_nodes(min_nodes)} joined"
+    up_to = "up to " if is_elastic else ""
+    joined = f"{count} of {up_to}{count_nodes(max_nodes)} joined"
     return f"{joined}, enough to start after the last call" if count < max_nodes else joined
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd.document import ABSENT, TRANSITIONS
+from rallypoint.model.etcd.participant import NodeState
 from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.store import Await, Cad, Cas, Create, Delete, Get, List, Mkdir, Put, Request
 from rallypoint.model.etcd.variants import machine
@@ -56,7 +57,7 @@ def worker_table() -> str:
     return "\n".join(rows)
 
 
-def _request(line: str, whose: str) -> str:
+def _request(line: NodeState, whose: str) -> str:
     """The request of a worker at this line, that has the fields that matter there."""
     rules = upstream(Rules(2, 2)) if whose == "PyTorch's" else Rules(2, 2)
     joined = docs.join(docs.publish(1, (2, 2)), "ID", 2)

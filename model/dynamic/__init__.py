@@ -1,1 +1,1 @@
-"""PyTorch's dynamic rendezvous (torchrun's backends ``c10d`` and ``etcd-v2``): its own handler, and ours."""
+"""PyTorch's dynamic rendezvous (``c10d`` and ``etcd-v2``), with our node and PyTorch's. ``worker.py`` explains it."""

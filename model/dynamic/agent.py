@@ -1,35 +1,40 @@
-"""What torchrun's agent does with a rendezvous: it numbers its workers, watches them, and waits for the others' end.
+"""What torchrun's agent does with the result of a rendezvous. These steps are PyTorch's, whichever handler is used.
 
-May live here: the agent's steps, which are PyTorch's with every handler. Must not live here: what a node decides
-(``worker.py``, ``pytorch.py``).
-
-Both the exchange of ranks and the barrier at the end go over the store that the handler has returned, and wait for all
-members. ``should_abort_wait`` lets an agent go on: with our handler as soon as a peer is lost.
+The agents first exchange the ranks of their workers. Then each one runs its workers, and finally waits at a barrier
+until the other nodes have finished. The exchange and the barrier use the round's store, and wait for every member.
+With our handler, that wait is aborted as soon as a member is lost (``should_abort_wait``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
+from rallypoint.model.dynamic.participant import MEMBER, NodeState, Worker
 from rallypoint.model.dynamic.store import Round, Store, add_rank
-from rallypoint.model.dynamic.worker import MEMBER, Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Move
 
-EXCHANGE, BARRIER = "exchange", "barrier"
-"""Where a member is while its agent waits for the others; with workers it is at ``MEMBER``."""
-HERE = (EXCHANGE, MEMBER, BARRIER)
-WAITS = {EXCHANGE: "exchanging the ranks of the workers", BARRIER: "waiting until the other nodes have finished"}
+EXCHANGE: Final = "exchange"
+BARRIER: Final = "barrier"
+
+HERE: tuple[NodeState, ...] = (EXCHANGE, MEMBER, BARRIER)
+"""The states of a node whose rendezvous has returned. At MEMBER, its workers are running."""
+
+WAITS: dict[NodeState, str] = {
+    EXCHANGE: "exchanging the ranks of the workers",
+    BARRIER: "waiting until the other nodes have finished",
+}
 
 
 def arrived(store: Store, worker: Worker) -> tuple[Store, Worker]:
-    """The handler has returned: the agent says how many workers it is about to start, and waits for their ranks."""
+    """Start the exchange of ranks if the rendezvous has just returned: the agent reports how many workers it has."""
     if worker.pc != MEMBER:
         return store, worker
-    now = _round(store, worker)
-    return store.with_round(now._replace(here=add_rank(now.here, worker.rank or 0))), replace(worker, pc=EXCHANGE)
+    keys = _round(store, worker)
+    reported = keys._replace(here=add_rank(keys.here, worker.rank or 0))
+    return store.with_round(reported), replace(worker, pc=EXCHANGE)
 
 
 def _round(store: Store, worker: Worker) -> Round:
@@ -37,22 +42,27 @@ def _round(store: Store, worker: Worker) -> Round:
 
 
 def moves(its: Any, rules: Any, store: Store, worker: Worker, in_vain: bool) -> Iterator[Move]:
-    """The steps of a member's agent. ``its``: the node's machine. ``in_vain``: what the agent waits for will not
-    come, and the handler's store says so."""
-    now, everybody = _round(store, worker), set(range(worker.world or 0))
+    """Yield the steps of a member's agent.
+
+    ``its`` is the module with the node's state machine. ``in_vain`` says that the handler aborts the agent's wait.
+    """
+    keys = _round(store, worker)
+    world_size = worker.world or 0
     if worker.pc == EXCHANGE:
-        if not store.away and (now.numbered if worker.rank else everybody.issubset(now.here)):
-            yield Move("StartWorkers", store.with_round(now._replace(numbered=True)), replace(worker, pc=MEMBER))
+        # Rank 0 waits for the reports of all agents, and assigns the ranks. The others wait for that.
+        can_start = keys.numbered if worker.rank else set(range(world_size)).issubset(keys.here)
+        if not store.away and can_start:
+            yield Move("StartWorkers", store.with_round(keys._replace(numbered=True)), replace(worker, pc=MEMBER))
         elif in_vain:
             yield Move("BreakOff", store, rules.mark_for_rejoin(replace(worker, pc=MEMBER)))
     elif worker.pc == BARRIER:
-        if not store.away and len(now.done) >= len(everybody):  # PyTorch's barrier only counts
+        if not store.away and len(keys.done) >= world_size:  # PyTorch's barrier only counts, and checks no ranks.
             yield Move("End", store, its.start_closing(worker, SUCCEEDED))
         elif in_vain:
             yield Move("BreakOff", store, its.start_closing(worker, SUCCEEDED))
     else:
-        yield Move("Rejoin", store, its.reenter(rules, worker, worker.id), "rejoins")
-        yield Move("FailForGood", store, its.start_closing(worker, FAILED), "failures")
+        yield Move("Rejoin", store, its.reenter(rules, worker, worker.id), cost="rejoins")
+        yield Move("FailForGood", store, its.start_closing(worker, FAILED), cost="failures")
         if not store.away:
-            after = store.with_round(now._replace(done=add_rank(now.done, worker.rank or 0)))
-            yield Move("Finish", after, replace(worker, pc=BARRIER), "finishes")
+            after = store.with_round(keys._replace(done=add_rank(keys.done, worker.rank or 0)))
+            yield Move("Finish", after, replace(worker, pc=BARRIER), cost="finishes")

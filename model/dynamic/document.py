@@ -1,9 +1,11 @@
-"""The shared state of PyTorch's dynamic rendezvous, and its transitions. Everybody writes it, by compare-and-set.
+"""The shared state of PyTorch's dynamic rendezvous: its fields and its transitions.
 
-May live here: what the state says, and what it is after somebody has come or gone. Must not live here: who writes what
-when (``worker.py``, ``pytorch.py``), the pickle on the wire, times.
+Every node writes it, by compare-and-set. ``worker.py`` and ``pytorch.py`` say when. The stored form is a pickle of
+PyTorch's own class, with timestamps that the model does not need; ``impl/dynamic/wire.py`` translates.
 
-    meeting --max are in, or the last call is over--> complete --the last participant has left--> the next round
+    open --it has its maximum, or the last call is over--> complete --the last participant has left--> the next round
+
+In the arguments below, ``low`` and ``high`` are the minimum and the maximum number of nodes.
 """
 
 from __future__ import annotations
@@ -12,39 +14,42 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 PYTORCH_SUFFIX = "/plain"
-"""The end of the name of a node that runs PyTorch's own handler (or that of an old release of ours)."""
+"""Ends the name of a node that runs PyTorch's handler, or one of our early releases that acts like it."""
 
 
 class Document(NamedTuple):
-    """``participants``: (node, rank), in the order of the nodes; the ranks count once the round is ``complete``.
-
-    ``last_call``: a round with min nodes waits for more, until a deadline. ``waiting``: who is to be let in; the
-    members meet again for that. ``spares``: who waits behind a full round. ``beating``: who has a heartbeat.
-
-    Ours alone: ``size``, with how many the round was completed (0: by a plain node, which leaves no word of it),
-    ``outcome``, how the job has ended that the run was closed for ("": nobody says), and ``bounds``, min and max of the
-    nodes of ours that it names (empty: none has come yet).
-    """
+    """The shared state of a run. The last three fields are ours, and the others are PyTorch's."""
 
     round: int = 0
+    """The number of the current round, from 0."""
     complete: bool = False
+    """Whether the round's participants and ranks are fixed."""
     last_call: bool = False
+    """Whether the round has its minimum, and waits for more nodes until a deadline."""
     closed: bool = False
+    """Whether the run is over, so that no node may join it."""
     participants: tuple[tuple[str, int], ...] = ()
+    """The pairs (node, rank), sorted by node. The ranks mean nothing until the round is complete."""
     waiting: tuple[str, ...] = ()
+    """The nodes that wait behind a complete round with room. The members join again to admit them."""
     spares: tuple[str, ...] = ()
+    """The standbys: the nodes that wait behind a full round. PyTorch calls this the redundancy list."""
     beating: tuple[str, ...] = ()
+    """The nodes that have a heartbeat in the shared state."""
     size: int = 0
+    """The number of participants with which the round was completed. It is 0 if a node of PyTorch completed it."""
     outcome: str = ""
+    """The job's outcome, if the run was closed with one."""
     bounds: tuple[int, ...] = ()
+    """The minimum and maximum of our nodes. It is empty until one of them has joined."""
 
 
 NOTHING = Document()
-"""What is there before anybody has written, and after the state is lost."""
+"""The shared state before the first write, and after the store has lost its data."""
 
 
 def is_pytorch_node(node: str) -> bool:
-    """Does this node run PyTorch's handler?"""
+    """Return whether this node runs PyTorch's handler."""
     return node.endswith(PYTORCH_SUFFIX)
 
 
@@ -54,7 +59,7 @@ def participant_names(document: Document) -> tuple[str, ...]:
 
 
 def members_by_rank(document: Document) -> tuple[str, ...]:
-    """The participants of a complete round by rank."""
+    """Return the participants of a complete round, in the order of their ranks."""
     return tuple(node for node, _ in sorted(document.participants, key=lambda pair: pair[1]))
 
 
@@ -67,46 +72,44 @@ def _excluding(nodes: tuple[str, ...], gone: Collection[str]) -> tuple[str, ...]
 
 
 def remove_nodes(document: Document, gone: Collection[str], low: int) -> Document:
-    """These nodes have left, or are lost. A complete round goes on with the others, until it has none. ``low``: min."""
-    if not gone or not {
-        *document.beating,
-        *document.waiting,
-        *document.spares,
-        *participant_names(document),
-    }.intersection(gone):
+    """Remove nodes that have left or are lost. When a complete round loses its last participant, the next one opens."""
+    if not gone:
         return document
-    left = tuple(pair for pair in document.participants if pair[0] not in gone)
+    listed = {*document.beating, *document.waiting, *document.spares, *participant_names(document)}
+    if listed.isdisjoint(gone):
+        return document
+    remaining = tuple((node, rank) for node, rank in document.participants if node not in gone)
     after = document._replace(
-        participants=left,
+        participants=remaining,
         waiting=_excluding(document.waiting, gone),
         spares=_excluding(document.spares, gone),
         beating=_excluding(document.beating, gone),
-        last_call=document.last_call and len(left) >= low,
+        last_call=document.last_call and len(remaining) >= low,
     )
-    if document.complete and not left:
+    if document.complete and not remaining:
         return after._replace(round=document.round + 1, complete=False, size=0)
     return after
 
 
 def add_participant(document: Document, node: str, low: int, high: int) -> Document:
-    """The node takes part in a round that is not complete. The last call begins with min nodes."""
-    after = document._replace(
+    """Add a node to a round that is not complete. The last call begins when the round reaches its minimum."""
+    joined = document._replace(
         participants=tuple(sorted((*document.participants, (node, 0)))),
         waiting=_excluding(document.waiting, (node,)),
         spares=_excluding(document.spares, (node,)),
         beating=_including(document.beating, node),
     )
-    return after._replace(last_call=True) if len(after.participants) == low else after
+    return joined._replace(last_call=True) if len(joined.participants) == low else joined
 
 
 def complete_round(document: Document, size: int) -> Document:
-    """Complete the round, with ranks in the order of the names."""
+    """Complete the round, and assign the ranks in the order of the nodes' names."""
     ranks = tuple((node, rank) for rank, node in enumerate(participant_names(document)))
     return document._replace(complete=True, last_call=False, participants=ranks, size=size)
 
 
 def add_waiting(document: Document, node: str) -> Document:
-    """The node waits to be let into a complete round with room."""
+    """List a node as waiting to be admitted, behind a complete round that has room."""
     return document._replace(
         waiting=_including(document.waiting, node),
         spares=_excluding(document.spares, (node,)),
@@ -115,7 +118,7 @@ def add_waiting(document: Document, node: str) -> Document:
 
 
 def add_standby(document: Document, node: str) -> Document:
-    """The node waits behind a full round."""
+    """List a node as a standby, behind a full round."""
     return document._replace(
         waiting=_excluding(document.waiting, (node,)),
         spares=_including(document.spares, node),
@@ -124,4 +127,5 @@ def add_standby(document: Document, node: str) -> Document:
 
 
 def close_run(document: Document, outcome: str) -> Document:
+    """Mark the run as closed. ``outcome`` is the job's, or empty if unknown."""
     return document._replace(closed=True, outcome=outcome)

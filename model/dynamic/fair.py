@@ -1,6 +1,7 @@
-"""A dynamic rendezvous when time is fair: what happens by itself, in which order, and whose steps cannot be put off.
+"""Fairness for the liveness checks of the dynamic rendezvous. A timer fires only when no node can take a step.
 
-May live here: which steps of ``system.steps`` remain, and who owes them. Must not live here: what must come to pass.
+This module says which steps of ``system.steps`` remain, and who must eventually take each. The properties that must
+then hold are in ``spec/dynamic.py``.
 """
 
 from __future__ import annotations
@@ -11,54 +12,61 @@ from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import system
 from rallypoint.model.dynamic.system import Config, State, Step
 from rallypoint.model.dynamic.worker import MEMBER, Worker
+from rallypoint.model.relation import with_worker
 
 TIMED = {"LastCallOver": "LastCallEnds", "OthersStay": "OthersHaveStayed"}
-"""Steps that take long against a request, and their names when time is fair."""
+"""The steps that a timer causes, and their names under fairness. A timer is long compared with a request."""
 STORE = -1
-"""Who owes it that a store which hangs answers again."""
+"""The fairness class of a store that hangs, which must eventually answer again. A node's class is its slot."""
 
 
 def has_not_started(state: State, worker: Worker) -> bool:
-    """The node has not come yet."""
+    """Return whether the node has done nothing yet. Nothing forces such a node to start."""
     return worker.id not in state.store.document.beating and worker == system.machine_of(worker.id).fresh(worker.id)
 
 
 def max_round(config: Config) -> int:
-    """The highest number of a round for which there is a reason: each node that comes, comes back, or goes."""
-    left = config.budget
-    comes = config.workers - 1 + left.restarts + left.pauses
-    return comes + left.crashes + left.pauses + left.rejoins + left.deadlines + left.lost_runs + left.hangs
+    """Return the highest round number that has a cause: each arrival, departure or fault may start one round."""
+    budget = config.budget
+    arrivals = config.workers - 1 + budget.restarts + budget.pauses
+    departures = budget.crashes + budget.pauses + budget.deadlines
+    return arrivals + departures + budget.rejoins + budget.lost_runs + budget.hangs
 
 
 def steps(config: Config, state: State, ttls: bool) -> Iterator[tuple[int | None, Step]]:
-    """Each transition with the slot that owes it; None: a fault, or a choice, as that of a node to come.
+    """Yield each step with its fairness class. That is None for a fault or a free choice, which need never happen.
 
-    A last call ends only while nobody has anything to do; without ``ttls`` no other than that of the first round ends.
-    Where even that does not help, the waits of plain nodes time out. An agent that is told to meet again does so; it is
-    stopped after ``most_rounds``, so that a run that starts rounds for ever can be seen.
+    Our nodes' timers fire only when no node can take a step. Without ``ttls``, they fire only in the first round. If no
+    such timer is running either, the waits of PyTorch's nodes time out.
     """
-    possible = list(system.steps(config, state))
-    for slot, worker in enumerate(state.workers):
-        if (
-            worker.pc == MEMBER
-            and not (state.store.away or worker.id in state.store.silent)
-            and system.told(config, state, worker)
-            and state.store.document.round <= max_round(config)
-        ):
-            again = system.machine_of(worker.id).reenter(system.rules_of(config, worker), worker, worker.id)
-            workers = (*state.workers[:slot], again, *state.workers[slot + 1 :])
-            possible.append(Step("MeetAgain", slot, state._replace(workers=workers)))
-    owed = [(_owed_by(state, step), step) for step in possible if step.action not in TIMED]
-    yield from owed
-    if any(who is not None for who, _ in owed):
+    possible = [*system.steps(config, state), *_rejoin_steps(config, state)]
+    untimed = [(_fairness_class(state, step), step) for step in possible if step.action not in TIMED]
+    yield from untimed
+    if any(fairness_class is not None for fairness_class, _ in untimed):
         return
-    timed = [step for step in possible if step.action in TIMED and (ttls or not state.store.document.round)]
-    yield from ((step.slot, step._replace(action=TIMED[step.action])) for step in timed)
+    may_use_timers = ttls or state.store.document.round == 0
+    timed = [step for step in possible if step.action in TIMED and may_use_timers]
+    for step in timed:
+        yield step.slot, step._replace(action=TIMED[step.action])
     if not timed:
         yield from _pytorch_timeouts(config, state)
 
 
-def _owed_by(state: State, step: Step) -> int | None:
+def _rejoin_steps(config: Config, state: State) -> Iterator[Step]:
+    """Let each member that is told to join again do so, at no cost.
+
+    That stops above ``max_round``, so that a run which starts rounds forever stays finite and is reported.
+    """
+    if state.store.away or state.store.document.round > max_round(config):
+        return
+    for slot, worker in enumerate(state.workers):
+        if worker.pc == MEMBER and worker.id not in state.store.silent and system.told(config, state, worker):
+            rejoining = system.machine_of(worker.id).reenter(system.rules_of(config, worker), worker, worker.id)
+            yield Step("MeetAgain", slot, with_worker(state, slot, rejoining))
+
+
+def _fairness_class(state: State, step: Step) -> int | None:
+    """Return who must eventually take this step. Nobody must take one that costs budget, or that starts a node."""
     if step.state.left != state.left:
         return None
     if step.slot is None:
@@ -67,14 +75,11 @@ def _owed_by(state: State, step: Step) -> int | None:
 
 
 def _pytorch_timeouts(config: Config, state: State) -> Iterator[tuple[int | None, Step]]:
-    """The waits of plain nodes that time out. A spare waits for ever."""
+    """Yield the timeouts of PyTorch's nodes, which cost no budget here. A standby never times out."""
     for slot, worker in enumerate(state.workers):
-        plain = (
-            docs.is_pytorch_node(worker.id)
-            and worker.id not in state.store.document.spares
-            and not has_not_started(state, worker)
-        )
-        for move in system.moves(config, state.store, worker) if plain else ():
+        is_standby = worker.id in state.store.document.spares
+        if not docs.is_pytorch_node(worker.id) or is_standby or has_not_started(state, worker):
+            continue
+        for move in system.moves(config, state.store, worker):
             if move.action == "TimeOut":
-                workers = (*state.workers[:slot], move.worker, *state.workers[slot + 1 :])
-                yield slot, Step("TimesOut", slot, state._replace(workers=workers))
+                yield slot, Step("TimesOut", slot, with_worker(state, slot, move.worker))

@@ -1,12 +1,13 @@
-"""Who watches whose heartbeat on a TCPStore, so that an idle run costs each node the same at any size.
+"""Heartbeats on a TCPStore, arranged so that an idle run costs each node the same at any size.
 
-May live here: who leads, who counts as silent, and when a node reads the shared state. Must not live here: keys,
-requests and clocks; times are arguments, in seconds.
+Every node writes its heartbeat into a key of its own, once per *tick*. One node, the *leader*, reads them all, and the
+others read only the leader's lease. The leader also copies the heartbeats into the shared state. That is where *legacy*
+nodes look for them: those of PyTorch and of our earlier releases.
 
-Every node writes its heartbeat into a key of its own, once per *tick*. The *leader* reads them all, and the others read
-only its lease. The leader also copies the heartbeats into the shared state, where *legacy* nodes look for them: those
-of PyTorch and of earlier releases. Nothing here bears on safety: two leaders, or none, only change who is ``lost`` in
-whose view, and ``store.views`` admits every choice of that.
+Safety does not depend on any of this. Two leaders, or none, only change which nodes are lost in whose view, and the
+model explores every such choice (``store.views``).
+
+This module has no keys and no clock. Times are arguments, in seconds or in ticks.
 """
 
 from __future__ import annotations
@@ -18,38 +19,45 @@ from rallypoint.model.dynamic.document import Document
 
 TICKS_PER_TTL = 6
 TICKS_PER_COPY = 2
-LEASE_TICKS = 1.75  # Two looks of a follower, which come a little early or late.
+LEASE_TICKS = 1.75  # A follower takes over after two reads without a renewal, which may come slightly early.
 READ_PAUSE_S_PER_NODE = 0.001
 READ_PAUSE_FACTOR = 4
 
 
 class LeaderLease(NamedTuple):
-    """``renewals`` changes with every tick of the ``holder``. ``digest`` stands for the document that it knows."""
+    """The value of the key that says which node is the leader."""
 
     holder: str = ""
+    """The leader's name, or an empty text if there is none."""
     renewals: int = 0
+    """Changes with every tick of the leader."""
     digest: int = 0
+    """A checksum of the shared state as the leader knows it."""
 
 
 class Heard(NamedTuple):
-    """A heartbeat as its node has written it, and when that was by the leader's monotonic clock."""
+    """The latest heartbeat of one node that the leader has read."""
 
     value: bytes
+    """The heartbeat as its node has written it."""
     at: float
+    """When it was written, by the leader's monotonic clock."""
 
 
 def follows_leader(node: str, document: Document, legacy: Collection[str]) -> bool:
-    """Can this node leave the heartbeats in the shared state to the leader, and wait to be told of changes?
+    """Return whether this node can leave the heartbeats in the shared state to the leader, and wait to be notified.
 
-    A legacy node tells nobody of its writes, and a run may have no leader while the state does not name this node.
+    It cannot beside a ``legacy`` node, which notifies nobody of its writes. Nor can it before the shared state lists
+    it, because the run may have no leader yet.
     """
     return not legacy and node in document.beating
 
 
 def should_lead(node: str, document: Document, lease: LeaderLease, unchanged_ticks: float, *, is_current: bool) -> bool:
-    """Is this node to renew the lease, or to try to take it? One compare-and-set decides among all who try.
+    """Return whether this node should renew the lease, or try to take it. A compare-and-set picks one of all who try.
 
-    Unless the document ``is_current``, a holder that it does not name may have joined since.
+    The lease is free if its holder has left, or has not renewed it for ``unchanged_ticks``. A holder that the document
+    does not list has left only if the document ``is_current``. Otherwise it may have joined since.
     """
     has_left = is_current and lease.holder not in document.beating
     is_free = not lease.holder or has_left or unchanged_ticks > LEASE_TICKS
@@ -57,37 +65,43 @@ def should_lead(node: str, document: Document, lease: LeaderLease, unchanged_tic
 
 
 def is_copy_due(ticks_since_copy: float, *, follows: bool) -> bool:
-    """Is the leader to copy the heartbeats into the shared state? Legacy nodes need them in every tick."""
-    return ticks_since_copy > (TICKS_PER_COPY if follows else 1) - 0.5
+    """Return whether the leader must copy the heartbeats into the shared state. Legacy nodes need that in each tick."""
+    interval = TICKS_PER_COPY if follows else 1
+    return ticks_since_copy > interval - 0.5  # A tick may come slightly early.
 
 
 def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> bool:
-    """Has the leader come to know a document that differs from the one with this digest, or is its lease gone?"""
+    """Return whether a follower whose shared state has this digest must read it, because the leader's has changed."""
     return lease.digest not in (digest, before.digest)
 
 
 def read_pause(nodes: int, read_duration: float, ttl: float) -> float:
-    """Return how long a node leaves the state alone after a read.
+    """Return how many seconds a node waits after reading the shared state before it reads it again.
 
-    All nodes read it when it changes, so they do that less often in a large run, and when the store is slow.
+    All nodes read the state when it changes, so they do so less often in a large run, and when the store is slow.
     """
     return min(ttl / 3, max(READ_PAUSE_S_PER_NODE * nodes, READ_PAUSE_FACTOR * read_duration))
 
 
 def date_heartbeat(before: Heard | None, value: bytes, age: float, now: float, earliest: float) -> Heard:
-    """Date a heartbeat by its ``age`` on the wall clocks. Those may be apart, so it is not older than ``earliest``."""
-    return before if before is not None and before.value == value else Heard(value, max(earliest, now - max(0.0, age)))
+    """Date a heartbeat that the leader has just read. One that has not changed keeps its date.
+
+    ``age`` comes from the wall clocks of two machines, which may differ. So the date is never before ``earliest``.
+    """
+    if before is not None and before.value == value:
+        return before
+    return Heard(value, at=max(earliest, now - max(0.0, age)))
 
 
 def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
-    """Return the ``earliest`` of a heartbeat that the leader reads for the first time.
+    """Return the ``earliest`` time for a heartbeat that a new leader reads for the first time.
 
-    Nodes that died together with the last leader thus cost no second TTL. Yet each node gets half a TTL to show that it
-    lives, and a whole one after an outage of the store.
+    Nodes that died together with the previous leader then cost no second TTL. But every node gets half a TTL to show
+    that it is alive, and a whole one after an outage of the store.
     """
     return max(in_contact_since, now - ttl / 2)
 
 
 def silent_nodes(heard: dict[str, Heard], now: float, ttl: float) -> frozenset[str]:
-    """Return the nodes that are lost, by heartbeats that were all read after ``now``."""
+    """Return the nodes that are lost. All the heartbeats must have been read after ``now``."""
     return frozenset(node for node, beat in heard.items() if now - beat.at >= ttl)

@@ -1,22 +1,25 @@
-"""PyTorch's own handler as a machine on the same shared state: what a plain node decides.
+"""The state machine of a node that runs PyTorch's own dynamic rendezvous handler, including its defects.
 
-May live here: the decisions of ``torch.distributed.elastic.rendezvous.dynamic_rendezvous``; a test compares them with
-its classes. Must not live here: anything better. The functions are those of ``worker.py``, which says what they do.
+It models ``torch.distributed.elastic.rendezvous.dynamic_rendezvous``, and a test compares its decisions with those of
+the real classes. Its public functions have the names and meanings of those in ``worker.py``.
 
-PyTorch's handler runs operations ("exit", "join", "close"): each reads the shared state, drops who seems dead, changes
-its copy, and writes it back if nobody else has written. ``then`` of a plain worker is the operation that it is in
-("late": a join whose time is over), ``pc`` the change that it is about to write, or what it waits for afterwards.
+PyTorch's handler runs *operations*: "exit" from the last round, "join" the next, and "close" the run. An operation is a
+loop. It reads the shared state, removes the nodes that seem dead, picks one change, and writes the result by
+compare-and-set. In the model, ``Worker.then`` is the running operation. ``Worker.pc`` is the change that the node is
+about to write (see ``CHANGES``), or "sync" while it only reads. After the join, it is "publish" or "find".
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Literal, TypeAlias, cast
 
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.participant import MEMBER, NodeState, Worker
 from rallypoint.model.dynamic.store import Await, Find, Found, Publish, Reply, Request, Swap, View
-from rallypoint.model.dynamic.worker import MEMBER, TABLE, Worker, crash
+from rallypoint.model.dynamic.worker import TABLE, crash
 from rallypoint.model.job import MembershipStatus
 
 __all__ = ["crash"]
@@ -24,46 +27,55 @@ __all__ = ["crash"]
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """``sharing``: TORCH_DISABLE_SHARE_RDZV_TCP_STORE is not set, so a node keeps the first address that it gets."""
+    """The parameters of PyTorch's handler."""
 
     min_workers: int
     max_workers: int
     sharing: bool = True
+    """Whether the node keeps the first address that it gets, as it does unless TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1."""
 
 
-ENDED = (MEMBER, "closed", "failed", "timed_out", "crashed")
+ENDED: tuple[NodeState, ...] = (MEMBER, "closed", "failed", "timed_out", "crashed")
+
+Decision: TypeAlias = NodeState | Literal["join", ""]
+"""What an operation asks for: a change to write, an end state, the operation "join", or nothing but waiting."""
 
 
 def _sanitized(rules: Rules, view: View) -> Document:
-    """Without those whose heartbeat is too old: this node, too, if it was paused."""
+    """Return the shared state without the lost nodes. Unlike ours, a node that was paused may remove itself, too."""
     return docs.remove_nodes(view.document, view.lost, rules.min_workers)
 
 
-# --- operations: the change that each asks for, "" for none, or what follows the operation ------------------------
+# --- operations ---------------------------------------------------------------------------------------------------
 
 
-def _exit(rules: Rules, me: str, now: Document, late: bool) -> str:
+def _exit(rules: Rules, me: str, now: Document, late: bool) -> Decision:
+    """Leave the last round if the node is in it, and then go on to join."""
     return "remove" if me in docs.participant_names(now) else "join"
 
 
-def _join(rules: Rules, me: str, now: Document, late: bool) -> str:
-    inside, count = me in docs.participant_names(now), len(now.participants)
+def _join(rules: Rules, me: str, now: Document, late: bool) -> Decision:
+    """Choose the next change of a node that joins. If its timeout has passed, it is ``late``, and removes itself."""
+    is_participant = me in docs.participant_names(now)
+    size = len(now.participants)
     if now.closed:
         return "closed"
     if me in now.spares:
-        return "" if count == rules.max_workers else "unspare"
-    if now.complete and inside:
+        return "" if size == rules.max_workers else "unspare"
+    if now.complete and is_participant:
         return MEMBER
+    if late and is_participant:
+        return "remove"
     if late:
-        return "remove" if inside else "unask" if me in now.waiting else "timed_out"
+        return "unask" if me in now.waiting else "timed_out"
     if not now.complete:
-        return "" if inside else "add"
-    if count < rules.max_workers:
-        return "" if me in now.waiting else "ask"
-    return "" if me in now.waiting else "spare"
+        return "" if is_participant else "add"
+    if me in now.waiting:
+        return ""
+    return "ask" if size < rules.max_workers else "spare"
 
 
-def _close(rules: Rules, me: str, now: Document, late: bool) -> str:
+def _close(rules: Rules, me: str, now: Document, late: bool) -> Decision:
     return "closed" if now.closed else "close"
 
 
@@ -71,15 +83,16 @@ OPERATIONS = {"exit": _exit, "join": _join, "late": _join, "close": _close}
 
 
 def _add(rules: Rules, now: Document, me: str) -> Document:
-    after = docs.add_participant(now, me, rules.min_workers, rules.max_workers)
-    return docs.complete_round(after, 0) if len(after.participants) == rules.max_workers else after
+    """Add the node to the open round, and complete it if it is full. PyTorch's handler records no size."""
+    joined = docs.add_participant(now, me, rules.min_workers, rules.max_workers)
+    return docs.complete_round(joined, 0) if len(joined.participants) == rules.max_workers else joined
 
 
 def _gone(rules: Rules, now: Document, me: str) -> Document:
     return docs.remove_nodes(now, (me,), rules.min_workers)
 
 
-CHANGES: dict[str, Callable[[Rules, Document, str], Document]] = {
+CHANGES: dict[NodeState, Callable[[Rules, Document, str], Document]] = {
     "add": _add,
     "ask": lambda rules, now, me: docs.add_waiting(now, me),
     "spare": lambda rules, now, me: docs.add_standby(now, me),
@@ -90,38 +103,46 @@ CHANGES: dict[str, Callable[[Rules, Document, str], Document]] = {
     "close": lambda rules, now, me: docs.close_run(now, ""),
     "keep": lambda rules, now, me: now,
 }
-"""What a node does to its copy of the shared state. "keep": with its heartbeat it writes that others are dead."""
+"""How a node changes its copy of the shared state. "keep" writes only its heartbeat and the removal of lost nodes."""
 
 
 def decide(rules: Rules, worker: Worker, view: View) -> Worker:
-    """The worker after it has been told the shared state."""
-    now, me = _sanitized(rules, view), worker.id
-    asked = OPERATIONS[worker.then](rules, me, now, worker.then == "late")
-    if asked == "join":
+    """Return the node's state after it has read the shared state: one turn of the running operation."""
+    document = _sanitized(rules, view)
+    decision = OPERATIONS[worker.then](rules, worker.id, document, late=worker.then == "late")
+    if decision == "join":
         return decide(rules, replace(worker, then="join"), view)
-    if asked == MEMBER:
-        return _boot(rules, replace(worker, seen=None, then=""), now)
-    if asked == "timed_out":
+    if decision == MEMBER:
+        return _boot(rules, replace(worker, seen=None, then=""), document)
+    if decision == "timed_out":
         return fail(worker, "timed_out")
-    if asked == "closed":
-        return Worker(me, worker.outcome or "closed")
-    keeps = now != view.document and me in now.beating
-    then = "join" if asked == "unspare" else worker.then  # its time starts anew
-    return replace(worker, pc=asked or ("keep" if keeps else "sync"), seen=view, then=then)
+    if decision == "closed":
+        return Worker(worker.id, cast(NodeState, worker.outcome or "closed"))  # ``fail`` has noted the end state.
+    if decision == "":
+        must_record_loss = document != view.document and worker.id in document.beating
+        return replace(worker, pc="keep" if must_record_loss else "sync", seen=view)
+    if decision == "unspare":
+        return replace(worker, pc=decision, seen=view, then="join")  # The timeout of a standby starts again.
+    return replace(worker, pc=decision, seen=view)
 
 
-def _boot(rules: Rules, worker: Worker, now: Document) -> Worker:
-    """Its place, and the address of rank 0: with ``sharing`` that of whichever round was the first."""
-    rank, roster = dict(now.participants)[worker.id], docs.members_by_rank(now)
-    placed = replace(worker, version=now.round, rank=rank, world=len(roster), roster=roster)
-    mine = worker.address.startswith(worker.id)
-    if rules.sharing and worker.address and (rank or mine):
-        return replace(placed, pc=MEMBER)
-    return replace(placed, pc="find" if rank else "publish", address="")
+def _boot(rules: Rules, worker: Worker, document: Document) -> Worker:
+    """Take the node's rank, and then get the address of rank 0.
+
+    With ``sharing``, a node keeps the address of its first round, even if rank 0 has changed since. Only a node that
+    has become rank 0 and holds another node's address publishes a new one.
+    """
+    rank = dict(document.participants)[worker.id]
+    roster = docs.members_by_rank(document)
+    ranked = replace(worker, version=document.round, rank=rank, world=len(roster), roster=roster)
+    is_own_address = worker.address.startswith(worker.id)
+    if rules.sharing and worker.address and (rank != 0 or is_own_address):
+        return replace(ranked, pc=MEMBER)
+    return replace(ranked, pc="publish" if rank == 0 else "find", address="")
 
 
 def fail(worker: Worker, why: str = "failed") -> Worker:
-    """An exception ends the agent, and PyTorch's launcher then closes the run for everybody."""
+    """Handle an exception that ends the agent. PyTorch's launcher then closes the run for all nodes."""
     return Worker(worker.id, "sync", then="close", outcome=why)
 
 
@@ -137,10 +158,13 @@ def reason(rules: Rules, worker: Worker) -> str:
         return worker.pc
     if not worker.then:
         return TABLE[worker.pc].about
-    return f"operation {worker.then}: " + ("waiting" if worker.pc == "sync" else f"about to write ({worker.pc})")
+    if worker.pc == "sync":
+        return f"operation {worker.then}: waiting"
+    return f"operation {worker.then}: about to write ({worker.pc})"
 
 
 def is_leaving(worker: Worker) -> bool:
+    """Return whether the node has timed out or is closing the run."""
     return worker.then in ("late", "close")
 
 
@@ -152,14 +176,16 @@ def want(rules: Rules, worker: Worker) -> Request:
     if worker.pc == "publish":
         return Publish(worker.version or 0, worker.address)
     assert worker.seen is not None
-    now = _sanitized(rules, worker.seen)
-    return Swap(worker.seen.document, CHANGES[worker.pc](rules, now, worker.id))
+    document = _sanitized(rules, worker.seen)
+    return Swap(worker.seen.document, CHANGES[worker.pc](rules, document, worker.id))
 
 
 def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     if isinstance(reply, View):
         return decide(rules, worker, reply)
-    return replace(worker, pc=MEMBER, address=(reply.value or "") if isinstance(reply, Found) else worker.address)
+    if isinstance(reply, Found):
+        return replace(worker, pc=MEMBER, address=reply.value or "")
+    return replace(worker, pc=MEMBER)
 
 
 # --- events -------------------------------------------------------------------------------------------------------
@@ -170,10 +196,11 @@ def fresh(new_id: str) -> Worker:
 
 
 def owns_last_call(rules: Rules, worker: Worker) -> bool:
-    if worker.pc not in ("sync", "keep") or worker.then != "join" or worker.seen is None:
+    """Return whether the node times the last call, as every participant of an open round with its minimum does."""
+    if not worker.is_at("sync", "keep") or worker.then != "join" or worker.seen is None:
         return False
-    now = _sanitized(rules, worker.seen)
-    return not now.complete and now.last_call and worker.id in docs.participant_names(now)
+    document = _sanitized(rules, worker.seen)
+    return not document.complete and document.last_call and worker.id in docs.participant_names(document)
 
 
 def last_call_over(worker: Worker) -> Worker:
@@ -181,19 +208,24 @@ def last_call_over(worker: Worker) -> Worker:
 
 
 def has_deadline(worker: Worker) -> bool:
+    """Return whether the node is in a wait that can time out."""
     return worker.pc != MEMBER and not is_leaving(worker)
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """The time to join is over, or that of a wait for a key of the round's store."""
-    return fail(worker) if worker.version is not None else replace(worker, pc="sync", seen=None, then="late")
+    """Handle a timeout. In the wait for the address it is an exception. Before that, the node first removes itself."""
+    if worker.version is not None:
+        return fail(worker)
+    return replace(worker, pc="sync", seen=None, then="late")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
+    """Start the next rendezvous. The node keeps the address that it has."""
     return replace(fresh(new_id), address=worker.address)
 
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
+    """Start to close the run. PyTorch's handler records no outcome."""
     return Worker(worker.id, "sync", then="close")
 
 
@@ -201,11 +233,11 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 
 
 def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
-    """Only who waits calls a member back to meet again, room or not."""
-    return MembershipStatus(len(_sanitized(rules, view).waiting), False, "")
+    """Count the waiting nodes, whether the round has room or not. The loss of a member goes unreported."""
+    return MembershipStatus(waiting=len(_sanitized(rules, view).waiting), stale=False, reason="")
 
 
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
-    """With its heartbeat a member writes that others are dead."""
-    now = _sanitized(rules, view)
-    return Swap(view.document, now) if now != view.document and worker.id in now.beating else None
+    """Return the write that removes lost nodes. A member makes it together with its heartbeat."""
+    document = _sanitized(rules, view)
+    return Swap(view.document, document) if document != view.document and worker.id in document.beating else None

@@ -1,10 +1,9 @@
-"""What the nodes share, as far as the rendezvous relies on it: ``apply(store, request, lost) -> (store, reply)``.
+"""A model of the store that the nodes share: ``apply(store, request, view) -> (store, reply)``.
 
-May live here: the requests of a node, and what they are answered. Must not live here: anything about who takes part,
-clocks, sockets or retries.
+The store holds the shared state, and a few keys for each round. It stands for a TCPStore or for etcd.
 
-The store holds the shared state, and for each round a store of its own. A node knows by its own clock who is ``lost``:
-whose heartbeat has not changed for too long. Two nodes may see that at different moments.
+The model has no clock. In a real run, each node decides by its own clock that a heartbeat has stopped, so two nodes may
+notice a loss at different moments. The model therefore lets a node see any of the silent nodes as lost (``views``).
 """
 
 from __future__ import annotations
@@ -12,16 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
-from typing import NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from rallypoint.model.dynamic.document import NOTHING, Document
 
 
 class View(NamedTuple):
-    """The shared state as a node has been told it, and which nodes are lost."""
+    """What a node knows after it has read the shared state."""
 
     document: Document
     lost: tuple[str, ...] = ()
+    """The nodes whose heartbeat has not changed for too long, by this node's clock."""
 
 
 # --- requests -----------------------------------------------------------------------------------------------------
@@ -29,14 +29,14 @@ class View(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Await:
-    """Wait until the view differs from ``seen`` (None: do not wait), then read it."""
+    """Wait until the node's view differs from ``seen``, and return it. With None, return it at once."""
 
     seen: View | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Swap:
-    """Write ``document`` if ``seen`` is still there; then read the view, whoever has written it."""
+    """Compare-and-set: write ``document`` if the shared state is still ``seen``. Then return the view."""
 
     seen: Document
     document: Document
@@ -44,7 +44,7 @@ class Swap:
 
 @dataclass(frozen=True, slots=True)
 class Confirm:
-    """In the store of a round: the node with this rank has seen it complete."""
+    """Record in a round's keys that the node with this rank has seen the round complete."""
 
     round: int
     rank: int
@@ -52,7 +52,7 @@ class Confirm:
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """Wait until all of these ranks have confirmed the round, or the view differs from ``seen``."""
+    """Wait until all these ranks have confirmed the round, or until the node's view differs from ``seen``."""
 
     round: int
     ranks: tuple[int, ...]
@@ -61,7 +61,7 @@ class Gather:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """In the store of a round: where rank 0 serves the store of the workers (MASTER_ADDR and MASTER_PORT)."""
+    """Record in a round's keys where rank 0 serves the workers' store (MASTER_ADDR and MASTER_PORT)."""
 
     round: int
     address: str
@@ -69,7 +69,7 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """Wait until the round has an address, or the view differs from ``seen`` (None: whatever becomes of it)."""
+    """Wait until the round has an address, or the view differs from ``seen``. With None, wait only for the address."""
 
     round: int
     seen: View | None
@@ -83,15 +83,16 @@ WRITES = (Swap, Confirm, Publish)
 
 
 class Done(NamedTuple):
-    """Carried out."""
+    """The reply to ``Confirm`` and ``Publish``."""
 
 
 class Found(NamedTuple):
-    """``value``: the address, "" if all have confirmed; None: there is none yet, but the view differs. The view is read
-    last."""
+    """The reply to ``Gather`` and ``Find``."""
 
     value: str | None
+    """The address, or an empty text if all have confirmed. It is None if the wait ended because the view changed."""
     view: View
+    """The node's view, which was read after ``value``."""
 
 
 Reply: TypeAlias = View | Done | Found
@@ -101,55 +102,71 @@ Reply: TypeAlias = View | Done | Found
 
 
 class Round(NamedTuple):
-    """The store of one round: what the handlers have there, and what the agents keep there afterwards: whose workers
-    are to start (``here``), whether rank 0 has numbered them, and whose are done. All by rank."""
+    """The keys of one round, which the handlers write first and the agents afterwards."""
 
     number: int
     confirmed: tuple[int, ...] = ()
+    """The ranks that have confirmed the round."""
     address: str = ""
+    """The address of the workers' store, once rank 0 has published it."""
     here: tuple[int, ...] = ()
+    """The ranks whose agents have reported how many workers they have."""
     numbered: bool = False
+    """Whether the agent of rank 0 has assigned the workers' ranks."""
     done: tuple[int, ...] = ()
+    """The ranks whose agents have reached the exit barrier."""
 
 
-HUNG, GONE = "hung", "gone"
+HUNG: Final = "hung"  # The store does not answer for a while, but keeps its data.
+GONE: Final = "gone"  # The store has exited with its host, and will come back empty.
 
 
 class Store(NamedTuple):
-    """``silent``: the nodes of the document whose heartbeats do not change any more. ``away``: it answers nobody, for
-    a while (HUNG) or until its host starts again (GONE)."""
+    """The state of the store, and of the heartbeats in it."""
 
     document: Document = NOTHING
     rounds: tuple[Round, ...] = ()
+    """The keys of each round that has any, sorted by number."""
     silent: tuple[str, ...] = ()
-    away: str = ""
+    """The listed nodes whose heartbeats have stopped, because they are dead or paused."""
+    away: Literal["", "hung", "gone"] = ""
+    """Why the store answers nobody. It is empty while it does answer."""
 
     def of_round(self, number: int) -> Round:
-        return next((one for one in self.rounds if one.number == number), Round(number))
+        """Return the keys of a round, which are empty if nobody has written any."""
+        return next((keys for keys in self.rounds if keys.number == number), Round(number))
 
     def with_round(self, after: Round) -> Store:
-        others = (one for one in self.rounds if one.number != after.number)
+        """Return the store with the keys of one round replaced."""
+        others = (keys for keys in self.rounds if keys.number != after.number)
         return self._replace(rounds=tuple(sorted((*others, after))))
 
     def with_document(self, document: Document) -> Store:
+        """Return the store with a new shared state. A node that is no longer listed is no longer silent."""
         silent = tuple(node for node in self.silent if node in document.beating)
         return self._replace(document=document, silent=silent)
 
 
 def add_rank(ranks: tuple[int, ...], rank: int) -> tuple[int, ...]:
+    """Add a rank to a sorted set of ranks."""
     return tuple(sorted({*ranks, rank}))
 
 
 def views(store: Store, node: str, known: View | None) -> Iterator[View]:
-    """What the node may be told of the document now. ``known``: by its last view it knows who was lost then."""
+    """Yield every view that the node can have now, starting with the one in which all silent nodes are lost.
+
+    ``known`` is its previous view. A node that was lost in that view, and is still silent, stays lost.
+    """
     silent = tuple(other for other in store.silent if other != node)
-    before = {other for other in silent if known is not None and other in known.lost}
+    already_lost = set() if known is None else set(silent).intersection(known.lost)
     for count in range(len(silent), -1, -1):
-        yield from (View(store.document, lost) for lost in combinations(silent, count) if before.issubset(lost))
+        for lost in combinations(silent, count):
+            if already_lost.issubset(lost):
+                yield View(store.document, lost)
 
 
 def enabled(store: Store, request: Request, view: View) -> bool:
-    """Can it be answered now, if this is the node's view?"""
+    """Return whether the store can answer the request now, if the node has this view."""
     if isinstance(request, Await):
         return request.seen != view
     if isinstance(request, Gather | Find):
@@ -158,7 +175,7 @@ def enabled(store: Store, request: Request, view: View) -> bool:
 
 
 def apply(store: Store, request: Request, view: View) -> tuple[Store, Reply]:
-    """The answer to a node with this view, and the store after it."""
+    """Carry out the request of a node that has this view. Return the store after it, and the reply."""
     if isinstance(request, Await):
         return store, view
     if isinstance(request, Swap):
@@ -168,14 +185,15 @@ def apply(store: Store, request: Request, view: View) -> tuple[Store, Reply]:
         return after, View(after.document, tuple(node for node in view.lost if node in after.silent))
     if isinstance(request, Gather | Find):
         return store, Found(_found(store, request), view)
-    now = store.of_round(request.round)
+    keys = store.of_round(request.round)
     if isinstance(request, Confirm):
-        return store.with_round(now._replace(confirmed=add_rank(now.confirmed, request.rank))), Done()
-    return store.with_round(now._replace(address=request.address)), Done()
+        return store.with_round(keys._replace(confirmed=add_rank(keys.confirmed, request.rank))), Done()
+    return store.with_round(keys._replace(address=request.address)), Done()
 
 
 def _found(store: Store, request: Gather | Find) -> str | None:
-    now = store.of_round(request.round)
+    """Return ``Found.value`` for this request."""
+    keys = store.of_round(request.round)
     if isinstance(request, Find):
-        return now.address or None
-    return "" if set(request.ranks) <= set(now.confirmed) else None
+        return keys.address or None
+    return "" if set(request.ranks) <= set(keys.confirmed) else None

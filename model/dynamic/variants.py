@@ -1,10 +1,11 @@
-"""Each rule of ours replaced alone, by what PyTorch's handler does or by nothing, to see what it is needed for."""
+"""Our node without each of its rules, to show what the rule prevents. ``DynamicVariants.tla`` has the same."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from rallypoint.model.dynamic.worker import Rules, start_closing
+from rallypoint.model.dynamic.rules import Rules
+from rallypoint.model.dynamic.worker import start_closing
 
 VARIANTS: dict[str, Callable[..., object]] = {
     "bounds_agreed": lambda *_: True,
@@ -17,7 +18,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "spares": lambda rules, now: len(now.waiting),
     "all_expected": lambda *_: False,
     "batch_room": lambda rules, now: len(now.participants) + rules.max_workers + 1,
-    "leave": lambda rules, worker: start_closing(worker) if worker.pc in ("timed_out", "mismatch") else worker,
+    "leave": lambda rules, worker: start_closing(worker) if worker.is_at("timed_out", "mismatch") else worker,
 }
 """For each rule, by the name that configurations give it: what a node does without that rule."""
 

@@ -1,233 +1,185 @@
-"""One node of a dynamic rendezvous as a machine: which request it wants next, what a reply makes of it.
+"""The dynamic rendezvous of ``rallypoint-c10d`` and ``rallypoint-etcd-v2``, as the state machine of one of our nodes.
 
-May live here: every decision of a node of ours. Must not live here: performing anything, clocks, faults, or what
-PyTorch's own handler decides (``pytorch.py``). Driven as the machines of the other protocols are: ``want`` and
-``step``, one function per event, ``leases``, ``membership_status``, ``reason``.
+How the protocol works
+----------------------
 
-A node decides by what is there, never by what has happened: a refused or repeated write leads to another look, no more.
+The nodes of a job must agree on who takes part in a round, and on each one's rank. They do so through one *shared
+state* (``document.py``), which every node changes by compare-and-set. It is PyTorch's own, so our nodes and PyTorch's
+can share a round. It lists the round's *participants*, the nodes that are *waiting* to be admitted, and the *standbys*
+behind a full round. Each round also has a small store of its own, for confirmations and for the address of rank 0.
 
-    wait, enter     it makes the shared state name it: as a participant, as waiting, or as a spare; leave: it makes room
-    foreign         the nodes that are there have another --nnodes: it waits whether they are alive
-    complete        the last call is over, or everybody who can be expected is in
-    confirm         the round is complete, and this node has seen it
-    gather, publish rank 0 waits until all nodes of ours have, and gives the round an address of its own
-    find            the others wait for that address; with it a node is a member
+1. A node reads the shared state ("wait") and adds itself ("enter"): as a participant if the round is still open, and
+   otherwise as a waiting node or a standby.
+2. The round is *complete* as soon as it has its maximum. If it has its minimum, any participant completes it when the
+   last call is over, or earlier if every node that it expects has joined ("complete"). Ranks follow the nodes' names.
+3. Every participant except rank 0 confirms that it has seen the round complete ("confirm"). Rank 0 waits for these
+   confirmations ("gather"), and then publishes the address of a new store for the workers ("publish").
+4. Every participant waits for that address ("find"). With it, the node is a member.
 
-Whoever sees in between that a participant is gone leaves, and they meet again: nobody waits in a broken round.
+Every node sends heartbeats. One whose heartbeat stops is *lost*, and the next node to write removes it from the state.
+A complete round that has lost a participant is *broken*. Nobody takes a rank in it or goes on waiting in it, and its
+members are told to join again (``membership.py``). So are the members of a round that has room for a waiting node.
+
+To join again, a node leaves its round and asks to enter the next one in a single write ("leave"). When the last
+participant has left, the round's number goes up by one, and the next round is open at step 1. A node that times out
+removes itself ("withdraw"). One that finds nodes with another ``--nnodes`` waits to see if they are alive ("foreign").
+
+A node decides by the shared state as it is now, never by the events that led there (``_decide_join_step``). A refused
+or repeated write therefore only makes it decide again. ``rules.py`` has the rules in which it differs from PyTorch's.
+
+How the machine is driven
+-------------------------
+
+This module makes every decision of a node that joins, and performs nothing: it has no I/O and no clock. A driver sends
+the request that ``want`` returns, and passes the reply to ``step``, until the node is in one of the ``ENDED`` states.
+Timeouts arrive as events, such as ``last_call_over`` and ``deadline``. Meanwhile the driver sends the node's heartbeat.
+
+As in the etcd protocols, the code calls a node a ``Worker``, and the number of a round its ``version``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import replace
+from typing import NamedTuple, cast
 
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
-from rallypoint.model.dynamic.store import (
-    Await,
-    Confirm,
-    Find,
-    Found,
-    Gather,
-    Publish,
-    Reply,
-    Request,
-    Swap,
-    View,
+from rallypoint.model.dynamic.membership import (
+    Lease,
+    leases,
+    membership_status,
+    notice,
+    should_abort_wait,
+    upkeep,
+    without_lost,
 )
-from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus, check_bounds
+from rallypoint.model.dynamic.participant import ENDED, MEMBER, NodeState, Worker, is_broken
+from rallypoint.model.dynamic.rules import Rules
+from rallypoint.model.dynamic.store import Await, Confirm, Find, Found, Gather, Publish, Reply, Request, Swap, View
+from rallypoint.model.job import FAILED
 from rallypoint.model.text import count_nodes, describe_joined, describe_other_bounds
 
-
-@dataclass(frozen=True, slots=True)
-class Worker:
-    """One node. ``pc`` says which request is next (see ``TABLE``) or how the attempt ended (``ENDED``).
-
-    ``seen``: the view that it decided by. ``version``: the number of its round; on its way, of the one it has left.
-    ``roster``: the members of its round by rank. ``expected``: who is to be in the next one before its last call is cut
-    short, beyond those that have asked; () if this node knows of nobody. ``address``: of rank 0. ``then``: how it ends
-    after leaving; "wait" for a member that must meet again. ``outcome``: of the job, as it closes the run or has found
-    it closed.
-    """
-
-    id: str
-    pc: str = "wait"
-    seen: View | None = None
-    version: int | None = None
-    rank: int | None = None
-    world: int | None = None
-    roster: tuple[str, ...] = ()
-    expected: tuple[str, ...] = ()
-    address: str = ""
-    then: str = ""
-    outcome: str = ""
-
-
-MEMBER = "member"
-ENDED = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "crashed")
-
-
-def is_broken(worker: Worker, now: Document) -> bool:
-    """The worker's round has lost a participant, or is over.
-
-    After a loss of the store, a batch can name all its members in a larger round with the same number.
-    """
-    is_larger = 0 < len(worker.roster) < len(now.participants)
-    return (
-        not now.complete
-        or now.round != worker.version
-        or is_larger
-        or not set(worker.roster) <= set(docs.participant_names(now))
-    )
-
-
-@dataclass(frozen=True)
-class Rules:
-    """The parameters of a run, and the rules that safety or progress rests on: a method each, so that a test can
-    replace one alone (``variants.py``).
-
-    ``keep_alive_ttl``: seconds after which a node whose heartbeat does not change is lost.
-    """
-
-    min_workers: int
-    max_workers: int
-    keep_alive_ttl: float = 10
-
-    def __post_init__(self) -> None:
-        check_bounds(self.min_workers, self.max_workers)
-
-    def bounds_agreed(self, worker: Worker, now: Document) -> bool:
-        """Only nodes with the same min and max meet. Plain nodes do not say theirs."""
-        alone = all(node == worker.id or docs.is_pytorch_node(node) for node in now.beating)
-        return alone or now.bounds in ((), (self.min_workers, self.max_workers))
-
-    def has_all_participants(self, now: Document) -> bool:
-        """Nobody takes a place in a complete round that has lost a participant since: its ranks have a gap, or its
-        members different world sizes. A plain node leaves no word of the size; then only a gap shows, or too few."""
-        ranks = sorted(rank for _, rank in now.participants)
-        return len(ranks) == now.size if now.size else ranks == list(range(max(len(ranks), self.min_workers)))
-
-    def ranks_to_confirm(self, worker: Worker) -> tuple[int, ...]:
-        """Rank 0 gives its round an address once these have seen it complete. Plain nodes never say so."""
-        return tuple(rank for rank, node in enumerate(worker.roster) if rank and not docs.is_pytorch_node(node))
-
-    def address_per_round(self, worker: Worker) -> str:
-        """The address that a member takes along into the next round: none. Workers would find dead ones there."""
-        return ""
-
-    def should_stop_waiting(self, worker: Worker, now: Document) -> bool:
-        """Nobody waits for the others of a round that is broken."""
-        return is_broken(worker, now)
-
-    def must_rejoin(self, worker: Worker, now: Document) -> bool:
-        """The members of a broken round meet again."""
-        return is_broken(worker, now)
-
-    def mark_for_rejoin(self, worker: Worker) -> Worker:
-        """A member whose exchange of ranks was broken off meets again, even if its round is whole."""
-        return replace(worker, then="wait")
-
-    def count_admissible(self, now: Document) -> int:
-        """Return for how many waiting nodes the members join again. That is none if the round is full."""
-        return len(now.waiting) if len(now.participants) < self.max_workers else 0
-
-    def all_expected(self, worker: Worker, now: Document) -> bool:
-        """A round of which this node knows who can come need not wait for the end of its last call."""
-        asking = now.waiting or now.spares
-        return bool(worker.expected) and not asking and set(worker.expected) <= set(docs.participant_names(now))
-
-    def batch_room(self, now: Document) -> int:
-        """Return how many nodes of a batch may enter a round that is not complete."""
-        return max(0, self.max_workers - len(now.participants))
-
-    def leave(self, worker: Worker) -> Worker:
-        """A node that times out leaves without closing the run."""
-        return worker
+# A driver needs only this module, so it also exports what the driver needs from the modules beside it.
+__all__ = ["ENDED", "MEMBER", "Lease", "Rules", "Worker", "is_broken"]
+__all__ += ["leases", "membership_status", "notice", "should_abort_wait", "upkeep"]
+__all__ += ["TABLE", "Row", "action", "is_leaving", "reason", "step", "want"]
+__all__ += ["addressed", "awaits_others", "crash", "deadline", "fresh", "last_call_over", "others_stay"]
+__all__ += ["owns_last_call", "reenter", "start_closing"]
 
 
 # --- decisions ----------------------------------------------------------------------------------------------------
 
 
-def _without_lost(rules: Rules, worker: Worker, view: View) -> Document:
-    """Return the state without the lost nodes. A node never counts itself as lost."""
-    return docs.remove_nodes(view.document, set(view.lost) - {worker.id}, rules.min_workers)
+def _with_node(rules: Rules, worker: Worker, document: Document) -> Document:
+    """Return the shared state that lists this node as a participant, as waiting, or as a standby."""
+    if worker.id in docs.participant_names(document):
+        return document
+    if worker.id not in document.beating:
+        document = document._replace(bounds=(rules.min_workers, rules.max_workers))
+    if not document.complete:
+        joined = docs.add_participant(document, worker.id, rules.min_workers, rules.max_workers)
+        return _completed(joined) if len(joined.participants) == rules.max_workers else joined
+    if len(document.participants) < rules.max_workers:
+        return docs.add_waiting(document, worker.id)
+    return docs.add_standby(document, worker.id)
 
 
-def _with_node(rules: Rules, worker: Worker, now: Document) -> Document:
-    """Return the state that names this node as a participant, as waiting, or as a standby."""
-    if worker.id in docs.participant_names(now):
-        return now
-    if worker.id not in now.beating:
-        now = now._replace(bounds=(rules.min_workers, rules.max_workers))
-    if now.complete:
-        return (docs.add_waiting if len(now.participants) < rules.max_workers else docs.add_standby)(now, worker.id)
-    after = docs.add_participant(now, worker.id, rules.min_workers, rules.max_workers)
-    return _completed(after) if len(after.participants) == rules.max_workers else after
+def _without_node(rules: Rules, worker: Worker, document: Document) -> Document:
+    return docs.remove_nodes(document, (worker.id,), rules.min_workers)
 
 
-def _completed(now: Document) -> Document:
-    return docs.complete_round(now, len(now.participants))
+def _completed(document: Document) -> Document:
+    """Complete the round and record its size, so that a later loss of a participant can be detected."""
+    return docs.complete_round(document, size=len(document.participants))
 
 
-def _closed(worker: Worker, now: Document) -> Worker:
-    return Worker(worker.id, "closed", outcome=now.outcome)
+def _closed(worker: Worker, document: Document) -> Worker:
+    return Worker(worker.id, "closed", outcome=document.outcome)
 
 
 def _decide_join_step(rules: Rules, worker: Worker, view: View) -> Worker:
-    """Decide the next step into a round from this view."""
-    now, me = _without_lost(rules, worker, view), worker.id
-    if now.closed:
-        return _closed(worker, now)
-    if not rules.bounds_agreed(worker, now):
-        return Worker(me, "foreign", view)
-    inside = docs.participant_names(now)
-    if now.complete and me in inside and now.round != worker.version and rules.has_all_participants(now):
-        roster, rank = docs.members_by_rank(now), dict(now.participants)[me]
-        pc = "confirm" if rank else "gather"
-        return Worker(me, pc, view, now.round, rank, len(inside), roster, address=worker.address)
+    """Choose the node's next step into a round from the shared state as it is now, however the node got here."""
+    document = without_lost(rules, worker, view)
+    if document.closed:
+        return _closed(worker, document)
+    if not rules.bounds_agreed(worker, document):
+        return Worker(worker.id, "foreign", seen=view)
+
+    participants = docs.participant_names(document)
+    is_in_complete_round = document.complete and worker.id in participants
+    is_new_round = document.round != worker.version
+    if is_in_complete_round and is_new_round and rules.has_all_participants(document):
+        return _take_rank(worker, view, document)
+
     expected = tuple(node for node in worker.expected if node not in view.lost)
-    left = worker.version if now.complete else None
-    here = Worker(me, "wait", view, left, expected=expected, address=worker.address)
-    if now.complete and me in inside:
-        return replace(here, pc="leave", expected=_expected_nodes(me, (*expected, *inside)))
-    if _with_node(rules, here, now) != view.document:
-        return replace(here, pc="enter")
-    enough = not now.complete and len(inside) >= rules.min_workers
-    return replace(here, pc="complete") if enough and rules.all_expected(here, now) else here
+    previous_round = worker.version if document.complete else None
+    joining = Worker(worker.id, "wait", seen=view, version=previous_round, expected=expected, address=worker.address)
+    if is_in_complete_round:  # This is the round that the node wants to leave, or a broken one.
+        return replace(joining, pc="leave", expected=_expected_nodes(worker.id, (*expected, *participants)))
+    if _with_node(rules, joining, document) != view.document:  # The node is not listed yet, or a lost one still is.
+        return replace(joining, pc="enter")
+    if not document.complete and len(participants) >= rules.min_workers and rules.all_expected(joining, document):
+        return replace(joining, pc="complete")
+    return joining
 
 
-def _expected_nodes(me: str, members: tuple[str, ...]) -> tuple[str, ...]:
-    """Return whom to expect in the next round. Our nodes ask as they leave, but PyTorch's are away briefly."""
-    return (me, *sorted(set(filter(docs.is_pytorch_node, members))))
+def _take_rank(worker: Worker, view: View, document: Document) -> Worker:
+    """Take the node's rank in a complete round. Rank 0 then gathers the confirmations, and the others confirm."""
+    rank = dict(document.participants)[worker.id]
+    return Worker(
+        worker.id,
+        "gather" if rank == 0 else "confirm",
+        seen=view,
+        version=document.round,
+        rank=rank,
+        world=len(document.participants),
+        roster=docs.members_by_rank(document),
+        address=worker.address,
+    )
+
+
+def _expected_nodes(own_id: str, members: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the nodes to wait for in the next round: this node, and those of the ``members`` that are PyTorch's.
+
+    Our nodes need no entry, because they are listed as waiting from the moment they leave. PyTorch's leave and join in
+    two writes, and the shared state does not list them in between.
+    """
+    return (own_id, *sorted(set(filter(docs.is_pytorch_node, members))))
 
 
 def _rejoin(rules: Rules, worker: Worker) -> Worker:
-    """Return the state of a node on its way into the next round."""
-    expected, address = _expected_nodes(worker.id, worker.roster), rules.address_per_round(worker)
-    return Worker(worker.id, version=worker.version, expected=expected, address=address)
+    """Return the state of a node on its way from its round into the next one."""
+    expected = _expected_nodes(worker.id, worker.roster)
+    return Worker(worker.id, "wait", version=worker.version, expected=expected, address=rules.address_per_round(worker))
 
 
-# --- one function per reply -------------------------------------------------------------------------------------
+def _end_after_withdrawal(worker: Worker) -> Worker:
+    """Move to the end state that the node noted when it began to withdraw."""
+    return Worker(worker.id, cast(NodeState, worker.then), outcome=worker.outcome)
+
+
+# --- reactions to replies -----------------------------------------------------------------------------------------
 
 
 def _on_view(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Decide by the state as it is now, whether this node's write has succeeded or not."""
+    """Decide by the shared state as it is now, whether this node's write has succeeded or not."""
     assert isinstance(reply, View)
     return _decide_join_step(rules, worker, reply)
 
 
 def _on_written(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Wait for the round's address. Rank 0 reads its own back, which checks the round once more."""
     return replace(worker, pc="find")
 
 
 def _on_round_keys(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Go on once the confirmations or the address are there, but only if the round is still whole."""
+    """Go on once the confirmations or the address are there, but only if the round is still intact."""
     assert isinstance(reply, Found)
-    now = _without_lost(rules, worker, reply.view)
-    if now.closed:
-        return _closed(worker, now)
-    if rules.should_stop_waiting(worker, now):
+    document = without_lost(rules, worker, reply.view)
+    if document.closed:
+        return _closed(worker, document)
+    if rules.should_stop_waiting(worker, document):
         return _decide_join_step(rules, _rejoin(rules, worker), reply.view)
     if reply.value is None:
         return replace(worker, seen=reply.view)
@@ -237,108 +189,137 @@ def _on_round_keys(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_withdraw_reply(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """End the attempt once the shared state no longer lists this node. Until then, write again."""
     assert isinstance(reply, View)
-    if docs.remove_nodes(reply.document, (worker.id,), rules.min_workers) == reply.document:
-        return Worker(worker.id, worker.then, outcome=worker.outcome)
+    if _without_node(rules, worker, reply.document) == reply.document:
+        return _end_after_withdrawal(worker)
     return replace(worker, seen=reply)
 
 
 def _on_close_reply(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """A run is closed once, but for a failure. A member has no say in a job that goes on without it."""
+    """End the attempt once the run is closed. Until then, write again.
+
+    A run is closed only once, except that a failure replaces any other outcome. A member cannot decide the outcome of a
+    job that can go on without it, and only withdraws.
+    """
     assert isinstance(reply, View)
-    now = _without_lost(rules, worker, reply)
-    if now.closed and (worker.outcome != FAILED or now.outcome == FAILED):
-        return _closed(worker, now)
-    others = {*docs.participant_names(now), *now.waiting, *now.spares} - {worker.id}
-    goes_on = is_broken(worker, now) and len(others) >= rules.min_workers
-    if worker.roster and not now.closed and goes_on:
-        return Worker(worker.id, "withdraw", reply, then="overruled")
+    document = without_lost(rules, worker, reply)
+    if document.closed and (worker.outcome != FAILED or document.outcome == FAILED):
+        return _closed(worker, document)
+    others = {*docs.participant_names(document), *document.waiting, *document.spares} - {worker.id}
+    job_goes_on = is_broken(worker, document) and len(others) >= rules.min_workers
+    if worker.roster and not document.closed and job_goes_on:
+        return Worker(worker.id, "withdraw", seen=reply, then="overruled")
     return replace(worker, seen=reply)
 
 
-# --- requests ---------------------------------------------------------------------------------------------------
-
-
-def _swap(worker: Worker, after: Document) -> Request:
-    assert worker.seen is not None
-    return Swap(worker.seen.document, after)
+# --- requests -----------------------------------------------------------------------------------------------------
 
 
 def _seen_document(rules: Rules, worker: Worker) -> Document:
+    """Return the shared state that the node has read last, without the lost nodes. Every write starts from it."""
     assert worker.seen is not None
-    return _without_lost(rules, worker, worker.seen)
+    return without_lost(rules, worker, worker.seen)
+
+
+def _swap(worker: Worker, after: Document) -> Request:
+    """Replace the shared state, unless it has changed since the node read it."""
+    assert worker.seen is not None
+    return Swap(seen=worker.seen.document, document=after)
+
+
+def _want_change(rules: Rules, worker: Worker) -> Request:
+    return Await(worker.seen)
+
+
+def _want_enter(rules: Rules, worker: Worker) -> Request:
+    return _swap(worker, _with_node(rules, worker, _seen_document(rules, worker)))
 
 
 def _want_leave(rules: Rules, worker: Worker) -> Request:
-    """Out of a round, and on the way into the next one in the same write: others can count on this node."""
-    left = docs.remove_nodes(_seen_document(rules, worker), (worker.id,), rules.min_workers)
-    return _swap(worker, _with_node(rules, worker, left))
+    """Leave the round and ask to enter the next one in the same write, so that the others never miss this node."""
+    after_leaving = _without_node(rules, worker, _seen_document(rules, worker))
+    return _swap(worker, _with_node(rules, worker, after_leaving))
 
 
-def _want_withdraw(rules: Rules, worker: Worker) -> Request:
-    if worker.seen is None:
-        return Await()
-    return _swap(worker, docs.remove_nodes(_seen_document(rules, worker), (worker.id,), rules.min_workers))
+def _want_complete(rules: Rules, worker: Worker) -> Request:
+    return _swap(worker, _completed(_seen_document(rules, worker)))
 
 
-def _want_close(rules: Rules, worker: Worker) -> Request:
-    return (
-        Await() if worker.seen is None else _swap(worker, docs.close_run(_seen_document(rules, worker), worker.outcome))
-    )
+def _want_confirm(rules: Rules, worker: Worker) -> Request:
+    return Confirm(round=worker.version or 0, rank=worker.rank or 0)
 
 
 def _want_gather(rules: Rules, worker: Worker) -> Request:
     assert worker.version is not None
     assert worker.seen is not None
-    return Gather(worker.version, rules.ranks_to_confirm(worker), worker.seen)
+    return Gather(round=worker.version, ranks=rules.ranks_to_confirm(worker), seen=worker.seen)
+
+
+def _want_publish(rules: Rules, worker: Worker) -> Request:
+    return Publish(round=worker.version or 0, address=worker.address)
 
 
 def _want_find(rules: Rules, worker: Worker) -> Request:
     assert worker.version is not None
     assert worker.seen is not None
-    return Find(worker.version, worker.seen)
+    return Find(round=worker.version, seen=worker.seen)
 
 
-# --- the table --------------------------------------------------------------------------------------------------
+def _want_withdraw(rules: Rules, worker: Worker) -> Request:
+    """Remove this node from the shared state. A node that has not read that state yet reads it first."""
+    if worker.seen is None:
+        return Await()
+    return _swap(worker, _without_node(rules, worker, _seen_document(rules, worker)))
+
+
+def _want_close(rules: Rules, worker: Worker) -> Request:
+    """Mark the run as closed, with the job's outcome. A node that has not read the shared state yet reads it first."""
+    if worker.seen is None:
+        return Await()
+    return _swap(worker, docs.close_run(_seen_document(rules, worker), worker.outcome))
+
+
+# --- the table ----------------------------------------------------------------------------------------------------
 
 
 class Row(NamedTuple):
-    """One line of the worker's table: its action's name, its next request, what it does with the reply, and why."""
+    """What a node does in one state."""
 
     action: str
+    """The name of the step, which is the same in the TLA+ specification and in traces."""
     want: Callable[[Rules, Worker], Request]
+    """Builds the request."""
     react: Callable[[Rules, Worker, Reply], Worker]
+    """Returns the node's state after the reply."""
     about: str
+    """Describes the state in logs and errors."""
 
 
-TABLE: dict[str, Row] = {
-    "wait": Row("Wait", lambda r, w: Await(w.seen), _on_view, "waiting"),
-    "foreign": Row("AwaitOthers", lambda r, w: Await(w.seen), _on_view, "checking whether the other nodes are alive"),
-    "enter": Row("Enter", lambda r, w: _swap(w, _with_node(r, w, _seen_document(r, w))), _on_view, "asking to join"),
+TABLE: dict[NodeState, Row] = {
+    "wait": Row("Wait", _want_change, _on_view, "waiting"),
+    "foreign": Row("AwaitOthers", _want_change, _on_view, "checking whether the other nodes are alive"),
+    "enter": Row("Enter", _want_enter, _on_view, "asking to join"),
     "leave": Row("Leave", _want_leave, _on_view, "leaving a round"),
-    "complete": Row(
-        "Complete", lambda r, w: _swap(w, _completed(_seen_document(r, w))), _on_view, "completing the round"
-    ),
-    "confirm": Row("Confirm", lambda r, w: Confirm(w.version or 0, w.rank or 0), _on_written, "confirming the round"),
+    "complete": Row("Complete", _want_complete, _on_view, "completing the round"),
+    "confirm": Row("Confirm", _want_confirm, _on_written, "confirming the round"),
     "gather": Row("Gather", _want_gather, _on_round_keys, "waiting until all members have seen the round"),
-    "publish": Row(
-        "Publish", lambda r, w: Publish(w.version or 0, w.address), _on_written, "giving the round an address"
-    ),
+    "publish": Row("Publish", _want_publish, _on_written, "giving the round an address"),
     "find": Row("Find", _want_find, _on_round_keys, "waiting for the address of rank 0"),
     "withdraw": Row("Withdraw", _want_withdraw, _on_withdraw_reply, "leaving the run"),
     "close": Row("Close", _want_close, _on_close_reply, "closing the run"),
 }
-"""The worker's table: state of the machine -> request, reaction, description."""
+"""The state machine: one row for each state in which the node has a request to send."""
 
 
 def action(worker: Worker) -> str:
-    """What the worker is about to do, as steps are named."""
+    """Return the name of the node's next step."""
     return TABLE[worker.pc].action
 
 
 def is_leaving(worker: Worker) -> bool:
-    """It no longer waits for a rendezvous."""
-    return worker.pc in ("withdraw", "close")
+    """Return whether the node is on its way out of the run, and no longer waits for a rendezvous."""
+    return worker.is_at("withdraw", "close")
 
 
 def want(rules: Rules, worker: Worker) -> Request:
@@ -351,7 +332,7 @@ def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return TABLE[worker.pc].react(rules, worker, reply)
 
 
-# --- events -----------------------------------------------------------------------------------------------------
+# --- events -------------------------------------------------------------------------------------------------------
 
 
 def fresh(new_id: str) -> Worker:
@@ -365,15 +346,16 @@ def addressed(worker: Worker, address: str) -> Worker:
 
 
 def owns_last_call(rules: Rules, worker: Worker) -> bool:
-    """Every participant of a round with min nodes waits out the last call.
+    """Return whether this node must time the last call. Every participant does, once the round has its minimum.
 
-    It counts them itself, because a node with a lower minimum may have removed one and left the last call running.
+    It counts the participants itself, because a node with a lower minimum may have removed one and left the flag set.
     """
     if worker.pc != "wait" or worker.seen is None:
         return False
-    now = worker.seen.document
-    has_enough = len(now.participants) >= rules.min_workers
-    return not now.complete and now.last_call and worker.id in docs.participant_names(now) and has_enough
+    document = worker.seen.document
+    is_participant = worker.id in docs.participant_names(document)
+    has_minimum = len(document.participants) >= rules.min_workers
+    return not document.complete and document.last_call and is_participant and has_minimum
 
 
 def last_call_over(worker: Worker) -> Worker:
@@ -382,7 +364,11 @@ def last_call_over(worker: Worker) -> Worker:
 
 
 def awaits_others(worker: Worker) -> bool:
-    """Nodes with other bounds may be dead; a plain rank 0 may keep an earlier address, and publish none."""
+    """Return whether the node waits for something that may never come, and must give up after a TTL.
+
+    Either it waits for nodes with another ``--nnodes`` to be found lost. Or it waits for the address of a rank 0 that
+    runs PyTorch's handler, which may keep the address of an earlier round and publish none.
+    """
     return worker.pc == "foreign" or (worker.pc == "find" and docs.is_pytorch_node(worker.roster[0]))
 
 
@@ -390,21 +376,23 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
     """Give up, because the nodes that ``awaits_others`` waits for have outlived a TTL."""
     if worker.pc == "foreign":
         return replace(worker, pc="mismatch")
-    return Worker(worker.id, "withdraw", worker.seen, then="mismatch")
+    return Worker(worker.id, "withdraw", seen=worker.seen, then="mismatch")
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
+    """Handle the timeout of the rendezvous: withdraw and give up. If withdrawing times out too, just give up."""
     if worker.pc == "withdraw":
-        return Worker(worker.id, worker.then, outcome=worker.outcome)
+        return _end_after_withdrawal(worker)
     if worker.pc == "foreign":
         return others_stay(rules, worker)
-    return Worker(worker.id, "withdraw", worker.seen, then="timed_out")
+    return Worker(worker.id, "withdraw", seen=worker.seen, then="timed_out")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     """Return the state in which a node starts to join the next round."""
-    return _rejoin(rules, worker) if worker.pc == MEMBER and worker.id == new_id else fresh(new_id)
+    if worker.pc == MEMBER and worker.id == new_id:
+        return _rejoin(rules, worker)
+    return fresh(new_id)
 
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
@@ -414,87 +402,13 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 
 
 def crash(worker: Worker) -> Worker:
+    """Return the state of a node whose process has died. It no longer sends heartbeats."""
     return Worker(worker.id, "crashed")
-
-
-# --- members ----------------------------------------------------------------------------------------------------
-
-
-def notice(rules: Rules, worker: Worker, view: View) -> Worker:
-    """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
-    return replace(worker, pc="closed") if worker.pc == MEMBER and _may_finish(worker, view.document) else worker
-
-
-def _may_finish(worker: Worker, now: Document) -> bool:
-    """Was the run closed for this member's own job, so that it may finish its work?"""
-    mine = now.round == worker.version and worker.id in docs.participant_names(now)
-    return now.closed and now.outcome != FAILED and mine
-
-
-def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
-    """What a member learns from the shared state: ``waiting`` > 0 tells its agent to meet again.
-
-    Nobody is lost before it is written there (``upkeep``): a node that was only paused must learn it, too.
-    """
-    now = view.document
-    if now.closed and now.outcome == FAILED:
-        return MembershipStatus(1, True, NODE_FAILED)
-    if worker.then == "wait":
-        return MembershipStatus(1, True, f"the exchange of ranks in round {worker.version} was broken off")
-    if worker.pc == "closed" or _may_finish(worker, now):
-        return MembershipStatus(0, False, "")
-    if now.closed or rules.must_rejoin(worker, now):
-        return MembershipStatus(1, True, _describe_loss(worker, now))
-    waiting = rules.count_admissible(now)
-    return MembershipStatus(waiting, False, f"{count_nodes(waiting)} waiting to join" if waiting else "")
-
-
-def _describe_loss(worker: Worker, now: Document) -> str:
-    if now.round != worker.version or not now.complete:
-        return f"round {worker.version} is over"
-    inside = set(docs.participant_names(now))
-    gone = [node for node in worker.roster if node not in inside]
-    return f"round {worker.version} has lost {', '.join(gone[:3])}{' and others' * (len(gone) > 3)}"
-
-
-def should_abort_wait(rules: Rules, worker: Worker, view: View) -> bool:
-    """Return whether this member waits for peers that will not come, because its round is over."""
-    now = view.document
-    return worker.then == "wait" or (
-        not _may_finish(worker, now) if now.closed else rules.should_stop_waiting(worker, now)
-    )
-
-
-def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
-    """Return the write that removes lost nodes, and makes those who wait behind a full round standbys."""
-    now = _without_lost(rules, worker, view)
-    if worker.pc != MEMBER or now.closed:
-        return None
-    if now.complete and not rules.count_admissible(now):
-        for node in now.waiting:
-            now = docs.add_standby(now, node)
-    return None if now == view.document else Swap(view.document, now)
-
-
-# --- for others -------------------------------------------------------------------------------------------------
-
-
-class Lease(NamedTuple):
-    """A heartbeat to send: well within ``ttl`` seconds, as long as the shared state names the node as beating."""
-
-    name: str
-    ttl: float
-
-
-def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
-    """The worker's heartbeat, as long as it takes part or tries to."""
-    beats = worker.pc == MEMBER or worker.pc not in ENDED
-    return (Lease(worker.id, rules.keep_alive_ttl),) if beats else ()
 
 
 def reason(rules: Rules, worker: Worker) -> str:
     """Say what the node waits for, for logs, errors and status pages."""
-    if worker.pc in ("foreign", "mismatch") and worker.seen is not None:
+    if worker.is_at("foreign", "mismatch") and worker.seen is not None:
         return describe_other_bounds(worker.seen.document.bounds, (rules.min_workers, rules.max_workers))
     if worker.pc == "mismatch":
         return "PyTorch's handler, as rank 0, has given no address: set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 there"
@@ -505,9 +419,10 @@ def reason(rules: Rules, worker: Worker) -> str:
         return f"{about}, {worker.roster[0]}"
     if worker.pc != "wait" or worker.seen is None:
         return about
-    now = worker.seen.document
-    if now.complete:
-        if worker.id in now.spares:
-            return "waiting as a standby until a node is lost"
-        return f"waiting until the running round of {count_nodes(len(now.participants))} admits this node"
-    return f"waiting for nodes: {describe_joined(len(now.participants), rules.min_workers, rules.max_workers)}"
+    document = worker.seen.document
+    size = len(document.participants)
+    if not document.complete:
+        return f"waiting for nodes: {describe_joined(size, rules.min_workers, rules.max_workers)}"
+    if worker.id in document.spares:
+        return "waiting as a standby until a node is lost"
+    return f"waiting until the running round of {count_nodes(size)} admits this node"

@@ -1,12 +1,10 @@
-"""The shared rendezvous document: its fields, its wire format and its transitions.
+"""The document that describes the current round: its fields, its JSON text and its transitions.
 
-May live here: what the JSON text under ``active_version`` means and how it may change. Must not live here: who asks,
-when, or with which request; that is ``worker.py``.
+The text is stored under ``active_version``, in the format of ``torch.distributed.elastic.rendezvous.etcd_rendezvous``.
+We add optional fields, which PyTorch's nodes pass on without reading them. Unknown fields survive our writes, too.
 
-The wire format is PyTorch's own (``torch.distributed.elastic.rendezvous.etcd_rendezvous``), plus optional fields that
-PyTorch's workers carry along unread: ``creator``, ``bounds``, ``owners``, ``waiters``, ``address`` and ``outcome``.
-Fields that nobody here knows survive every transition. Every transition takes and returns a ``Document``; a transition
-that the status does not allow is a ValueError.
+A transition is a function that returns the next ``Document``. It raises ValueError if the status does not allow it.
+``worker.py`` says which node applies it, and when.
 """
 
 from __future__ import annotations
@@ -14,27 +12,33 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.text import is_number
 
-SETUP = "setup"
-JOINABLE = "joinable"
-FROZEN = "frozen"
-FINAL = "final"
-CLOSED = "closed"
-ABSENT = "(absent)"
-STATUSES = (SETUP, JOINABLE, FROZEN, FINAL, CLOSED)
+Status: TypeAlias = Literal["setup", "joinable", "frozen", "final", "closed"]
+
+SETUP: Final = "setup"  # A node has reserved the right to open the next round.
+JOINABLE: Final = "joinable"  # Nodes can join the round.
+FROZEN: Final = "frozen"  # No further node can join, and the participants confirm.
+FINAL: Final = "final"  # All participants have confirmed, so their ranks are fixed.
+CLOSED: Final = "closed"  # The run is over.
+ABSENT: Final = "(absent)"  # Stands for a missing document in diagrams and reports. It is never stored.
+STATUSES: tuple[Status, ...] = (SETUP, JOINABLE, FROZEN, FINAL, CLOSED)
 
 
 class Transition(NamedTuple):
-    """One row of the protocol: from which status, by which step, to which status, and what it does."""
+    """One way in which the document can change."""
 
     source: str
+    """The status before the step."""
     name: str
+    """The name of the step."""
     target: str
+    """The status after the step."""
     effect: str
+    """What else changes, or why the step is taken."""
 
 
 TRANSITIONS = (
@@ -60,34 +64,46 @@ TRANSITIONS = (
     Transition(FINAL, "close", CLOSED, "as above; members finish their work, unless the job has failed"),
     Transition(CLOSED, "expire", ABSENT, "the run id may be used again, 2 h after the close"),
 )
-"""The whole protocol, as seen from the document. Diagrams are drawn from it; the explorer is checked against it."""
+"""All changes of the document. The diagrams are generated from it, and the explorer is tested against it."""
 
 
 NUMBER_LIMIT = 10**18
-"""Counts and version numbers are below: their decimal text is ``is_number``."""
+"""Counts and round numbers must be below this limit, so that ``is_number`` accepts their text."""
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """The rendezvous document, in the order of the wire text. A field that the text does not have is None.
+    """The state of one round, as all nodes see it. A field that is not in the text is None.
 
-    ``bounds``: min and max of the workers that the version was opened for. ``address``: where rank 0 will serve the
-    workers' store, "host:port"; it comes with its confirmation, so a final document has it if rank 0 is one of ours.
-    ``outcome``: SUCCEEDED or FAILED, if the run was closed for that; other text says nothing.
+    The fields are in the order of the text. The first five are PyTorch's, and the others are ours.
     """
 
-    status: str
+    status: Status
     version: int | None = None
+    """The number of the round."""
     participants: tuple[int, ...] | None = None
+    """The ranks that are taken: 0, 1, 2 and so on."""
     keep_alives: tuple[str, ...] | None = None
+    """The keep-alive keys of the participants that have confirmed."""
     num_workers_waiting: int | None = None
+    """How many nodes wait behind a final round."""
     creator: str | None = None
+    """In the status "setup": the id of the node that is opening the round."""
     bounds: tuple[int, int] | None = None
+    """The minimum and maximum number of nodes for which the round was opened."""
     owners: tuple[tuple[int, str], ...] | None = None
+    """The pairs (rank, node id) of our participants. The ranks of PyTorch's nodes have no owner."""
     waiters: tuple[str, ...] | None = None
+    """The ids of our nodes among those that wait."""
     address: str | None = None
+    """Where rank 0 serves the workers' store, as "host:port". It is set if rank 0 is ours and has confirmed."""
     outcome: str | None = None
+    """SUCCEEDED or FAILED, if the run was closed with an outcome. Any other text has no meaning."""
     extra: tuple[tuple[str, str], ...] = ()
+    """The fields that this release does not know, as pairs of a name and a JSON text."""
+
+
+# --- the JSON text ------------------------------------------------------------------------------------------------
 
 
 def _broken(reason: str) -> BrokenDocumentError:
@@ -95,6 +111,7 @@ def _broken(reason: str) -> BrokenDocumentError:
 
 
 def _int(fields: dict[str, Any], name: str) -> int | None:
+    """Remove a count from the JSON fields, check it and return it. The functions below do the same for other types."""
     value = fields.pop(name, None)
     if value is not None and (isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < NUMBER_LIMIT):
         raise _broken(f"{name} is no count, or none below 10^18")
@@ -114,9 +131,8 @@ def _owners(fields: dict[str, Any]) -> tuple[tuple[int, str], ...] | None:
     value = fields.pop("owners", None)
     if value is None:
         return None
-    if not isinstance(value, dict) or not all(
-        is_number(rank) and isinstance(owner, str) for rank, owner in value.items()
-    ):
+    is_valid = isinstance(value, dict) and all(is_number(rank) and isinstance(value[rank], str) for rank in value)
+    if not is_valid:
         raise _broken(f"owners is {value!r:.80}, not a mapping from rank to worker id")
     for owner in value.values():
         _key_part(owner, "owner")
@@ -133,7 +149,7 @@ def _bounds(fields: dict[str, Any]) -> tuple[int, int] | None:
 
 
 def _key_part(name: str, what: str) -> None:
-    """Ids of workers are parts of keys."""
+    """Check that a node's id can be part of a key."""
     if not name or "/" in name:
         raise _broken(f"{what} {name!r:.80} cannot be part of a key")
 
@@ -164,7 +180,7 @@ def _address(fields: dict[str, Any]) -> str | None:
 
 @lru_cache(maxsize=4096)
 def parse(text: str) -> Document:
-    """Read the wire text. BrokenDocumentError if it is not a document that the protocol can produce."""
+    """Read the JSON text. Raises BrokenDocumentError unless it is a document that the protocol can produce."""
     try:
         fields = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -195,6 +211,7 @@ def parse(text: str) -> Document:
 
 
 def _check(document: Document) -> None:
+    """Check that the document has the fields that its status requires."""
     if document.status in (JOINABLE, FROZEN, FINAL):
         if document.version is None or document.participants is None:
             raise _broken(f"{document.status} without version or participants")
@@ -210,7 +227,7 @@ _WRITTEN = tuple(name for name in Document.__annotations__ if name != "extra")
 
 
 def render(document: Document) -> str:
-    """The wire text: PyTorch's fields first and in PyTorch's order, so that equal documents are equal texts."""
+    """Return the JSON text. Fields are in PyTorch's order, so that equal documents have equal texts."""
     fields = {name: value for name in _WRITTEN if (value := getattr(document, name)) is not None}
     if document.version is not None:
         fields["version"] = str(document.version)
@@ -220,30 +237,33 @@ def render(document: Document) -> str:
     return json.dumps(fields)
 
 
-def _expect(document: Document, *statuses: str) -> None:
+# --- transitions and questions ------------------------------------------------------------------------------------
+
+
+def _expect(document: Document, *statuses: Status) -> None:
     if document.status not in statuses:
         raise ValueError(f"a {document.status} document does not allow this; it must be {' or '.join(statuses)}")
 
 
 def setup(creator: str | None) -> Document:
-    """The marker of a version in the making; with ``creator`` its maker can recognise it after a lost reply."""
+    """Return the reservation of the next round. The name of its ``creator`` lets it recognise its own write."""
     return Document(SETUP, creator=creator)
 
 
 def publish(version: int, bounds: tuple[int, int] | None) -> Document:
-    """Version ``version`` is open, nobody is in. ``bounds``: min and max of its workers, for others to compare."""
+    """Return a round that is open and has no participants yet."""
     return Document(JOINABLE, version=version, participants=(), bounds=bounds)
 
 
 def size(document: Document) -> int:
-    """Number of participants: the world size, once the document is final."""
+    """Return the number of participants. In a final round, that is the world size."""
     return len(document.participants or ())
 
 
 def join(document: Document, me: str | None, max_workers: int) -> Document:
-    """Take the next rank (= ``size(document)``); the last of ``max_workers`` freezes the document.
+    """Give the next rank to the node with the id ``me``, and freeze the round if it is now full.
 
-    ``me`` None: the slot carries no owner, as PyTorch's own workers do it.
+    ``me`` is None for a node of PyTorch, whose rank has no owner.
     """
     _expect(document, JOINABLE)
     rank = size(document)
@@ -252,35 +272,38 @@ def join(document: Document, me: str | None, max_workers: int) -> Document:
     joined = replace(document, participants=(*(document.participants or ()), rank))
     if me is not None:
         joined = replace(joined, owners=(*(document.owners or ()), (rank, me)))
-    return freeze(joined) if rank + 1 == max_workers else joined
+    return freeze(joined) if size(joined) == max_workers else joined
 
 
 def freeze(document: Document) -> Document:
-    """Nobody else may join; from now on participants confirm."""
+    """Close the round to further nodes, so that its participants can confirm it."""
     _expect(document, JOINABLE)
     return replace(document, status=FROZEN, keep_alives=())
 
 
 def confirm(document: Document, *keys: str, once: bool) -> Document:
-    """Add the keep-alives ``keys``; the last confirmation makes the document final.
+    """Confirm for the nodes with these keep-alives. The last confirmation makes the round final.
 
-    ``once``: a key counts once, however often it is added. Without it (PyTorch's rule) repetitions count.
+    With ``once``, a key counts only once however often it is added. PyTorch's nodes count every repetition.
     """
     _expect(document, FROZEN)
     listed = document.keep_alives or ()
-    added = tuple(key for key in keys if not (once and key in listed))
-    confirmed = replace(document, keep_alives=(*listed, *added))
-    done = is_fully_confirmed(confirmed) if once else len(confirmed.keep_alives or ()) == size(confirmed)
-    return replace(confirmed, status=FINAL, num_workers_waiting=0) if done else confirmed
+    if once:
+        keys = tuple(key for key in keys if key not in listed)
+    confirmed = replace(document, keep_alives=(*listed, *keys))
+    is_complete = is_fully_confirmed(confirmed) if once else len(listed) + len(keys) == size(confirmed)
+    if is_complete:
+        return replace(confirmed, status=FINAL, num_workers_waiting=0)
+    return confirmed
 
 
 def is_fully_confirmed(document: Document) -> bool:
-    """Every participant has confirmed: as many different keep-alives as participants."""
+    """Return whether every participant has confirmed: there are as many different keep-alives as participants."""
     return len(set(document.keep_alives or ())) == size(document)
 
 
 def announce(document: Document, me: str | None) -> Document:
-    """Count one more waiting worker; with an id it is counted once, however often this is done."""
+    """Count one more waiting node. A node that gives its id as ``me`` is counted only once."""
     _expect(document, FINAL)
     waiting = document.num_workers_waiting or 0
     if me is None:
@@ -292,15 +315,18 @@ def announce(document: Document, me: str | None) -> Document:
 
 
 def close(document: Document | None, outcome: str = "") -> Document:
-    """The run is over; from ``None`` (no document) too. ``outcome``: of its job, "" if unknown."""
+    """Mark the run as closed, whether it has a document or not. ``outcome`` is the job's, or empty if unknown."""
     return replace(document or Document(CLOSED), status=CLOSED, outcome=outcome or None)
 
 
 def leader(document: Document) -> str | None:
-    """The owner of the lowest slot that has one, None if none has."""
-    return min(document.owners)[1] if document.owners else None
+    """Return the id of our participant with the lowest rank, or None if all participants are PyTorch's."""
+    if not document.owners:
+        return None
+    _, owner = min(document.owners)
+    return owner
 
 
 def rank_of(document: Document, me: str) -> int | None:
-    """The rank whose slot ``me`` owns, None if there is none."""
+    """Return the rank of the node with the id ``me``, or None if it has none."""
     return next((rank for rank, owner in document.owners or () if owner == me), None)

@@ -1,6 +1,6 @@
-"""What others need to know of a participant: which keys to keep alive for it, and where its version stands.
+"""What a node must keep alive, and what a member learns when it asks whether it must join again.
 
-May live here: views of a worker and a document that change neither. Must not live here: decisions (``worker.py``).
+These functions only answer questions. The decisions that change a node's state are in ``worker.py``.
 """
 
 from __future__ import annotations
@@ -9,67 +9,86 @@ from typing import NamedTuple
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, Document
-from rallypoint.model.etcd.participant import Worker, document_ttl, is_leader, is_mixed, owns_last_call, setup_text
+from rallypoint.model.etcd.participant import (
+    NodeState,
+    Worker,
+    document_ttl,
+    is_leader,
+    is_mixed,
+    owns_last_call,
+    setup_text,
+)
 from rallypoint.model.etcd.rules import Rules, active_version_key, version_directory
 from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.text import count_nodes
 
 
 class Lease(NamedTuple):
-    """A key to keep alive: renewed well within ``ttl`` seconds; with ``guard``, only while it holds that value."""
+    """A key that the driver must keep alive."""
 
     key: str
     ttl: float
+    """The driver must renew the key well within this many seconds."""
     guard: str | None = None
+    """If it is set, the key is renewed only while it has this value."""
 
 
-CREATING = ("counter", "recount", "bump", "register", "publish")
-"""Lines of a worker that makes a version; at ``register`` only if it has not seen one."""
+CREATING: tuple[NodeState, ...] = ("counter", "recount", "bump", "register", "publish")
+"""The states that a node passes through while it opens a round."""
+
+
+def _is_opening(worker: Worker) -> bool:
+    """Return whether the node is opening a round. One that has read a document registers in an existing round."""
+    if worker.pc == "register":
+        return worker.seen is None
+    return worker.pc in CREATING
 
 
 def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
-    """What the worker must keep alive in this state: its own key, and the document while others wait for it."""
+    """Return the keys that the node must keep alive: its own, and the document while the round depends on the node."""
     own = () if worker.lease is None else (Lease(worker.lease, rules.keep_alive_ttl),)
+    document_key = active_version_key(rules)
     if owns_last_call(rules, worker):
-        return (*own, Lease(active_version_key(rules), rules.joinable_ttl, worker.seen))
-    if worker.pc in CREATING and (worker.pc != "register" or worker.seen is None):
-        return (*own, Lease(active_version_key(rules), rules.setup_ttl, setup_text(worker)))
+        return (*own, Lease(document_key, rules.joinable_ttl, guard=worker.seen))
+    if _is_opening(worker):
+        return (*own, Lease(document_key, rules.setup_ttl, guard=setup_text(worker)))
     if worker.rank is None or worker.seen is None:
         return own
     document = docs.parse(worker.seen)
     ttl = document_ttl(rules, document)
-    # PyTorch's workers have no keep-alives yet: only the document's TTL tells that one of them is lost.
+    # PyTorch's nodes have no keep-alive before they confirm. If one of them is lost, only the document's expiry frees
+    # the others, so the leader of a mixed round must not renew it.
     if ttl is None or not is_leader(worker, document) or is_mixed(document):
         return own
-    return (*own, Lease(active_version_key(rules), ttl, worker.seen))
+    return (*own, Lease(document_key, ttl, guard=worker.seen))
 
 
 def held_key(rules: Rules, worker: Worker) -> str | None:
-    """The key that does not run out, unless its lease is lost early."""
+    """Return the node's key that does not expire in the model, except by the fault ``lost_leases``."""
     return worker.lease
 
 
 def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
-    """A member's view of its version, from the document and the keys of its version's directory.
+    """Return the answer to a member's ``num_nodes_waiting()``. A count above 0 tells its agent to join again.
 
-    ``waiting`` > 0 tells the agent to call next_rendezvous again. A member whose version is gone or superseded, or has
-    lost a member, is told so by ``waiting`` = 1 and the reason; so is everybody when the job has failed. If its version
-    was closed for another reason it is not, it finishes its work. Nobody is told of workers for whom there is no room
-    (R63).
+    ``text`` is the document, and ``keys`` are the keys in the directory of the member's round.
+
+    The count is 1 if that round is gone or has lost a member, or if the job has failed. If the round was closed for
+    another reason, the member may finish its work. Nodes that wait behind a full round are not counted (report R63).
     """
     document = None if text is None else docs.parse(text)
     if worker.pc == "closed":
-        return MembershipStatus(0, False, "")
+        return MembershipStatus(waiting=0, stale=False, reason="")
     if reason := _why_stale(worker, document, keys):
-        return MembershipStatus(1, True, reason)
+        return MembershipStatus(waiting=1, stale=True, reason=reason)
     if document is None or document.status != FINAL or not has_room(rules, document):
-        return MembershipStatus(0, False, "")
+        return MembershipStatus(waiting=0, stale=False, reason="")
     count = count_waiting(rules, document, keys)
-    return MembershipStatus(count, False, f"{count_nodes(count)} waiting to join" if count else "")
+    return MembershipStatus(waiting=count, stale=False, reason=f"{count_nodes(count)} waiting to join" if count else "")
 
 
 def _why_stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:
-    """Why the member's version is over, "" if it is not."""
+    """Say why the member's round is over. Return an empty text if it is not."""
     if document is not None and document.status == CLOSED and document.outcome == FAILED:
         return NODE_FAILED
     if document is None or document.version != worker.version or document.status not in (FINAL, CLOSED):
@@ -84,17 +103,17 @@ def _why_stale(worker: Worker, document: Document | None, keys: tuple[str, ...])
 
 
 def _is_set_back(worker: Worker, document: Document) -> bool:
+    """Return whether another round has the number of the member's own, as after etcd was restored from a backup."""
     return docs.rank_of(document, worker.id) != worker.rank
 
 
 def has_room(rules: Rules, document: Document) -> bool:
-    """Who waits behind a version without room is a spare: the members are not told."""
+    """Return whether a new round could be larger than this one. If not, the waiting nodes are standbys."""
     return docs.size(document) < rules.max_workers
 
 
 def count_waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> int:
-    """How many workers wait behind a final document, as a member counts them."""
-    listed = document.waiters or ()
-    base = version_directory(rules, document.version)
-    dead = sum(f"{base}/waiter_{waiter}" not in keys for waiter in listed)
-    return max(0, (document.num_workers_waiting or 0) - dead)
+    """Return how many nodes wait behind a final round, without those of ours whose key has expired."""
+    directory = version_directory(rules, document.version)
+    dead = [waiter for waiter in document.waiters or () if f"{directory}/waiter_{waiter}" not in keys]
+    return max(0, (document.num_workers_waiting or 0) - len(dead))

@@ -1,7 +1,8 @@
-"""The parameters of a run, which machine follows them, and the names of the run's keys.
+"""The parameters of a run, the choice of a state machine, and the names of the run's keys.
 
-``Rules(min, max)`` name our worker, which runs jobs; ``upstream(rules)`` PyTorch's own class, defects included;
-``without(rules, hardening)`` a variant of ours. No worker asks which: ``variants.py`` chooses the machine.
+``Rules(min, max)`` selects our node, which runs real jobs. ``upstream(rules)`` selects PyTorch's node with its defects,
+and ``without(rules, "leave_at_once")`` selects ours without one of its fixes. The node's code never reads these
+switches: ``variants.py`` chooses the machine.
 """
 
 from __future__ import annotations
@@ -13,46 +14,68 @@ from rallypoint.model.job import check_bounds
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The parameters of a run, and which machine follows them. Traces store these fields by name.
+    """The parameters of a run, and one switch for each *hardening*: a fix of a defect in PyTorch's handler.
 
-    ``root``: the etcd directory of the run's rendezvous, without trailing slash. TTLs in seconds; ``closed_ttl`` is
-    how long a closed run stays closed.
-    ``bootstrap``: a rendezvous is over when the members have the address of their rank 0, too.
-    ``reread``: it is PyTorch's class, which reads the document again before each write.
-    From ``owned_slots`` on: the hardenings that it has. Each removes the defects that are named behind it.
+    ``rallypoint defects L-J`` explains and reproduces a defect by its id. Traces store these fields by name.
     """
 
     min_workers: int
+    """The smallest number of nodes in a round: MIN of ``--nnodes=MIN:MAX``."""
     max_workers: int
+    """The largest number of nodes in a round."""
     root: str = ""
+    """The etcd directory of the run's rendezvous, without a trailing slash."""
     setup_ttl: float = 5
+    """The TTL of the reservation with which a node opens a round. All TTLs are in seconds."""
     joinable_ttl: float = 10
+    """The TTL of the document during the last call."""
     frozen_ttl: float = 10
+    """The TTL of the document while the participants confirm."""
     keep_alive_ttl: float = 10
+    """The TTL of a node's own key."""
     closed_ttl: float = 7200
+    """For how long a closed run stays closed."""
     bootstrap: bool = False
+    """Whether the rendezvous includes telling all members the address of rank 0."""
     reread: bool = False
-    owned_slots: bool = True  # L-J
-    idempotent_confirm: bool = True  # L-K
-    counted_once: bool = True  # L-B, L-C, L-M
-    races_not_fatal: bool = True  # L-L, L-O
-    leave_at_once: bool = True  # L-P
-    early_lease: bool = True  # L-N
-    told_when_stale: bool = True  # L-W
-    spares_parked: bool = True  # R63
-    tireless_leases: bool = True  # L-V
-    counter_restored: bool = True  # L-A
-    bounds_agreed: bool = True  # L-Q, L-R
-    address_watched: bool = True  # L-S
-    closing_always_closes: bool = True  # L-D
-    closed_expires: bool = True  # L-E
-    members_decide: bool = True  # R112
+    """Selects PyTorch's node, which reads the document again before each write."""
+    owned_slots: bool = True
+    """The document names the owner of each rank, so that a repeated join takes no second one (L-J)."""
+    idempotent_confirm: bool = True
+    """A repeated confirmation counts only once (L-K)."""
+    counted_once: bool = True
+    """A waiting node is counted once, and only while it is alive (L-B, L-C, L-M)."""
+    races_not_fatal: bool = True
+    """A node that loses a race while it opens a round reads again, and does not fail (L-L, L-O)."""
+    leave_at_once: bool = True
+    """A node that leaves deletes its key, so that its peers need not wait for the TTL (L-P)."""
+    early_lease: bool = True
+    """A node has a keep-alive before it joins, so that its loss is noticed at any time (L-N)."""
+    told_when_stale: bool = True
+    """A member whose round is over is told to join again (L-W)."""
+    spares_parked: bool = True
+    """The members of a full round do not restart for a waiting node (R63)."""
+    tireless_leases: bool = True
+    """A node goes on renewing its key after an outage of etcd (L-V)."""
+    counter_restored: bool = True
+    """A lost version counter is recreated above every number that was used (L-A)."""
+    bounds_agreed: bool = True
+    """Only nodes with the same ``--nnodes`` form a round (L-Q, L-R)."""
+    address_watched: bool = True
+    """A member stops waiting for the address of rank 0 when its round is over (L-S)."""
+    closing_always_closes: bool = True
+    """A run can be closed before it has a document (L-D)."""
+    closed_expires: bool = True
+    """A closed document expires, so that the run id can be used again (L-E)."""
+    members_decide: bool = True
+    """Only a member may close the run. A node that gives up does not (R112)."""
 
     @property
     def led(self) -> bool:
-        """The first participant with an owner lets the others in, and ends the confirmations, by one write for all.
+        """Whether a round has a leader, which admits and confirms all our nodes with one write each.
 
-        It is found by its slot, its death voids the version, and to confirm for all must count each once.
+        That takes three hardenings. The leader is found as the owner of a rank, its loss must be visible before it
+        confirms, and each confirmation must count only once.
         """
         return self.owned_slots and self.early_lease and self.idempotent_confirm
 
@@ -65,25 +88,29 @@ class Rules:
 HARDENING = tuple(
     field.name for field in fields(Rules) if field.type == "bool" and field.name not in ("bootstrap", "reread")
 )
+"""The names of the hardenings."""
 
 
 def without(rules: Rules, *switches: str) -> Rules:
-    """The same rules with some hardenings switched off."""
+    """Return the same rules with some hardenings switched off."""
     return Rules(**{**asdict(rules), **dict.fromkeys(switches, False)})
 
 
 def upstream(rules: Rules) -> Rules:
-    """The same parameters under PyTorch's rules."""
+    """Return the same parameters for PyTorch's node, which has none of the hardenings."""
     return Rules(**{**asdict(rules), **dict.fromkeys(HARDENING, False), "reread": True})
 
 
 def active_version_key(rules: Rules) -> str:
+    """Return the key of the document, which describes the current round."""
     return rules.root + "/active_version"
 
 
 def version_counter_key(rules: Rules) -> str:
+    """Return the key that holds the number of the last round that was opened."""
     return rules.root + "/version_counter"
 
 
 def version_directory(rules: Rules, version: int | None) -> str:
+    """Return the directory of a round, which has the keep-alives of its nodes."""
     return f"{rules.root}/v_{version}"

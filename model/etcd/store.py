@@ -1,10 +1,12 @@
-"""The etcd v2 key space, as far as the rendezvous relies on it: ``apply(store, request) -> (store, reply)``.
+"""A model of etcd's v2 key space, as far as the rendezvous uses it: ``apply(store, request) -> (store, reply)``.
 
-May live here: keys, values, directories, TTL marks, indices, and what etcd answers to the requests below.
-Must not live here: anything about rendezvous, clocks, sockets or retries. Time enters only through ``expire``.
+It knows keys, directories and indices, and nothing about a rendezvous. It has no clock: a key expires when the caller
+calls ``expire``. Each request takes effect at one instant, because etcd is linearizable for these requests.
 
-Source: etcd v2 API, "Atomic Compare-and-Swap", "Using key TTL", "Listing a directory" and the error codes of its
-documentation. A request is applied at one instant (etcd is linearizable for the requests that we send).
+Every ``ttl`` is in seconds. A write without one makes its key permanent, even if the key had a TTL before.
+
+The source is etcd's v2 API documentation: "Atomic Compare-and-Swap", "Using key TTL", "Listing a directory", and the
+error codes.
 """
 
 from __future__ import annotations
@@ -30,6 +32,9 @@ ERROR_NAMES = {
 }
 
 
+# --- requests -----------------------------------------------------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True)
 class Get:
     """Read one key."""
@@ -39,7 +44,7 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Create:
-    """Write a key that must not exist (``prevExist=false``). ``ttl`` in seconds, None: it stays."""
+    """Write a key only if it does not exist (``prevExist=false``)."""
 
     key: str
     value: str
@@ -57,7 +62,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Cas:
-    """Compare-and-swap on the value: write ``value`` if the key holds ``prev``. Without ``ttl`` a TTL is removed."""
+    """Compare-and-swap: write ``value`` only if the key has the value ``prev``."""
 
     key: str
     prev: str
@@ -67,7 +72,7 @@ class Cas:
 
 @dataclass(frozen=True, slots=True)
 class CasIndex:
-    """Compare-and-swap on the modifiedIndex (``prevIndex``, at least 1). Without ``ttl`` a TTL is removed."""
+    """Compare-and-swap by index: write ``value`` only if the key was last written at ``prev_index`` (at least 1)."""
 
     key: str
     prev_index: int
@@ -77,7 +82,7 @@ class CasIndex:
 
 @dataclass(frozen=True, slots=True)
 class Cad:
-    """Compare-and-delete on the value."""
+    """Compare-and-delete: delete the key only if it has the value ``prev``."""
 
     key: str
     prev: str
@@ -99,7 +104,7 @@ class Mkdir:
 
 @dataclass(frozen=True, slots=True)
 class Refresh:
-    """Renew the TTL of an existing key, value untouched (``refresh=true``). Etcd 3.5 refuses it for a directory."""
+    """Renew the TTL of an existing key without changing its value (``refresh=true``). etcd 3.5 refuses a directory."""
 
     key: str
     ttl: float
@@ -107,91 +112,111 @@ class Refresh:
 
 @dataclass(frozen=True, slots=True)
 class List:
-    """The keys directly below a directory."""
+    """List the keys directly below a directory."""
 
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class Crowd:
-    """At least ``least`` keys that begin with ``prefix`` and hold ``value`` (None: anything).
-
-    More than ``most`` are of no more use: until there are as many, it may be worth while to wait for others.
-    """
+    """A set of keys to wait for. A leader uses it to wait for the keep-alives of its peers."""
 
     prefix: str
+    """The keys must begin with this."""
     least: int
+    """The wait ends when there are this many keys."""
     most: int
+    """More keys than this are of no use. Below it, a client may wait a moment to collect more in one reply."""
     value: str | None = None
+    """The value that the keys must have, or None for any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Await:
-    """Wait until ``key`` no longer holds ``seen`` (None: is absent), one of ``alive`` is gone, ``until`` is there, or
-    there is a ``crowd``; then read all.
+    """Wait until one of several things has happened, then read all the keys involved.
 
-    Stands for a watch followed by a read. A watch that returns early changes nothing (the request is repeated), so
-    only the two causes are steps; see ``enabled``.
+    This stands for a watch followed by a read. If a real watch returns although nothing has happened, the client
+    repeats it, so that is not a step (see ``enabled``).
     """
 
     key: str
     seen: str | None
+    """The wait ends when ``key`` no longer has this value. None stands for a missing key."""
     alive: tuple[str, ...] = ()
+    """It also ends when one of these keys is gone."""
     until: str | None = None
+    """It also ends when this key exists."""
     crowd: Crowd | None = None
+    """It also ends when enough of these keys exist."""
 
 
 Request: TypeAlias = Get | Create | Put | Cas | CasIndex | Cad | Delete | Mkdir | Refresh | List | Await
 WRITES = (Create, Put, Cas, CasIndex, Cad, Delete, Mkdir)
 
 
+# --- replies ------------------------------------------------------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The request was carried out; ``value`` is what the key holds now (None: deleted, or a directory). ``index``, of a
-    Get alone: one that etcd had when the key was made, or since then; it makes no difference between two replies."""
+    """etcd has carried out the request."""
 
     value: str | None
+    """The key's value now. It is None after a deletion, and for a directory."""
     index: int = field(default=0, compare=False, repr=False)
+    """After a ``Get``: an index that etcd has had since the key was created. Comparisons of replies ignore it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Etcd refused; ``code`` is its error code. ``index``, its index at that moment, and ``value``, what a key holds
-    with which a comparison failed, make no difference between two refusals."""
+    """etcd has refused the request. Two refusals are equal if they have the same code."""
 
     code: int
+    """etcd's error code."""
     index: int = field(default=0, compare=False, repr=False)
+    """etcd's index at that moment."""
     value: str | None = field(default=None, compare=False, repr=False)
+    """After a failed comparison: the value that the key has instead."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The full names of the keys below a directory, sorted."""
+    """The reply to ``List``."""
 
     keys: tuple[str, ...]
+    """The full names of the keys, sorted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Answer to ``Await``: the value (None: absent); if it is still ``seen``, those of ``alive`` that are gone; whether
-    ``until`` is there; and if nothing else has happened, the keys of the ``crowd``."""
+    """The reply to ``Await``."""
 
     value: str | None
+    """The value of ``Await.key``, or None if it is missing."""
     missing: tuple[str, ...]
+    """The keys of ``Await.alive`` that are gone. It is empty if the value has changed."""
     found: bool = False
+    """Whether the key ``Await.until`` exists."""
     crowd: tuple[str, ...] = ()
+    """The keys of ``Await.crowd``. It is empty if the value has changed or a key is missing."""
 
 
 Reply: TypeAlias = Done | Failed | Listing | Snapshot
 
 
+# --- the key space ------------------------------------------------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One key. ``value`` None: a directory. ``ttl``: it can expire. ``modified``: index of the last write."""
+    """One key or directory. The name is etcd's term, and has nothing to do with the nodes of a job."""
 
     value: str | None
+    """The value of a key, or None for a directory."""
     ttl: bool = False
+    """Whether it has a TTL, and can therefore expire."""
     modified: int = 0
+    """The index of its last write."""
 
     @property
     def is_dir(self) -> bool:
@@ -200,50 +225,56 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """All keys, sorted, and etcd's index: one more for every change."""
+    """The state of etcd."""
 
     nodes: tuple[tuple[str, Node], ...] = ()
+    """All keys and directories with their names, sorted by name."""
     index: int = 0
+    """etcd's index, which grows by one with every change."""
 
     def get(self, key: str) -> Node | None:
-        at = bisect_left(self.nodes, (key,))
-        if at < len(self.nodes) and self.nodes[at][0] == key:
-            return self.nodes[at][1]
+        """Return the key or directory with this name, or None if it does not exist."""
+        position = bisect_left(self.nodes, (key,))
+        if position < len(self.nodes) and self.nodes[position][0] == key:
+            return self.nodes[position][1]
         return None
 
     def value(self, key: str) -> str | None:
+        """Return the value of a key, or None if it is missing or a directory."""
         node = self.get(key)
         return None if node is None else node.value
 
 
 def _parents(key: str) -> list[str]:
+    """Return the directories above a key, from the top down."""
     parts = key.strip("/").split("/")[:-1]
     return ["/" + "/".join(parts[: n + 1]) for n in range(len(parts))]
 
 
 def _write(store: Store, key: str, value: str | None, ttl: bool) -> Store:
+    """Write a key, or a directory if ``value`` is None, and create the directories above it."""
     index = store.index + 1
     nodes = dict(store.nodes)
     for parent in _parents(key):
-        nodes.setdefault(parent, Node(None, False, index))
-    nodes[key] = Node(value, ttl, index)
+        nodes.setdefault(parent, Node(value=None, modified=index))
+    nodes[key] = Node(value, ttl, modified=index)
     return Store(tuple(sorted(nodes.items())), index)
 
 
 def _delete(store: Store, key: str) -> Store:
+    """Delete a key, or a directory with all that is below it."""
     below = key + "/"
-    return Store(
-        tuple(item for item in store.nodes if item[0] != key and not item[0].startswith(below)), store.index + 1
-    )
+    remaining = tuple((name, node) for name, node in store.nodes if name != key and not name.startswith(below))
+    return Store(remaining, store.index + 1)
 
 
 def _blocked(store: Store, key: str) -> bool:
-    """A parent of ``key`` is a file."""
+    """Return whether a key stands where a directory above ``key`` would have to be."""
     return any((node := store.get(parent)) is not None and not node.is_dir for parent in _parents(key))
 
 
 def enabled(store: Store, request: Request) -> bool:
-    """All requests are answered at once, except a wait whose condition does not hold yet."""
+    """Return whether etcd can answer the request now. Only an ``Await`` ever has to wait."""
     if not isinstance(request, Await):
         return True
     reply = _snapshot(store, request)
@@ -251,7 +282,7 @@ def enabled(store: Store, request: Request) -> bool:
 
 
 def apply(store: Store, request: Request) -> tuple[Store, Reply]:
-    """What etcd does with one request, at one instant."""
+    """Carry out a request. Return the state of etcd after it, and the reply."""
     if isinstance(request, Await):
         return store, _snapshot(store, request)
     node = store.get(request.key)
@@ -277,22 +308,25 @@ def apply(store: Store, request: Request) -> tuple[Store, Reply]:
 
 
 def _snapshot(store: Store, request: Await) -> Snapshot:
+    """Return the reply to a wait. A changed value takes precedence over missing keys, and those over the crowd."""
     value = store.value(request.key)
     found = request.until is not None and store.get(request.until) is not None
     if value != request.seen:
-        return Snapshot(value, (), found)
+        return Snapshot(value, missing=(), found=found)
     missing = tuple(key for key in request.alive if store.get(key) is None)
-    return Snapshot(value, missing, found, () if missing or request.crowd is None else _crowd(store, request.crowd))
+    if missing or request.crowd is None:
+        return Snapshot(value, missing, found)
+    return Snapshot(value, missing, found, crowd=_crowd(store, request.crowd))
 
 
 def _crowd(store: Store, crowd: Crowd) -> tuple[str, ...]:
-    there = tuple(
-        key for key, node in store.nodes if key.startswith(crowd.prefix) and crowd.value in (None, node.value)
-    )
-    return there if len(there) >= crowd.least else ()
+    """Return the keys that match, or none if there are too few."""
+    keys = tuple(key for key, node in store.nodes if key.startswith(crowd.prefix) and crowd.value in (None, node.value))
+    return keys if len(keys) >= crowd.least else ()
 
 
 def _apply_write(store: Store, request: Create | Put | Mkdir, node: Node | None) -> tuple[Store, Reply]:
+    """Carry out a request that may create its key. ``node`` is what is there now."""
     if _blocked(store, request.key):
         return store, Failed(NOT_A_DIRECTORY, store.index)
     if isinstance(request, Put):
@@ -309,13 +343,12 @@ def _list(store: Store, request: List, node: Node) -> tuple[Store, Reply]:
     if not node.is_dir:
         return store, Listing((request.key,))
     below = request.key + "/"
-    return store, Listing(
-        tuple(key for key, _ in store.nodes if key.startswith(below) and "/" not in key[len(below) :])
-    )
+    children = tuple(key for key, _ in store.nodes if key.startswith(below) and "/" not in key.removeprefix(below))
+    return store, Listing(children)
 
 
 def expire(store: Store, key: str) -> Store:
-    """The TTL of ``key`` ran out. The key must exist and have a TTL (ValueError otherwise)."""
+    """Let the TTL of a key run out. Raises ValueError unless the key exists and has a TTL."""
     node = store.get(key)
     if node is None or not node.ttl:
         raise ValueError(f"{key} cannot expire: it has no TTL")
@@ -323,10 +356,9 @@ def expire(store: Store, key: str) -> Store:
 
 
 def forget_indices(store: Store, floor: int = 0) -> Store:
-    """The same key space with the indices of all keys 0, and etcd's index ``floor``.
+    """Return the same keys with all their indices set to 0, and with etcd's index set to ``floor``.
 
-    Exact for searches over protocols that never compare by index: stores that differ only in indices answer alike.
+    A search loses nothing by this if its protocol never compares indices, because etcd then gives the same replies.
     """
-    return Store(
-        tuple((key, Node(node.value, node.ttl) if node.modified else node) for key, node in store.nodes), floor
-    )
+    nodes = tuple((key, Node(node.value, node.ttl) if node.modified else node) for key, node in store.nodes)
+    return Store(nodes, floor)

@@ -1,11 +1,10 @@
-"""Store, workers and faults as one labelled transition relation.
+"""The whole system on etcd v2 as a labelled transition relation: etcd, the nodes, and the faults.
 
-May live here: which steps exist and what each costs. Must not live here: what a worker decides (``worker.py``), what
-etcd answers (``store.py``), or how states are searched (``model/explorer.py``).
+This module says which steps are possible in a state. It asks ``worker.py`` what a node decides, and ``store.py`` what
+etcd replies. ``model/explorer.py`` searches the result. Every fault has a budget, so there are finitely many states.
 
-A worker's step is atomic at its request: etcd applies it and the worker sees the reply. A lost reply is the same
-request applied with the worker left where it is, so that it repeats the request: that is what an HTTP layer does.
-Every fault has a budget, so the relation is finite.
+One step is one request: etcd applies it, and the node sees the reply. When a reply is lost, etcd applies the request
+but the node stays in its state. It therefore repeats the request, as an HTTP client does.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from typing import NamedTuple
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd.participant import NodeState
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.variants import machine
@@ -30,200 +30,238 @@ __all__ += ["environment", "initial", "leased", "moves", "remember"]
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """How many of each fault or free choice a run may contain."""
+    """How often each fault or free choice may still occur."""
 
     crashes: int = 0
+    """A node's process dies."""
     restarts: int = 0
+    """A node that has crashed starts again."""
     lost_replies: int = 0
+    """etcd applies a write, but its reply is lost."""
     expiries: int = 0
+    """The document expires."""
     lost_leases: int = 0
+    """A node's key expires although the node is alive."""
     rejoins: int = 0
+    """A member joins again, as after a failure of its workers."""
     closes: int = 0
+    """A node starts to close the run."""
     deadlines: int = 0
+    """A node's rendezvous times out."""
     early_wakes: int = 0
+    """A watch returns although nothing has changed."""
     outages: int = 0
+    """A node cannot reach etcd for a while."""
     lost_runs: int = 0
+    """etcd loses all keys of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One bounded system: its rules, how many workers, and the faults that may happen.
-
-    ``theirs``: the slots of workers that follow PyTorch's rules whatever ``rules`` says (a mixed group). ``others``:
-    the slots of workers that were started with ``other_bounds`` (min, max).
-    """
+    """One bounded system to explore."""
 
     rules: Rules
     workers: int
+    """The number of nodes. Each has a *slot*, from 0 on, which it keeps when it restarts."""
     budget: Budget
     theirs: tuple[int, ...] = ()
+    """The slots of the nodes that run PyTorch's handler, whatever ``rules`` selects."""
     others: tuple[int, ...] = ()
+    """The slots of the nodes that were started with ``other_bounds``."""
     other_bounds: tuple[int, int] = (1, 1)
+    """The minimum and maximum of these nodes."""
 
 
 def rules_of(config: Config, worker: Worker) -> Rules:
-    """The rules that this worker follows."""
+    """Return the parameters with which this node was started, which also select its state machine."""
     if not config.theirs and not config.others:
         return config.rules
     rules, slot = config.rules, slot_of(worker)
     if slot in config.others:
-        lowest, highest = config.other_bounds
-        rules = replace(rules, min_workers=lowest, max_workers=highest)
+        min_nodes, max_nodes = config.other_bounds
+        rules = replace(rules, min_workers=min_nodes, max_workers=max_nodes)
     return machine.upstream(rules) if slot in config.theirs else rules
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What must be remembered to state the requirements: the highest version published, and two things that must
-    not have happened before they may be said of the present."""
+    """What the properties in ``spec/etcd.py`` need to know about the past."""
 
     published: int = 0
+    """The highest number of a round that was opened."""
     reused: bool = False
+    """Whether a round was opened with a number that was not above all earlier ones."""
     closed: bool = False
+    """Whether the run was closed, and the closed document has not expired since."""
 
 
 class State(NamedTuple):
+    """One state of the whole system."""
+
     store: Store
     workers: tuple[Worker, ...]
+    """The nodes, by slot."""
     left: Budget
+    """What is left of the budget."""
     history: History
 
 
 def initial(config: Config) -> State:
-    """An empty etcd."""
-    names = (Worker(f"{slot}.0") for slot in range(config.workers))
-    workers = tuple(machine.fresh(rules_of(config, worker), worker.id) for worker in names)
+    """Return the state in which etcd is empty and no node has done anything."""
+    ids = (f"{slot}.0" for slot in range(config.workers))
+    workers = tuple(machine.fresh(rules_of(config, Worker(node_id)), node_id) for node_id in ids)
     return State(Store(), workers, config.budget, History())
 
 
 LINES = {**pytorch.TABLE, **machine.TABLE}
-"""By name, the lines at which a worker may stand, ours or PyTorch's."""
+"""The rows of both tables: every state in which our node or PyTorch's has a request to send."""
 
-BETWEEN = ("init", "leave", "withdraw", "close_read", "close", "close_create")
-"""Lines that are not part of the wait for a rendezvous."""
+BETWEEN: tuple[NodeState, ...] = ("init", "leave", "withdraw", "close_read", "close", "close_create")
+"""The states in which a node is busy, but does not wait for a rendezvous."""
 
 
 def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
-    """All steps of one worker on this store, whatever the budget."""
+    """Return all steps that one node can take on this store. The caller checks the budget."""
     rules = rules_of(config, worker)
     if worker.pc == "crashed":
-        return (Move("Restart", store, machine.fresh(rules, next_id(worker)), "restarts"),)
-    found: list[Move] = []
+        return (Move("Restart", store, machine.fresh(rules, next_id(worker)), cost="restarts"),)
     if worker.pc == machine.MEMBER:
-        found.append(Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), "rejoins"))
-        noticed = machine.notice(rules, worker, store.value(machine.active_version_key(rules)))
-        if noticed != worker:
-            found.append(Move("SeeClosed", store, noticed))
-        found.extend(_closing_moves(rules, store, worker))
+        possible = list(_member_moves(rules, store, worker))
     elif worker.pc in machine.ENDED:
-        return (
-            () if store.get(machine.active_version_key(rules)) is None else tuple(_closing_moves(rules, store, worker))
-        )
+        has_document = store.get(machine.active_version_key(rules)) is not None
+        return tuple(_closing_moves(rules, store, worker)) if has_document else ()
     else:
-        found.extend(_request_moves(rules, store, worker))
-        if machine.owns_last_call(rules, worker):
-            found.append(Move("LastCallOver", store, machine.last_call_over(worker)))
-        if machine.awaits_others(worker):
-            found.append(Move("OthersStay", store, machine.others_stay(rules, worker)))
-        if worker.pc not in BETWEEN:
-            found.append(Move("Deadline", store, machine.deadline(rules, worker), "deadlines"))
-    if worker.pc in (machine.MEMBER, "create"):
-        found.append(Move("StartClosing", store, machine.start_closing(worker), "closes"))
+        possible = [*_request_moves(rules, store, worker), *_timer_moves(rules, store, worker)]
+    if worker.is_at(machine.MEMBER, "create"):
+        possible.append(Move("StartClosing", store, machine.start_closing(worker), cost="closes"))
     if worker.pc not in BETWEEN:
-        alone = machine.cut_off(rules, worker)
-        if alone != worker:
-            found.append(Move("Outage", store, alone, "outages"))
-    found.append(Move("Crash", store, machine.crash(worker), "crashes"))
-    return tuple(found)
+        after_outage = machine.cut_off(rules, worker)
+        if after_outage != worker:
+            possible.append(Move("Outage", store, after_outage, cost="outages"))
+    possible.append(Move("Crash", store, machine.crash(worker), cost="crashes"))
+    return tuple(possible)
+
+
+def _member_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield the steps of a member: it joins again, sees the run closed, or closes it with an outcome."""
+    yield Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), cost="rejoins")
+    noticed = machine.notice(rules, worker, store.value(machine.active_version_key(rules)))
+    if noticed != worker:
+        yield Move("SeeClosed", store, noticed)
+    yield from _closing_moves(rules, store, worker)
+
+
+def _timer_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield a step for each of the node's timers that is running."""
+    if machine.owns_last_call(rules, worker):
+        yield Move("LastCallOver", store, machine.last_call_over(worker))
+    if machine.awaits_others(worker):
+        yield Move("OthersStay", store, machine.others_stay(rules, worker))
+    if worker.pc not in BETWEEN:
+        yield Move("Deadline", store, machine.deadline(rules, worker), cost="deadlines")
 
 
 def _closing_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield a step for each outcome with which the node may start to close the run."""
     for outcome in machine.outcomes(rules, worker):
         action = {SUCCEEDED: "Succeed", FAILED: "FailForGood", "": "CloseForAll"}[outcome]
-        yield Move(action, store, machine.start_closing(worker, outcome), "closes" if outcome else None)
+        yield Move(action, store, machine.start_closing(worker, outcome), cost="closes" if outcome else None)
 
 
 def _request_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield the ways in which the node's next request can end: with its reply, with a lost one, or too early."""
     request = machine.want(rules, worker)
     after, reply = etcd.apply(store, request)
+    answered = machine.step(rules, worker, reply)
     if not etcd.enabled(store, request):
-        woken = machine.step(rules, worker, reply)
-        if woken != worker:
-            yield Move("WakeEarly", store, woken, "early_wakes", request, reply)
+        if answered != worker:
+            yield Move("WakeEarly", store, answered, cost="early_wakes", request=request, reply=reply)
         return
     after = _normalize(rules, store, after)
-    action = machine.table(rules)[worker.pc].action
-    yield Move(action, after, machine.step(rules, worker, reply), None, request, reply)
+    yield Move(machine.table(rules)[worker.pc].action, after, answered, request=request, reply=reply)
     if isinstance(request, etcd.WRITES) and after != store:
-        yield Move("LoseReply", after, worker, "lost_replies", request, reply)
+        yield Move("LoseReply", after, worker, cost="lost_replies", request=request, reply=reply)
 
 
 def _normalize(rules: Rules, before: Store, after: Store) -> Store:
-    """The store without indices, but for one thing that is known of etcd's: it is never below a version number."""
-    count = int(after.value(machine.version_counter_key(rules)) or 0)
-    return etcd.forget_indices(after, max(before.index, count))
+    """Drop etcd's indices after a step, which keeps the number of states small.
+
+    The one fact that a node relies on remains: etcd's index is never below a round number that has been used.
+    """
+    last_number = int(after.value(machine.version_counter_key(rules)) or 0)
+    return etcd.forget_indices(after, floor=max(before.index, last_number))
 
 
 def reason(config: Config, worker: Worker) -> str:
+    """Say what the node waits for."""
     return machine.reason(rules_of(config, worker), worker)
 
 
 def keys_of(config: Config, state: State, version: int | None) -> tuple[str, ...]:
+    """Return the keys in the directory of a round."""
     below = machine.version_directory(config.rules, version) + "/"
     return tuple(key for key, _ in state.store.nodes if key.startswith(below))
 
 
 def told(config: Config, state: State, worker: Worker) -> bool:
-    """What ``num_nodes_waiting() > 0`` says to a member."""
-    text, keys = state.store.value(machine.active_version_key(config.rules)), keys_of(config, state, worker.version)
+    """Return whether ``num_nodes_waiting()`` tells this member to join again."""
+    text = state.store.value(machine.active_version_key(config.rules))
+    keys = keys_of(config, state, worker.version)
     return machine.membership_status(rules_of(config, worker), worker, text, keys).waiting > 0
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    """The keys that do not expire unless a lease is lost early."""
+    """Return the keys that the node renews. They expire only by the fault ``lost_leases``."""
     key = machine.held_key(rules_of(config, worker), worker)
     return () if key is None else (key,)
 
 
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event, ...]:
-    """All steps that no worker takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
-    found = []
+    """Return all steps that no node takes: a key expires, or etcd loses the run's keys.
+
+    ``held`` has the keys that some node renews. The caller checks the budget.
+    """
+    events = []
     for key, node in store.nodes:
         if not node.ttl:
             continue
         after = _normalize(rules, store, etcd.expire(store, key))
         if key == machine.active_version_key(rules):
-            found.append(Event("ExpireDocument", after, "expiries", key))
+            events.append(Event("ExpireDocument", after, cost="expiries", key=key))
         elif key in held:
-            found.append(Event("LoseLease", after, "lost_leases", key))
+            events.append(Event("LoseLease", after, cost="lost_leases", key=key))
         else:
-            found.append(Event("ExpireKey", after, None, key))
+            events.append(Event("ExpireKey", after, cost=None, key=key))
     if store.nodes:
-        found.append(Event("LoseRun", Store((), store.index), "lost_runs", None))
-    return tuple(found)
+        events.append(Event("LoseRun", Store(nodes=(), index=store.index), cost="lost_runs"))
+    return tuple(events)
 
 
 def document(rules: Rules, store: Store) -> docs.Document | None:
+    """Return the document in etcd, or None if there is none."""
     text = store.value(machine.active_version_key(rules))
     return None if text is None else docs.parse(text)
 
 
 def remember(rules: Rules, history: History, before: Store, after: Store) -> History:
-    """The history after the document changed."""
-    old, new = document(rules, before), document(rules, after)
+    """Return the history after a step. It changes when a round is opened, or a closed document comes or expires."""
+    old = document(rules, before)
+    new = document(rules, after)
     if new == old:
         return history
     if new is None:
-        mark = before.get(machine.active_version_key(rules))
-        ran_out = mark is not None and mark.ttl and old is not None and old.status == docs.CLOSED
-        return replace(history, closed=False) if ran_out else history
+        old_key = before.get(machine.active_version_key(rules))
+        was_closed = old is not None and old.status == docs.CLOSED
+        has_expired = was_closed and old_key is not None and old_key.ttl
+        return replace(history, closed=False) if has_expired else history
     if new.status == docs.CLOSED:
         return replace(history, closed=True)
     if new.version is not None and (old is None or old.version != new.version):
-        ours = (machine.bounds(rules) is None) == (new.bounds is None)  # guests of another kind go their own way
+        # In a mixed run, the property says nothing about the numbers that PyTorch's nodes choose. They write no bounds.
+        follows_rules = (machine.bounds(rules) is None) == (new.bounds is None)
         return replace(
             history,
             published=max(history.published, new.version),
-            reused=history.reused or (ours and new.version <= history.published),
+            reused=history.reused or (follows_rules and new.version <= history.published),
         )
     return history

@@ -1,6 +1,6 @@
-"""What the table of a worker is made of, ours and PyTorch's: its rows, and how a reply is read.
+"""What the state machines of our node and of PyTorch's have in common: the rows of their tables, and reading a reply.
 
-Must not live here: decisions (``worker.py``, ``pytorch.py``).
+No decision is made here. The decisions are in ``worker.py`` and ``pytorch.py``.
 """
 
 from __future__ import annotations
@@ -10,29 +10,36 @@ from typing import NamedTuple
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
-from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.participant import ENDED, Worker
+from rallypoint.model.etcd.document import Document, Status
+from rallypoint.model.etcd.participant import ENDED, NodeState, Worker
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import NOT_FOUND, Done, Failed, Reply, Request, Snapshot
 from rallypoint.model.text import describe_joined, is_number
 
 
 class Row(NamedTuple):
-    """One line of a worker's table: its action's name, its next request, what it does with the reply, and why."""
+    """What a node does in one state."""
 
     action: str
+    """The name of the step, which is the same in the TLA+ specification and in traces."""
     want: Callable[[Rules, Worker], Request]
+    """Builds the request."""
     react: Callable[[Rules, Worker, Reply], Worker]
+    """Returns the node's state after the reply."""
     about: str
+    """Describes the state in logs and errors."""
 
 
-def at(worker: Worker, pc: str, **fields: object) -> Worker:
-    """The worker at ``pc`` with just the fields that matter there (and its lease)."""
+def at(worker: Worker, pc: NodeState, **fields: object) -> Worker:
+    """Move the node to the state ``pc``. It keeps its id and its lease, and forgets all that is not in ``fields``.
+
+    Forgetting makes two nodes equal if they differ only in their past, which keeps the number of states small.
+    """
     return Worker(worker.id, pc, lease=worker.lease, **fields)  # type: ignore[arg-type]
 
 
 def document_text(reply: Reply) -> str | None:
-    """The document text in a reply, None when the key is absent."""
+    """Return the document's text in a reply, or None if there is no document. Raises BrokenDocumentError."""
     if reply == Done(None):
         raise BrokenDocumentError("not a rendezvous document: a directory is in its place")
     if isinstance(reply, Done | Snapshot):
@@ -43,7 +50,7 @@ def document_text(reply: Reply) -> str | None:
 
 
 def counter_value(reply: Reply) -> int:
-    """What the version counter holds."""
+    """Return the value of the version counter in a reply. Raises BrokenDocumentError if it cannot be incremented."""
     value = reply.value if isinstance(reply, Done) else None
     if value is None or not is_number(value) or value != str(int(value)):
         raise BrokenDocumentError(f"not a rendezvous document: the version counter holds {value!r}")
@@ -53,20 +60,21 @@ def counter_value(reply: Reply) -> int:
 
 
 def parse_optional(text: str | None) -> Document | None:
+    """Parse a document's text, or return None if there is no document."""
     return None if text is None else docs.parse(text)
 
 
-def is_expected(worker: Worker, document: Document | None, *statuses: str) -> bool:
-    """The worker's own version, in one of these phases."""
+def is_expected(worker: Worker, document: Document | None, *statuses: Status) -> bool:
+    """Return whether the document describes the node's own round, and has one of these statuses."""
     return document is not None and document.status in statuses and document.version == worker.version
 
 
-def describe_progress(rules: Rules, worker: Worker, table: Mapping[str, Row]) -> str:
-    """What the worker does at its line, and how far the others are."""
+def describe_progress(rules: Rules, worker: Worker, table: Mapping[NodeState, Row]) -> str:
+    """Say what the node is doing. If it waits for its peers, also say how many of them have joined or confirmed."""
     if worker.pc in ENDED:
         return worker.pc
     about = table[worker.pc].about
-    if worker.pc not in ("peers", "wait_final") or worker.seen is None:
+    if not worker.is_at("peers", "wait_final") or worker.seen is None:
         return about
     document = docs.parse(worker.seen)
     if worker.pc == "peers":

@@ -1,7 +1,7 @@
-"""Each hardening of ours taken away from outside, to see what it is needed for. Twin of ``RendezvousVariants.tla``.
+"""Our node without each of its hardenings, to show what that prevents. ``RendezvousVariants.tla`` has the same.
 
-``machine`` is for whoever follows workers of any kind: it has the functions of ``worker.py``, and each does what its
-``Rules`` name: ours, ours without some hardenings, or PyTorch's class.
+``machine`` has the functions of ``worker.py``, but each of them acts as the ``Rules`` that it is given select: as our
+node, as ours without some hardenings, or as PyTorch's. Real jobs use ``worker.py`` directly.
 """
 
 from __future__ import annotations
@@ -14,46 +14,54 @@ from typing import TYPE_CHECKING
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import membership, participant, pytorch, requests
 from rallypoint.model.etcd import worker as ours
-from rallypoint.model.etcd.participant import Worker, keep_alive_key, seen_text
+from rallypoint.model.etcd.participant import NodeState, Worker, keep_alive_key, seen_document
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Done, Reply
-from rallypoint.model.etcd.table import at
+from rallypoint.model.etcd.table import Row, at
 from rallypoint.model.variant import Instead, by_rules, varied
 
 __all__ = ["VARIANTS", "machine"]
 
 
 def _mkdir(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Open the round, whether or not its directory existed already."""
     return at(worker, "publish", version=worker.version)
 
 
 def _join_and_remember(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    rank = docs.size(docs.parse(seen_text(worker))) if isinstance(reply, Done) else worker.rank
-    return ours._on_swap(rules, replace(worker, rank=rank), reply)
+    """Infer the rank from a successful join, as a node must if the document does not name the owners of ranks."""
+    if isinstance(reply, Done):
+        worker = replace(worker, rank=docs.size(seen_document(worker)))
+    return ours._on_swap(rules, worker, reply)
 
 
 def _confirm_and_renew(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    after = (
-        replace(worker, lease=keep_alive_key(rules, worker)) if isinstance(reply, Done) else replace(worker, pc="read")
-    )
-    return ours._on_swap(rules, after, reply)
+    """Start renewing the keep-alive only once the confirmation has succeeded, as PyTorch's node does."""
+    if isinstance(reply, Done):
+        return ours._on_swap(rules, replace(worker, lease=keep_alive_key(rules, worker)), reply)
+    return ours._on_swap(rules, replace(worker, pc="read"), reply)
 
 
 def _held_or_written(rules: Rules, worker: Worker) -> str | None:
-    return worker.lease or (keep_alive_key(rules, worker) if worker.pc == "confirm" else None)
+    """Count a keep-alive that was just written as held, although the node does not renew it yet."""
+    if not worker.lease and worker.pc == "confirm":
+        return keep_alive_key(rules, worker)
+    return worker.lease
 
 
 def _fatal_deadline(rules: Rules, worker: Worker) -> Worker:
-    if worker.pc in ("await_address", "withdraw"):
+    """Handle a timeout as our node does, but fail like PyTorch's while waiting for the address of rank 0."""
+    if worker.is_at("await_address", "withdraw"):
         return pytorch.deadline(rules, worker)
-    return ours._release_lease(worker, "withdraw", "timed_out")
+    return ours._release_lease(worker, "withdraw", otherwise="timed_out")
 
 
-TABLE = {
+TABLE: dict[NodeState, Row] = {
     **ours.TABLE,
     "mkdir": pytorch.TABLE["mkdir"]._replace(react=_mkdir),
     "keep_alive": pytorch.TABLE["keep_alive"],
 }
+"""The table of a node in a round without a leader. It needs two of PyTorch's states."""
 
 _RENEWED_FROM_CONFIRM: Instead = {ours._on_confirm: _confirm_and_renew, membership.held_key: _held_or_written}
 _LEADERLESS: Instead = {
@@ -65,13 +73,13 @@ _LEADERLESS: Instead = {
     requests._first_document: lambda rules, worker: docs.publish(worker.version, participant.bounds(rules)),
     requests._keys_to_confirm: lambda rules, worker: (keep_alive_key(rules, worker),),
 }
-"""Each joins and confirms for itself: a leader needs the first three hardenings (``Rules.led``)."""
+"""Lets each node join and confirm for itself, because a leader needs three hardenings (``Rules.led``)."""
 
 VARIANTS: dict[str, Instead] = {
     "idempotent_confirm": {
         **_LEADERLESS,
         requests._add_confirmations: lambda document, keys: docs.confirm(document, *keys, once=False),
-        participant.has_confirmed: lambda rules, worker, document: worker.pc in ("confirm", "wait_final"),
+        participant.has_confirmed: lambda rules, worker, document: worker.is_at("confirm", "wait_final"),
         ours._all_confirmed: lambda *_: True,
     },
     "early_lease": {
@@ -109,16 +117,22 @@ VARIANTS: dict[str, Instead] = {
     "closed_expires": {requests.closed_ttl: lambda rules: None, ours.notice: pytorch.notice},
     "members_decide": {ours.outcomes: pytorch.outcomes},
 }
-"""A hardening -> the functions that hold it, each with what is done without it. Of two for one, the later counts."""
+"""For each hardening: the functions that implement it, and what replaces each of them when it is switched off.
+
+If two entries replace the same function, the later one wins.
+"""
 
 _MODULES = (ours, requests, membership, participant, docs, sys.modules[__name__])
 
 
 def machine_of(rules: Rules) -> ModuleType:
+    """Return ``pytorch.py``, ``worker.py``, or a copy of ``worker.py`` without the hardenings that are switched off."""
     if rules.reread:
         return pytorch
-    instead = {old: new for name in VARIANTS if not getattr(rules, name) for old, new in VARIANTS[name].items()}
-    return varied(_MODULES, instead) if instead else ours
+    switched_off = [name for name in VARIANTS if not getattr(rules, name)]
+    if not switched_off:
+        return ours
+    return varied(_MODULES, {old: new for name in switched_off for old, new in VARIANTS[name].items()})
 
 
 if TYPE_CHECKING:

@@ -1,12 +1,44 @@
-"""One of our participants as a machine: which request it wants next, and what a reply makes of it.
+"""The rendezvous on etcd v2, as the state machine of one of our nodes.
 
-May live here: every decision of a participant. Must not live here: performing anything. The machine never sees a
-clock: time arrives as the events ``last_call_over`` and ``deadline``; a lost reply arrives as the answer to the
-repeated request. Three drivers run it: the explorer, hypothesis, and ``impl/core/driver.py`` on a real etcd.
+How the protocol works
+----------------------
 
-``want(rules, worker)`` is the next request, ``step(rules, worker, reply)`` the worker after its reply; one function
-per event gives the worker after it; ``leases(rules, worker)`` is what must be kept alive, ``reason(rules, worker)``
-what it waits for, in words.
+The nodes of a job must agree on who takes part in a round, and on each one's rank. They do so through one JSON
+document, which they change only by compare-and-swap. The document and its keys are PyTorch's, so our nodes and
+PyTorch's can share a round. These are the keys below ``rules.root``:
+
+    active_version      The document (``document.py``): the round's status, its number and its participants.
+    version_counter     The number of the last round that was opened.
+    v_<N>/alive_<id>    The keep-alive of a node in round N. It has a TTL, and its node renews it.
+    v_<N>/waiter_<id>   The same for a node that waits behind round N.
+    v_<N>/address       The address of rank 0, if the document does not have it.
+
+1. *Setup.* A node that finds no document creates one as a reservation ("create"). It takes the next round number
+   ("counter", "bump"), writes its keep-alive ("register"), and opens the round with itself as rank 0 ("publish").
+2. *Joinable.* Every other node writes its keep-alive ("register") and waits ("peers"). The first of our participants is
+   the *leader*. It sees the new keep-alives, and admits all their nodes with one write ("join"). The round is frozen as
+   soon as it has its maximum, or when it has its minimum and the last call is over ("freeze").
+3. *Frozen.* Each participant notes in its own keep-alive that it has seen the round frozen ("ready"). When all have,
+   the leader confirms for all of them with one write ("confirm"). PyTorch's nodes join and confirm one by one.
+4. *Final.* The last confirmation makes the round final, and every participant that sees this is a member.
+
+A node that comes too late checks that the members are alive ("alive"), adds itself to the waiting nodes ("queue",
+"announce"), and watches the round ("monitor"). The members see the count (``membership.py``). They delete their
+keep-alives ("leave") and join again. Any node that finds a participant's keep-alive gone deletes the document
+("destroy"), and so the next round begins at step 1. The same happens when a node is lost, once its keep-alive expires.
+
+A node decides by the document as it is now, never by the events that led there (``_dispatch``). The document names the
+owner of each rank, so a node recognises its own write even if the reply was lost and the repetition was refused.
+
+How the machine is driven
+-------------------------
+
+This module makes every decision of a node, and performs nothing: it has no I/O and no clock. A driver sends the request
+that ``want`` returns, and passes the reply to ``step``, until the node is in one of the ``ENDED`` states. Timeouts
+arrive as events, such as ``last_call_over`` and ``deadline``. Meanwhile the driver renews the node's ``leases``. The
+explorer, the hypothesis tests and ``impl/core/driver.py`` all drive this same code.
+
+As in PyTorch's etcd handler, the code calls a node a ``Worker``, and the number of a round its ``version``.
 """
 
 from __future__ import annotations
@@ -21,6 +53,7 @@ from rallypoint.model.etcd.membership import Lease, count_waiting, has_room, hel
 from rallypoint.model.etcd.participant import (
     ENDED,
     MEMBER,
+    NodeState,
     Worker,
     address_key,
     bounds,
@@ -32,8 +65,7 @@ from rallypoint.model.etcd.participant import (
     owned_keys,
     owns_last_call,
     rank_in,
-    seen_text,
-    setup_text,
+    seen_document,
     start_address_exchange,
     waiter_key,
     watched_keys,
@@ -46,21 +78,7 @@ from rallypoint.model.etcd.rules import (
     version_counter_key,
     version_directory,
 )
-from rallypoint.model.etcd.store import (
-    COMPARE_FAILED,
-    Await,
-    Cad,
-    Create,
-    Done,
-    Failed,
-    Get,
-    List,
-    Listing,
-    Put,
-    Reply,
-    Request,
-    Snapshot,
-)
+from rallypoint.model.etcd.store import COMPARE_FAILED, Done, Failed, Listing, Reply, Request, Snapshot
 from rallypoint.model.etcd.table import (
     Row,
     at,
@@ -73,44 +91,45 @@ from rallypoint.model.etcd.table import (
 from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.text import describe_other_bounds
 
-# What the drivers call, and the names of the files beside this one that they need.
+# A driver needs only this module, so it also exports what the driver needs from the modules beside it.
 __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
-__all__ += [
-    "ENDED",
-    "HARDENING",
-    "MEMBER",
-    "Lease",
-    "Rules",
-    "Worker",
-    "active_version_key",
-    "upstream",
-    "version_counter_key",
-    "version_directory",
-]
-__all__ += ["address_key", "bounds", "keep_alive_key", "owns_last_call", "start_address_exchange", "waiter_key"]
-__all__ += ["MembershipStatus", "count_waiting", "has_room", "held_key", "leases", "membership_status"]
+__all__ += ["ENDED", "HARDENING", "MEMBER", "Lease", "MembershipStatus", "Rules", "Worker", "upstream"]
+__all__ += ["active_version_key", "address_key", "keep_alive_key", "version_counter_key", "version_directory"]
+__all__ += ["bounds", "owns_last_call", "start_address_exchange", "waiter_key"]
+__all__ += ["count_waiting", "has_room", "held_key", "leases", "membership_status"]
 
 
-# --- level-triggered: what to do about a document, whatever led here -------------------------------------------
+# --- decisions ----------------------------------------------------------------------------------------------------
 
 
-def _release_lease(worker: Worker, pc: str, otherwise: str) -> Worker:
-    """Who has a lease gives it up first, at ``pc``: nobody is to wait for its TTL."""
+def _continue_at(worker: Worker, pc: NodeState) -> Worker:
+    """Move to the state ``pc`` within the same round: keep the document that was read, its number, and the rank."""
+    return at(worker, pc, seen=worker.seen, version=worker.version, rank=worker.rank)
+
+
+def _release_lease(worker: Worker, pc: NodeState, otherwise: NodeState) -> Worker:
+    """Go to ``pc`` to delete the node's lease, so that its peers need not wait for the TTL.
+
+    A node that has no lease goes straight to ``otherwise``.
+    """
     return at(worker, otherwise if worker.lease is None else pc)
 
 
 def _start_over(worker: Worker) -> Worker:
-    """Back to the start."""
-    return _release_lease(worker, "leave", "create")
+    """Give up the current round, and begin again."""
+    return _release_lease(worker, "leave", otherwise="create")
 
 
 def _closed(worker: Worker, outcome: str | None) -> Worker:
-    """The run is closed; nobody is to see a lease of this worker any more."""
+    """End the attempt because the run is closed. The node stops renewing its lease."""
     return at(replace(worker, lease=None), "closed", outcome=outcome or "")
 
 
 def _dispatch(rules: Rules, worker: Worker, text: str | None, missing: tuple[str, ...] = ()) -> Worker:
-    """Decide by what the document says now."""
+    """Choose the node's next state from the document as it is now, however the node got here.
+
+    ``missing`` has the watched keep-alives that are gone.
+    """
     if text is None:
         return _start_over(worker)
     document = docs.parse(text)
@@ -123,39 +142,46 @@ def _dispatch(rules: Rules, worker: Worker, text: str | None, missing: tuple[str
     rank = rank_in(rules, worker, document)
     if rank is None:
         return _decide_as_outsider(rules, worker, text, document, missing)
-    inside = replace(worker, seen=text, version=document.version, rank=rank)
+    participant = replace(worker, seen=text, version=document.version, rank=rank)
     if document.status == FINAL:
-        return _become_member(rules, inside, document)
+        return _become_member(rules, participant, document)
     if missing:
         return at(worker, "destroy", seen=text, version=document.version)
-    if document.status == FROZEN and not has_confirmed(rules, inside, document):
-        pc = _next_confirm_state(worker, document)
-    else:
-        pc = "peers" if document.status == JOINABLE else "wait_final"
-    return at(worker, pc, seen=text, version=document.version, rank=rank)
+    if document.status == JOINABLE:
+        return _continue_at(participant, "peers")
+    if has_confirmed(rules, participant, document):
+        return _continue_at(participant, "wait_final")
+    return _continue_at(participant, _next_confirm_state(worker, document))
 
 
 def _decide_as_outsider(
     rules: Rules, worker: Worker, text: str, document: Document, missing: tuple[str, ...]
 ) -> Worker:
-    """The document is joinable, frozen or final, and this worker is not in it."""
-    here = replace(worker, version=document.version)
+    """Choose the next state of a node that has no rank in this joinable, frozen or final round."""
     if worker.lease in missing:
-        return _start_over(worker)  # nobody can see it any more that asks to be let in
-    if worker.lease not in (None, (waiter_key if document.status == FINAL else keep_alive_key)(rules, here)):
-        return _start_over(worker)
+        return _start_over(worker)  # Our keep-alive has expired, so the leader cannot see our request.
+    in_this_round = replace(worker, version=document.version)
+    if document.status == FINAL:
+        expected_key = waiter_key(rules, in_this_round)
+    else:
+        expected_key = keep_alive_key(rules, in_this_round)
+    if worker.lease not in (None, expected_key):
+        return _start_over(worker)  # Our lease is for another round, or this round became final without us.
     if document.status == FINAL and not docs.is_fully_confirmed(document):
         return at(worker, "destroy", seen=text, version=document.version)
-    foreign = has_other_bounds(rules, document)
-    if document.status == FINAL or (foreign and docs.size(document)):
+    is_mismatch = has_other_bounds(rules, document)
+    if document.status == FINAL or (is_mismatch and docs.size(document)):
         return at(worker, "alive", seen=text, version=document.version)
-    if document.status == JOINABLE and docs.size(document) < rules.max_workers and not foreign:
+    if document.status == JOINABLE and docs.size(document) < rules.max_workers and not is_mismatch:
         return at(worker, _next_join_state(worker, document, missing), seen=text, version=document.version)
     return at(worker, "wait", seen=text)
 
 
-def _next_join_state(worker: Worker, document: Document, missing: tuple[str, ...] = ()) -> str:
-    """A worker's keep-alive asks the leader to let it in; where there is none, it joins by itself."""
+def _next_join_state(worker: Worker, document: Document, missing: tuple[str, ...] = ()) -> NodeState:
+    """Return the next step into a joinable round: write a keep-alive, then wait until the leader admits the node.
+
+    In a round without a leader, the node joins by itself. If the leader's keep-alive is gone, it deletes the round.
+    """
     if worker.lease is None:
         return "register"
     if docs.leader(document) is None:
@@ -163,26 +189,28 @@ def _next_join_state(worker: Worker, document: Document, missing: tuple[str, ...
     return "destroy" if missing else "peers"
 
 
-def _next_confirm_state(worker: Worker, document: Document) -> str:
-    """All say that they have seen the version frozen, and the leader writes it down when all have."""
+def _next_confirm_state(worker: Worker, document: Document) -> NodeState:
+    """Return the next step in a frozen round: a follower says once that it is ready, and the leader waits for all."""
     if is_leader(worker, document):
-        return "wait_final" if len(document.owners or ()) > 1 else "confirm"
+        has_followers = len(document.owners or ()) > 1
+        return "wait_final" if has_followers else "confirm"
     return "wait_final" if worker.pc == "wait_final" else "ready"
 
 
-def _next_announce_state(worker: Worker) -> str:
-    """Who waits has a lease, so that it counts no longer when it is gone."""
+def _next_announce_state(worker: Worker) -> NodeState:
+    """Return the next step into the queue. The lease comes first, so that a dead node is never counted as waiting."""
     return "queue" if worker.lease is None else "announce"
 
 
-def _admit_or_confirm(rules: Rules, worker: Worker, crowd: tuple[str, ...]) -> Worker:
-    """Those are there for whom the leader waited."""
-    document = docs.parse(seen_text(worker))
+def _admit_or_confirm(rules: Rules, worker: Worker, keep_alives: tuple[str, ...]) -> Worker:
+    """Let the leader admit the nodes that have registered, or confirm the round if it is frozen."""
+    document = seen_document(worker)
     if document.status == FROZEN:
-        return at(worker, "confirm", seen=worker.seen, version=worker.version, rank=worker.rank)
-    room = rules.max_workers - docs.size(document)
-    guests = tuple(key.rpartition("/alive_")[2] for key in crowd if key not in owned_keys(rules, document))[:room]
-    return at(worker, "join", seen=worker.seen, version=worker.version, rank=worker.rank, guests=guests)
+        return _continue_at(worker, "confirm")
+    admitted = set(owned_keys(rules, document))
+    newcomers = [key.rpartition("/alive_")[2] for key in keep_alives if key not in admitted]
+    vacancies = rules.max_workers - docs.size(document)
+    return replace(_continue_at(worker, "join"), guests=tuple(newcomers[:vacancies]))
 
 
 def _all_confirmed(rules: Rules, worker: Worker, document: Document) -> bool:
@@ -190,20 +218,24 @@ def _all_confirmed(rules: Rules, worker: Worker, document: Document) -> bool:
 
 
 def _become_member(rules: Rules, worker: Worker, document: Document) -> Worker:
-    """The document is final and this worker has a slot in it."""
+    """Take the node's rank in a final round, unless the round became final without everybody's confirmation.
+
+    That happens when a node of PyTorch confirms twice after a lost reply. Such a round is deleted.
+    """
     if not _all_confirmed(rules, worker, document):
         return at(worker, "destroy", seen=worker.seen, version=worker.version)
-    mixed = is_mixed(document)
-    member = at(worker, MEMBER, version=worker.version, rank=worker.rank, world=docs.size(document), mixed=mixed)
+    world_size = docs.size(document)
+    member = at(worker, MEMBER, version=worker.version, rank=worker.rank, world=world_size, mixed=is_mixed(document))
     if document.address:
         return replace(member, address=document.address)
     return start_address_exchange(member) if rules.bootstrap else member
 
 
-# --- one function per reply -------------------------------------------------------------------------------------
+# --- reactions to replies: the document ---------------------------------------------------------------------------
 
 
 def _missing_keys(reply: Reply) -> tuple[str, ...]:
+    """Return the watched keep-alives that a wait has found gone."""
     return reply.missing if isinstance(reply, Snapshot) else ()
 
 
@@ -212,32 +244,42 @@ def _on_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_swap(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Whether a compare-and-swap was carried out or refused: its reply tells what is there now."""
+    """Decide by the document in the reply. A compare-and-swap returns the current one, whether it succeeded or not."""
     if isinstance(reply, Failed) and reply.code == COMPARE_FAILED:
         return _dispatch(rules, worker, reply.value)
     return _on_read(rules, worker, reply)
 
 
 def _on_wake(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """React to the end of a wait for peers. A leader may have been woken by the keep-alives that it waited for."""
     if isinstance(reply, Snapshot) and reply.crowd:
         return _admit_or_confirm(rules, worker, reply.crowd)
     return _dispatch(rules, worker, document_text(reply), _missing_keys(reply))
 
 
+# --- reactions to replies: opening a round ------------------------------------------------------------------------
+
+
 def _on_create(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Go on to number the round if the node got the reservation. Otherwise read the document that is in the way."""
     return at(worker, "counter" if isinstance(reply, Done) else "read")
 
 
 def _on_counter(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Somebody may have made the counter anew, from 0: numbers that were used before that are below its index."""
+    """Choose a round number that has never been used.
+
+    The counter may be missing, or a node of PyTorch may have recreated it at 0. No round number ever exceeds etcd's
+    index, so that index is a safe lower bound in both cases.
+    """
     if isinstance(reply, Failed):
         return at(worker, "recount", version=reply.index)
-    number = counter_value(reply)
+    last_number = counter_value(reply)
     assert isinstance(reply, Done)
-    return at(worker, "bump", seen=str(number), version=max(number, reply.index) + 1)
+    return at(worker, "bump", seen=str(last_number), version=max(last_number, reply.index) + 1)
 
 
 def _on_recount(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Read the counter again. It exists now, whether this node or another one has created it."""
     return at(worker, "counter")
 
 
@@ -246,50 +288,79 @@ def _on_bump(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _after_numbering(worker: Worker) -> Worker:
-    """The creator is the first participant: it has its keep-alive before the version is open."""
+    """Write the creator's keep-alive before the round opens, because the creator is its first participant."""
     return at(worker, "register", version=worker.version)
 
 
 def _after_lost_race(worker: Worker) -> Worker:
-    """A lost race is nobody's fault: look again."""
+    """Read the document again. That the counter has changed in the meantime is no error."""
     return at(worker, "read")
 
 
+# --- reactions to replies: joining and confirming -----------------------------------------------------------------
+
+
 def _on_register(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Start renewing the new keep-alive. The creator of a round then opens it, and any other node joins it."""
     leased = replace(worker, lease=keep_alive_key(rules, worker))
-    pc = "publish" if worker.seen is None else _next_join_state(leased, docs.parse(worker.seen))
-    return at(leased, pc, seen=worker.seen, version=worker.version)
+    if worker.seen is None:
+        return at(leased, "publish", version=worker.version)
+    return at(leased, _next_join_state(leased, seen_document(worker)), seen=worker.seen, version=worker.version)
 
 
 def _on_join(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """It need not remember its place: the document names the owner of each, also after a lost reply."""
+    """Decide by the document. A lost reply is harmless, because the document names the owner of each rank."""
     return _on_swap(rules, worker, reply)
 
 
 def _on_ready(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Also if the keep-alive is gone: that voids the version, which all see who wait."""
-    return at(worker, "wait_final", seen=worker.seen, version=worker.version, rank=worker.rank)
+    """Wait for the round to become final. If the write failed because the keep-alive is gone, the wait will show it."""
+    return _continue_at(worker, "wait_final")
 
 
 def _on_confirm(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Nor that it has confirmed: the document lists its keep-alive."""
+    """Decide by the document. A lost reply is harmless, because the document lists who has confirmed."""
     return _on_swap(rules, worker, reply)
 
 
+def _on_publish_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    return replace(worker, pc=MEMBER)
+
+
+def _on_await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Become a member once the address is there. Keep waiting while the round is intact, and otherwise join again."""
+    assert isinstance(reply, Snapshot)
+    if reply.found:
+        return replace(worker, pc=MEMBER, seen=None)
+    document = parse_optional(reply.value)
+    if document is not None and document.status == CLOSED:
+        return _closed(worker, document.outcome)
+    if is_expected(worker, document, FINAL) and not reply.missing:
+        return replace(worker, seen=reply.value)
+    return reenter(rules, worker, worker.id)
+
+
+# --- reactions to replies: waiting behind a round -----------------------------------------------------------------
+
+
 def _on_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Delete the round if one of its keep-alives is gone. Otherwise wait behind it, and tell its members so once."""
     keys = reply.keys if isinstance(reply, Listing) else ()
-    document = docs.parse(seen_text(worker))
+    document = seen_document(worker)
+    pc: NodeState
     if any(key not in keys for key in watched_keys(rules, worker, document)):
-        return at(worker, "destroy", seen=worker.seen, version=worker.version)
-    if has_other_bounds(rules, document):
-        return at(worker, "foreign", seen=worker.seen, version=worker.version)
-    if worker.id in (document.waiters or ()):
-        return at(worker, "monitor", seen=worker.seen, version=worker.version)
-    return at(worker, _next_announce_state(worker), seen=worker.seen, version=worker.version)
+        pc = "destroy"
+    elif has_other_bounds(rules, document):
+        pc = "foreign"
+    elif worker.id in (document.waiters or ()):
+        pc = "monitor"
+    else:
+        pc = _next_announce_state(worker)
+    return at(worker, pc, seen=worker.seen, version=worker.version)
 
 
 def _on_monitor(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """A waiting worker looks at the version that it waits behind."""
+    """React to a change in the round that the node waits behind: delete it if it has lost a member, or check again."""
     text = document_text(reply)
     if is_expected(worker, parse_optional(text), FINAL):
         return at(worker, "destroy" if _missing_keys(reply) else "alive", seen=text, version=worker.version)
@@ -297,14 +368,15 @@ def _on_monitor(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_foreign(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Workers with other bounds are in the way: until one of them is gone, or all have outlived a TTL."""
+    """Delete a round with another ``--nnodes`` when it loses a node. If it does not, ``others_stay`` ends the wait."""
     if _missing_keys(reply):
         return at(worker, "destroy", seen=document_text(reply), version=worker.version)
     return _on_read(rules, worker, reply)
 
 
 def _on_queue(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return at(replace(worker, lease=waiter_key(rules, worker)), "announce", seen=worker.seen, version=worker.version)
+    leased = replace(worker, lease=waiter_key(rules, worker))
+    return at(leased, "announce", seen=worker.seen, version=worker.version)
 
 
 def _on_announce(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -317,6 +389,9 @@ def _on_destroy(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _start_over(worker) if isinstance(reply, Done) else _on_swap(rules, worker, reply)
 
 
+# --- reactions to replies: leaving and closing --------------------------------------------------------------------
+
+
 def _on_leave(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return at(replace(worker, lease=None), "read")
 
@@ -325,28 +400,13 @@ def _on_withdraw(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return at(replace(worker, lease=None), "timed_out")
 
 
-def _on_publish_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return replace(worker, pc=MEMBER)
-
-
-def _on_await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    assert isinstance(reply, Snapshot)
-    if reply.found:
-        return replace(worker, pc=MEMBER, seen=None)
-    document = parse_optional(reply.value)
-    if document is not None and document.status == CLOSED:
-        return _closed(worker, document.outcome)
-    if is_expected(worker, document, FINAL) and not reply.missing:
-        return replace(worker, seen=reply.value)
-    return reenter(rules, worker, worker.id)
-
-
 def _nothing_to_close(worker: Worker) -> Worker:
-    """A run can be closed before it has a document."""
+    """Close a run that has no document by creating a closed one."""
     return replace(worker, pc="close_create")
 
 
 def _on_close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Decide whether this node may close the run. A member cannot close a job that has gone on without it."""
     text = document_text(reply)
     if text is None:
         return _nothing_to_close(worker)
@@ -359,72 +419,45 @@ def _on_close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    return _closed(worker, worker.outcome) if isinstance(reply, Done) else replace(worker, pc="close_read", seen=None)
+    """Finish if the write succeeded. Otherwise the document has changed, so read it again."""
+    if isinstance(reply, Done):
+        return _closed(worker, worker.outcome)
+    return replace(worker, pc="close_read", seen=None)
 
 
-# --- the table -----------------------------------------------------------------------------------------------------
+# --- the table ----------------------------------------------------------------------------------------------------
 
 
-TABLE: dict[str, Row] = {
-    "create": Row(
-        "Create",
-        lambda r, w: Create(active_version_key(r), setup_text(w), r.setup_ttl),
-        _on_create,
-        "trying to open a new round",
-    ),
+TABLE: dict[NodeState, Row] = {
+    "create": Row("Create", requests.create, _on_create, "trying to open a new round"),
     "read": Row("Read", requests.get, _on_read, "reading the current round"),
-    "wait": Row(
-        "Wait",
-        lambda r, w: Await(active_version_key(r), seen_text(w)),
-        _on_read,
-        "waiting until the new round can be joined",
-    ),
-    "counter": Row("ReadCounter", lambda r, w: Get(version_counter_key(r)), _on_counter, "reading the version counter"),
+    "wait": Row("Wait", requests.await_document, _on_read, "waiting until the new round can be joined"),
+    "counter": Row("ReadCounter", requests.read_counter, _on_counter, "reading the version counter"),
     "recount": Row(
         "Recount",
-        lambda r, w: Create(version_counter_key(r), str(w.version)),
+        requests.create_counter,
         _on_recount,
         "making the version counter, above every number that was ever used",
     ),
     "bump": Row("Bump", requests.bump, _on_bump, "taking the next version number"),
     "publish": Row("Publish", requests.publish, _on_swap, "opening the round"),
-    "register": Row(
-        "Register",
-        lambda r, w: Put(keep_alive_key(r, w), w.id, r.keep_alive_ttl),
-        _on_register,
-        "leasing a keep-alive before joining",
-    ),
+    "register": Row("Register", requests.register, _on_register, "leasing a keep-alive before joining"),
     "join": Row("Join", requests.join, _on_join, "joining"),
     "peers": Row("AwaitPeers", requests.await_change, _on_wake, "waiting for nodes"),
     "freeze": Row("Freeze", requests.freeze, _on_swap, "ending the last call"),
     "ready": Row("Ready", requests.ready, _on_ready, "acknowledging the frozen round"),
     "confirm": Row("Confirm", requests.confirm, _on_confirm, "confirming"),
     "wait_final": Row("AwaitFinal", requests.await_change, _on_wake, "waiting for confirmations"),
-    "queue": Row(
-        "Queue", lambda r, w: Put(waiter_key(r, w), w.id, r.keep_alive_ttl), _on_queue, "leasing a place in the queue"
-    ),
+    "queue": Row("Queue", requests.queue, _on_queue, "leasing a place in the queue"),
     "announce": Row("Announce", requests.announce, _on_announce, "asking the running round to admit this node"),
-    "alive": Row(
-        "CheckAlive",
-        lambda r, w: List(version_directory(r, w.version)),
-        _on_alive,
-        "checking that all members are alive",
-    ),
+    "alive": Row("CheckAlive", requests.list_keys, _on_alive, "checking that all members are alive"),
     "monitor": Row("Monitor", requests.await_change, _on_monitor, "waiting for the running round to end"),
     "foreign": Row(
         "AwaitOthers", requests.await_change, _on_foreign, "checking whether nodes with another --nnodes are alive"
     ),
-    "destroy": Row(
-        "Destroy",
-        lambda r, w: Cad(active_version_key(r), seen_text(w)),
-        _on_destroy,
-        "removing a round that has lost a node",
-    ),
+    "destroy": Row("Destroy", requests.destroy, _on_destroy, "removing a round that has lost a node"),
     "publish_address": Row(
-        "PublishAddress",
-        lambda r, w: Put(address_key(r, w), ""),
-        _on_publish_address,
-        "publishing the address of rank 0",
+        "PublishAddress", requests.publish_address, _on_publish_address, "publishing the address of rank 0"
     ),
     "await_address": Row(
         "AwaitAddress", requests.await_address, _on_await_address, "waiting for the address of rank 0"
@@ -435,10 +468,11 @@ TABLE: dict[str, Row] = {
     "close": Row("Close", requests.close, _on_close, "closing the run"),
     "close_create": Row("CloseCreate", requests.close_empty, _on_close, "closing an empty run"),
 }
-"""The worker's table: state of the machine -> request, reaction, description."""
+"""The state machine: one row for each state in which the node has a request to send."""
 
 
-def table(rules: Rules) -> Mapping[str, Row]:
+def table(rules: Rules) -> Mapping[NodeState, Row]:
+    """Return the node's table. This is a function so that a variant can replace it."""
     return TABLE
 
 
@@ -452,16 +486,24 @@ def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return table(rules)[worker.pc].react(rules, worker, reply)
 
 
-# --- events -----------------------------------------------------------------------------------------------------
+# --- events -------------------------------------------------------------------------------------------------------
+
+
+def fresh(rules: Rules, new_id: str) -> Worker:
+    """Return the state of a node that has done nothing yet."""
+    return Worker(new_id, "read")
 
 
 def last_call_over(worker: Worker) -> Worker:
     """End the last call. This is only for a node that ``owns_last_call``."""
-    return at(worker, "freeze", seen=worker.seen, version=worker.version, rank=worker.rank)
+    return _continue_at(worker, "freeze")
 
 
 def awaits_others(worker: Worker) -> bool:
-    """Workers with other bounds are in the way; they may be dead until each of their leases has outlived a TTL."""
+    """Return whether the node waits to learn if the nodes of a round with another ``--nnodes`` are alive.
+
+    They may be the remains of an earlier job. They are known to be alive only once they have outlived a TTL.
+    """
     return worker.pc == "foreign"
 
 
@@ -471,29 +513,26 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
-    return (
-        Worker(worker.id, "timed_out") if worker.pc == "withdraw" else _release_lease(worker, "withdraw", "timed_out")
-    )
-
-
-def fresh(rules: Rules, new_id: str) -> Worker:
-    """Return the state of a node that has done nothing yet."""
-    return Worker(new_id, "read")
+    """Handle the timeout of the rendezvous: delete the lease and give up. If deleting times out too, just give up."""
+    if worker.pc == "withdraw":
+        return Worker(worker.id, "timed_out")
+    return _release_lease(worker, "withdraw", otherwise="timed_out")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     """Return the state in which a node starts to join the next round.
 
-    In a mixed version it only stops to renew its keep-alive: until that has run out, PyTorch's members can count it
-    among the waiting; once it is gone, nothing ever tells them (L-W).
+    A member normally deletes its keep-alive, which ends its round at once. In a mixed round it only stops renewing it.
+    Until the keep-alive expires, PyTorch's members then see this node waiting, and join again. Nothing else would tell
+    them that their round has ended (defect L-W).
     """
-    again = replace(worker, id=new_id, lease=None if worker.mixed else worker.lease)
-    return at(again, "read") if again.lease is None else _start_over(again)
+    if worker.mixed or worker.lease is None:
+        return Worker(new_id, "read")
+    return _start_over(replace(worker, id=new_id))
 
 
 def lacks_address(worker: Worker) -> bool:
-    """It is about to confirm as rank 0, and has not been told an address for the workers' store."""
+    """Return whether the node is about to confirm as rank 0, and still needs the address of the workers' store."""
     return worker.pc == "confirm" and worker.rank == 0 and not worker.address
 
 
@@ -503,7 +542,7 @@ def addressed(worker: Worker, address: str) -> Worker:
 
 
 def publishes_in_store(worker: Worker) -> bool:
-    """It is rank 0 of a version with members of PyTorch's, which look for its address there, not in the document."""
+    """Return whether the node must also write its address into the round's store, where PyTorch's members look."""
     return worker.mixed and worker.rank == 0
 
 
@@ -518,11 +557,13 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 
 
 def notice(rules: Rules, worker: Worker, text: str | None) -> Worker:
-    """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
+    """Update a member that has read the document. It remembers that it may finish, because a closed one expires."""
     document = parse_optional(text)
     if worker.pc != MEMBER or document is None or document.outcome == FAILED:
         return worker
-    return at(worker, "closed", version=worker.version) if is_expected(worker, document, CLOSED) else worker
+    if is_expected(worker, document, CLOSED):
+        return at(worker, "closed", version=worker.version)
+    return worker
 
 
 def should_abort_wait(worker: Worker, text: str | None) -> bool:
@@ -534,11 +575,12 @@ def should_abort_wait(worker: Worker, text: str | None) -> bool:
 
 
 def cut_off(rules: Rules, worker: Worker) -> Worker:
-    """Etcd could not be reached for a while, and some request has failed: it is repeated, and so is a renewal."""
+    """Handle an outage of etcd. It changes nothing for our node, which repeats its request and its renewals."""
     return worker
 
 
 def crash(worker: Worker) -> Worker:
+    """Return the state of a node whose process has died. It no longer renews its lease."""
     return Worker(worker.id, "crashed")
 
 
@@ -548,8 +590,8 @@ def _describe_mismatch(rules: Rules, document: Document) -> str:
 
 def reason(rules: Rules, worker: Worker) -> str:
     """Say what the node waits for, for logs, errors and status pages."""
-    if worker.pc in ("foreign", "mismatch"):
-        return _describe_mismatch(rules, docs.parse(seen_text(worker)))
+    if worker.is_at("foreign", "mismatch"):
+        return _describe_mismatch(rules, seen_document(worker))
     if worker.pc == "wait" and (document := parse_optional(worker.seen)) and has_other_bounds(rules, document):
         return _describe_mismatch(rules, document)
     return describe_progress(rules, worker, table(rules))

@@ -1,4 +1,7 @@
-"""A participant: what it knows of itself, and what a view says. What it does next is in ``worker.py``."""
+"""The state of one node, and the questions that it asks about the keys that it has read.
+
+Nothing here changes a node's state. Its decisions are in ``worker.py``.
+"""
 
 from __future__ import annotations
 
@@ -6,142 +9,202 @@ import json
 from bisect import bisect_left
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.rules import (
-    Rules,
-    closed_key,
-    confirmed_key,
-    version_key,
-    worker_key,
-)
-from rallypoint.model.etcd3.store import (
-    Node,
-    View,
-)
+from rallypoint.model.etcd3.rules import Rules, closed_key, confirmed_key, version_key, worker_key
+from rallypoint.model.etcd3.store import Node, View
+
+ActiveState: TypeAlias = Literal[
+    "grant",
+    "join",
+    "wait",
+    "foreign",
+    "confirm",
+    "gather",
+    "look",
+    "freeze",
+    "thaw",
+    "finalise",
+    "leave",
+    "close_read",
+    "close_grant",
+    "close",
+]
+"""The states in which a node has a request to send. Each has a row in ``worker.TABLE``."""
+
+EndState: TypeAlias = Literal[
+    "member",  # The node has a rank in a final round.
+    "closed",  # The run is closed.
+    "overruled",  # The node wanted to close the run, but the job has gone on without it.
+    "timed_out",  # The rendezvous did not complete in time.
+    "mismatch",  # The run belongs to nodes with another --nnodes.
+    "crashed",  # The node's process is gone.
+]
+"""The states in which an attempt to join, or to close the run, has ended."""
+
+NodeState: TypeAlias = ActiveState | EndState
+
+MEMBER: Final = "member"
+ENDED: tuple[NodeState, ...] = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "crashed")
+CLOSING: tuple[NodeState, ...] = ("close_read", "close_grant", "close")
+BETWEEN: tuple[NodeState, ...] = ("leave", *CLOSING)
+"""The states in which a node is busy, but does not wait for a rendezvous."""
 
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """One participant. ``id`` names one attempt to meet, and its lease: a restart and a re-entry get a new one.
-
-    ``pc`` says which request is next (see ``TABLE``) or how the attempt ended (``ENDED``). ``seen`` is the view that it
-    waits to change. ``lease``: what it must keep alive. ``then``: where it goes after leaving. ``address``: its own as
-    long as it tries to meet, that of rank 0 once it is a member. ``outcome``: of the job, as this worker closes the run
-    or has found it closed ("": unknown).
-    """
+    """The state of one node. As in PyTorch's etcd handler, the class is called a worker; it is no training process."""
 
     id: str
-    pc: str = "grant"
+    """Names one attempt to join, and its lease. A node gets a new id when it restarts, and for each new round."""
+    pc: NodeState = "grant"
+    """The program counter: it says which request is next, or how the attempt has ended."""
     seen: View | None = None
+    """The keys that the node has read last. It builds its next write from them, or waits until they change."""
     version: int | None = None
+    """The number of the round that the node is joining, or is a member of."""
     rank: int | None = None
+    """The node's rank, once it is a member."""
     world: int | None = None
+    """The number of nodes in its round, once it is a member."""
     lease: str | None = None
-    then: str = ""
+    """The lease that the node must keep alive."""
+    then: NodeState | Literal[""] = ""
+    """In the state "leave": the state that follows when the lease has been revoked."""
     address: str = ""
+    """While it joins: where it would serve the workers' store as rank 0. For a member: the address of rank 0."""
     outcome: str = ""
+    """The job's outcome with which the node closes the run, or has found it closed. It is empty if unknown."""
+
+    def is_at(self, *states: NodeState) -> bool:
+        """Return whether the node is in one of these states. Unlike ``in``, this lets mypy check their spelling."""
+        return self.pc in states
 
 
-MEMBER = "member"
-ENDED = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "crashed")
-CLOSING = ("close_read", "close_grant", "close")
-BETWEEN = ("leave", *CLOSING)
-"""Lines that are not part of the wait for a rendezvous."""
+class StoredDocument(NamedTuple):
+    """The document as it was read from etcd."""
 
-
-def keys_below(view: View, prefix: str) -> View:
-    """The part of a view, which is in the order of its keys, below a prefix."""
-    return view[bisect_left(view, (prefix,)) : bisect_left(view, (prefix + "\U0010ffff",))]
-
-
-def _find(view: View, key: str) -> Node | None:
-    place = bisect_left(view, (key,))
-    return view[place] if view[place : place + 1] and view[place].key == key else None
-
-
-def find_document(rules: Rules, view: View) -> tuple[Node, Document] | None:
-    """The version that is there, with its key. Raises BrokenDocumentError."""
-    node = _find(view, version_key(rules))
-    return None if node is None else (node, docs.parse(node.value))
-
-
-def round_number(rules: Rules, node: Node) -> int:
-    """The version's number: the revision at which etcd created its document never returns."""
-    return node.created
-
-
-def is_closed(rules: Rules, view: View) -> bool:
-    return _find(view, closed_key(rules)) is not None
+    entry: Node
+    """The document's key, with the revisions that created and last modified it."""
+    document: Document
 
 
 class ClosedMarker(NamedTuple):
-    """What the key of a closed run says: the job's outcome, and the version's number as text ("0": there was none).
-    Both are "" if an older release closed it."""
+    """The value of the key that marks a run as closed. Both fields are empty if an earlier release wrote it."""
 
     outcome: str
+    """The outcome of the job."""
     version: str
+    """The number of the round that was current, as text. It is "0" if there was none."""
 
 
-def closed_marker(rules: Rules, view: View) -> ClosedMarker | None:
-    """None: the run is not closed."""
-    node = _find(view, closed_key(rules))
-    return None if node is None else ClosedMarker(*node.value.partition(" ")[::2])
+_LAST_CHARACTER = "\U0010ffff"
 
 
-@lru_cache(maxsize=256)
-def bounds_text(low: int, high: int) -> str:
-    return json.dumps({"min": low, "max": high}, separators=(",", ":"))
+def keys_below(view: View, prefix: str) -> View:
+    """Return the entries whose keys begin with ``prefix``. A view is sorted by key, so they are adjacent."""
+    start = bisect_left(view, (prefix,))
+    end = bisect_left(view, (prefix + _LAST_CHARACTER,))
+    return view[start:end]
 
 
-def has_other_bounds(rules: Rules, document: Document) -> bool:
-    """The version was opened for other numbers of workers."""
-    return (document.min, document.max) != (rules.min_workers, rules.max_workers)
+def _find(view: View, key: str) -> Node | None:
+    index = bisect_left(view, (key,))
+    if index < len(view) and view[index].key == key:
+        return view[index]
+    return None
 
 
-def _with_same_bounds(rules: Rules, workers: View) -> list[Node]:
-    mine = bounds_text(rules.min_workers, rules.max_workers)
-    return [node for node in workers if node.value == mine]
+def find_document(rules: Rules, view: View) -> StoredDocument | None:
+    """Return the document in a view, or None if no round is open. Raises BrokenDocumentError."""
+    entry = _find(view, version_key(rules))
+    if entry is None:
+        return None
+    return StoredDocument(entry, docs.parse(entry.value))
 
 
-def _opened_at(rules: Rules, view: View) -> int:
-    """Everybody asks again when a version is over; who has not asked since this revision is still a member of the one
-    before, and may be for long."""
-    version = _find(view, version_key(rules))
-    return 0 if version is None else version.created
-
-
-def other_candidates(rules: Rules, view: View, leader: str) -> list[Node]:
-    """The keys of those that want to meet within the same bounds, without the leader's."""
-    opened, mine = _opened_at(rules, view), worker_key(rules, leader)
-    workers = _with_same_bounds(rules, keys_below(view, worker_key(rules, "")))
-    return [node for node in workers if node.key != mine and node.modified > opened]
-
-
-def candidates(rules: Rules, view: View, leader: str) -> tuple[str, ...]:
-    """Who could meet: the leader, then the others by create revision."""
-    ordered = sorted(other_candidates(rules, view, leader), key=lambda node: node.created)
-    return (leader, *(node.key.rpartition("/")[2] for node in ordered))
-
-
-def lost_members(rules: Rules, view: View, document: Document) -> tuple[str, ...]:
-    """The members that are no longer there."""
-    below = worker_key(rules, "")
-    there = {node.key for node in keys_below(view, below)}
-    return tuple(name for name in document.members if below + name not in there)
-
-
-def unconfirmed_members(rules: Rules, view: View, document: Document, revision: int) -> tuple[str, ...]:
-    """The members that have not confirmed the list of this revision; the leader does by making it final."""
-    below, list_of_now = confirmed_key(rules, ""), str(revision)
-    confirmed = {node.key for node in keys_below(view, below) if node.value == list_of_now}
-    return tuple(name for name in document.members[1:] if below + name not in confirmed)
-
-
-def seen_document(rules: Rules, worker: Worker) -> tuple[Node, Document]:
+def seen_document(rules: Rules, worker: Worker) -> StoredDocument:
+    """Return the document that the node has read last. The node must be in a state in which it has read one."""
     assert worker.seen is not None
     found = find_document(rules, worker.seen)
     assert found is not None
     return found
+
+
+def round_number(rules: Rules, node: Node) -> int:
+    """Return the number of the round whose document is in this key: the revision at which etcd created the key."""
+    return node.created
+
+
+def is_closed(rules: Rules, view: View) -> bool:
+    """Return whether the run is closed, so that no node may join it."""
+    return _find(view, closed_key(rules)) is not None
+
+
+def closed_marker(rules: Rules, view: View) -> ClosedMarker | None:
+    """Return why the run was closed, or None if it is open."""
+    entry = _find(view, closed_key(rules))
+    if entry is None:
+        return None
+    outcome, _, version = entry.value.partition(" ")
+    return ClosedMarker(outcome, version)
+
+
+@lru_cache(maxsize=256)
+def bounds_text(low: int, high: int) -> str:
+    """Return the value with which a node registers: its minimum and maximum number of nodes."""
+    return json.dumps({"min": low, "max": high}, separators=(",", ":"))
+
+
+def has_other_bounds(rules: Rules, document: Document) -> bool:
+    """Return whether the round was opened by a node whose ``--nnodes`` differs from this node's."""
+    return (document.min, document.max) != (rules.min_workers, rules.max_workers)
+
+
+def _with_same_bounds(rules: Rules, registrations: View) -> list[Node]:
+    own_bounds = bounds_text(rules.min_workers, rules.max_workers)
+    return [entry for entry in registrations if entry.value == own_bounds]
+
+
+def _opened_at(rules: Rules, view: View) -> int:
+    """Return the revision at which the current round was opened, or 0 if there is none."""
+    entry = _find(view, version_key(rules))
+    return 0 if entry is None else entry.created
+
+
+def other_candidates(rules: Rules, view: View, leader: str) -> list[Node]:
+    """Return the registrations of the nodes that could join the leader's round, without the leader's own.
+
+    Every node registers again when its round is over. A registration that is older than the current round belongs to a
+    member of the previous one, which may not notice for a long time that its round has ended. It does not count.
+    """
+    opened_at = _opened_at(rules, view)
+    leader_key = worker_key(rules, leader)
+    registrations = _with_same_bounds(rules, keys_below(view, worker_key(rules, "")))
+    return [entry for entry in registrations if entry.key != leader_key and entry.modified > opened_at]
+
+
+def candidates(rules: Rules, view: View, leader: str) -> tuple[str, ...]:
+    """Return the ids of the nodes that could form the round: the leader, then the others as they first registered."""
+    others = sorted(other_candidates(rules, view, leader), key=lambda entry: entry.created)
+    return (leader, *(entry.key.rpartition("/")[2] for entry in others))
+
+
+def lost_members(rules: Rules, view: View, document: Document) -> tuple[str, ...]:
+    """Return the members whose registration is gone, because their lease has expired or was revoked."""
+    prefix = worker_key(rules, "")
+    registered = {entry.key for entry in keys_below(view, prefix)}
+    return tuple(name for name in document.members if prefix + name not in registered)
+
+
+def unconfirmed_members(rules: Rules, view: View, document: Document, revision: int) -> tuple[str, ...]:
+    """Return the members that have not confirmed the list of members that was written at ``revision``.
+
+    The leader is never among them: it confirms by making the round final.
+    """
+    prefix = confirmed_key(rules, "")
+    expected_value = str(revision)
+    confirmed = {entry.key for entry in keys_below(view, prefix) if entry.value == expected_value}
+    return tuple(name for name in document.members[1:] if prefix + name not in confirmed)

@@ -1,10 +1,10 @@
-"""The etcd v3 key space, as far as the rendezvous relies on it: ``apply(store, request) -> (store, reply)``.
+"""A model of etcd's v3 key space, as far as the rendezvous uses it: ``apply(store, request) -> (store, reply)``.
 
-May live here: keys, values, revisions, leases, and what etcd answers to the requests below.
-Must not live here: anything about rendezvous, clocks, sockets or retries. Time enters only through ``expire``.
+It knows keys, revisions and leases, and nothing about a rendezvous. It has no clock: a lease ends when the caller calls
+``expire``. Each request takes effect at one instant, because etcd is linearizable for these requests.
 
-Source: etcd v3 API reference, "KV API", "Transaction", "Lease API". Etcd is linearizable for these requests. Only what
-3.4 to 3.6 have, by default: at most 128 compares and 128 writes in a transaction, no transaction inside another.
+The source is etcd's v3 API reference: "KV API", "Transaction" and "Lease API". The model uses only what etcd 3.4 to 3.6
+allow by default: at most 128 comparisons and 128 writes in a transaction, and no nested transactions.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ from typing import NamedTuple, TypeAlias
 
 
 class Node(NamedTuple):
-    """One key: the revisions that created and last modified it, and the lease that holds it (None: it stays)."""
+    """One key in etcd, with its value. The name is etcd's term, and has nothing to do with the nodes of a job."""
 
     key: str
     value: str
     created: int
+    """The revision at which the key was created."""
     modified: int
+    """The revision at which the key was last written."""
     lease: str | None = None
+    """The lease with which the key expires, or None if it never does."""
 
 
 View: TypeAlias = tuple[Node, ...]
-"""What is below a prefix at one instant, in the order of the keys."""
+"""The keys below a prefix at one instant, sorted."""
 
 
 # --- requests -----------------------------------------------------------------------------------------------------
@@ -32,28 +35,30 @@ View: TypeAlias = tuple[Node, ...]
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """Make a lease whose id the client chose, so that a repeated request changes nothing. ``ttl`` in seconds."""
+    """Create a lease. The client chooses its id, so that a repeated request changes nothing."""
 
     lease: str
+    """The id of the new lease."""
     ttl: float
+    """For how many seconds the lease lasts without a renewal."""
 
 
 @dataclass(frozen=True, slots=True)
 class Revoke:
-    """End a lease: its keys are deleted in the same instant. It need not exist."""
+    """End a lease, and delete its keys at the same instant. It is no error if the lease does not exist."""
 
     lease: str
 
 
 class Created(NamedTuple):
-    """Holds if ``revision`` created the key (0: it is absent)."""
+    """The condition that the key was created at ``revision``. Revision 0 means that the key does not exist."""
 
     key: str
     revision: int
 
 
 class Modified(NamedTuple):
-    """Holds if ``revision`` was the last one to write the key (0: it is absent)."""
+    """The condition that the key was last written at ``revision``. Revision 0 means that the key does not exist."""
 
     key: str
     revision: int
@@ -63,14 +68,17 @@ Compare: TypeAlias = Created | Modified
 
 
 class Put(NamedTuple):
-    """``lease`` None: the key stays."""
+    """Write a key, whether it exists or not."""
 
     key: str
     value: str
     lease: str | None
+    """The lease with which the key expires, or None if it never does."""
 
 
 class Delete(NamedTuple):
+    """Delete a key, if it exists."""
+
     key: str
 
 
@@ -79,24 +87,28 @@ Write: TypeAlias = Put | Delete
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """If all of ``compare`` hold, do ``then``, else ``otherwise``; then read what is below ``read`` (None: nothing)."""
+    """A transaction: it checks conditions, writes and then reads, all at one instant."""
 
     compare: tuple[Compare, ...]
+    """The conditions."""
     then: tuple[Write, ...]
+    """The writes if all conditions hold."""
     otherwise: tuple[Write, ...] = ()
+    """The writes if a condition does not hold."""
     read: str | None = None
+    """The prefix to read after the writes, or None to read nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Await:
-    """Wait until what is below ``prefix`` differs from ``seen`` (None: do not wait), then read it.
+    """Wait until the keys below a prefix differ from those that the client has seen, then read them.
 
-    Stands for a watch. A watch that returns early changes nothing (the request is repeated), so only a difference is a
-    step; see ``enabled``.
+    This stands for a watch. If a real watch returns without a change, the client repeats it, so that is not a step.
     """
 
     prefix: str
     seen: View | None = None
+    """The keys as the client knows them. With None, they are read at once."""
 
 
 Request: TypeAlias = Grant | Revoke | Txn | Await
@@ -107,20 +119,22 @@ Request: TypeAlias = Grant | Revoke | Txn | Await
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """Carried out. ``held``: the compares of a transaction did. ``view``: what it read."""
+    """etcd has carried out the request."""
 
     held: bool = True
+    """Whether the conditions of a transaction held."""
     view: View = ()
+    """The keys that were read."""
 
 
 @dataclass(frozen=True, slots=True)
 class NoLease:
-    """A write names a lease that does not exist: nothing was written."""
+    """A write named a lease that does not exist, so nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """What happened since ``seen`` is no longer known: etcd has compacted its history."""
+    """A watch has failed, because etcd has compacted the part of its history that the watch began in."""
 
 
 Reply: TypeAlias = Done | NoLease | Compacted
@@ -131,26 +145,31 @@ Reply: TypeAlias = Done | NoLease | Compacted
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """``nodes`` by key, the ids of the live ``leases``, the ``revision`` of the last write."""
+    """The state of etcd."""
 
     nodes: View = ()
+    """All keys, sorted."""
     leases: tuple[str, ...] = ()
+    """The ids of the leases that exist, sorted."""
     revision: int = 0
+    """The revision of the last write."""
 
     def get(self, key: str) -> Node | None:
+        """Return the entry of a key, or None if it does not exist."""
         return next((node for node in self.nodes if node.key == key), None)
 
     def below(self, prefix: str) -> View:
+        """Return the entries whose keys begin with ``prefix``."""
         return tuple(node for node in self.nodes if node.key.startswith(prefix))
 
 
 def enabled(store: Store, request: Request) -> bool:
-    """Can etcd answer now? Only ``Await`` has to wait."""
+    """Return whether etcd can answer the request now. Only an ``Await`` ever has to wait."""
     return not isinstance(request, Await) or request.seen != store.below(request.prefix)
 
 
 def apply(store: Store, request: Request) -> tuple[Store, Reply]:
-    """Etcd's answer, and the key space after it."""
+    """Carry out a request. Return the state of etcd after it, and the reply."""
     if isinstance(request, Await):
         return store, Done(view=store.below(request.prefix))
     if isinstance(request, Grant):
@@ -161,6 +180,7 @@ def apply(store: Store, request: Request) -> tuple[Store, Reply]:
 
 
 def _transact(store: Store, txn: Txn) -> tuple[Store, Reply]:
+    """Carry out a transaction. If one of its writes names an unknown lease, none of them takes effect."""
     held = all(_holds(store, compare) for compare in txn.compare)
     writes = txn.then if held else txn.otherwise
     if any(isinstance(write, Put) and write.lease not in (None, *store.leases) for write in writes):
@@ -173,24 +193,28 @@ def _holds(store: Store, compare: Compare) -> bool:
     node = store.get(compare.key)
     if node is None:
         return compare.revision == 0
-    return compare.revision == (node.created if isinstance(compare, Created) else node.modified)
+    if isinstance(compare, Created):
+        return compare.revision == node.created
+    return compare.revision == node.modified
 
 
 def _write(store: Store, writes: tuple[Write, ...]) -> Store:
-    """All writes of a transaction bear the same revision; deleting nothing is none."""
+    """Apply the writes of one transaction. They share one new revision, which is used only if a key changes."""
     nodes = {node.key: node for node in store.nodes}
-    now = store.revision + 1
+    revision = store.revision + 1
     for write in writes:
         old = nodes.pop(write.key, None)
         if isinstance(write, Put):
-            nodes[write.key] = Node(write.key, write.value, old.created if old else now, now, write.lease)
+            created = revision if old is None else old.created
+            nodes[write.key] = Node(write.key, write.value, created=created, modified=revision, lease=write.lease)
     if not writes or tuple(nodes.values()) == store.nodes:
         return store
-    return replace(store, nodes=tuple(nodes[key] for key in sorted(nodes)), revision=now)
+    return replace(store, nodes=tuple(nodes[key] for key in sorted(nodes)), revision=revision)
 
 
 def expire(store: Store, lease: str) -> Store:
-    """A lease ends, and its keys with it."""
+    """End a lease, and delete the keys that it holds."""
     nodes = tuple(node for node in store.nodes if node.lease != lease)
     leases = tuple(other for other in store.leases if other != lease)
-    return Store(nodes, leases, store.revision + (nodes != store.nodes))
+    revision = store.revision if nodes == store.nodes else store.revision + 1
+    return Store(nodes, leases, revision)

@@ -1,11 +1,11 @@
-"""The rendezvous on etcd v3, its workers and faults as one labelled transition relation.
+"""The whole system on etcd v3 as a labelled transition relation: etcd, the nodes, and the faults.
 
-May live here: which steps exist and what each costs. Must not live here: what a worker decides (``worker.py``), what
-etcd answers (``store.py``), or how states are searched (``model/explorer.py``).
+This module says which steps are possible in a state. It asks ``worker.py`` what a node decides, and ``store.py`` what
+etcd replies. ``model/explorer.py`` searches the result. Every fault has a budget, so there are finitely many states.
 
-A write whose reply is lost is still under way: it arrives at any later moment, or has arrived at once, while its sender
-repeats it. Assumed away: a grant that is under way for as long as a lease lasts could bring back one that was lost.
-Every fault has a budget, so the relation is finite.
+When a reply is lost, the node repeats its write, and the first one stays in flight: it may arrive at any later moment.
+The model assumes that this does not happen to a ``Grant``. One that was delayed for a whole TTL could recreate a lease
+that has expired.
 """
 
 from __future__ import annotations
@@ -28,95 +28,118 @@ __all__ += ["environment", "initial", "leased", "moves", "remember"]
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """How many of each fault or free choice a run may contain."""
+    """How often each fault or free choice may still occur."""
 
     crashes: int = 0
+    """A node's process dies."""
     restarts: int = 0
+    """A node that has crashed starts again."""
     lost_replies: int = 0
+    """A write gets no reply, and stays in flight."""
     expiries: int = 0
+    """The closed marker expires."""
     lost_leases: int = 0
+    """A lease expires although its node is alive."""
     rejoins: int = 0
+    """A member joins again, as after a failure of its workers."""
     closes: int = 0
+    """A node starts to close the run."""
     deadlines: int = 0
+    """A node's rendezvous times out."""
     compactions: int = 0
+    """A watch fails, because etcd has compacted its history."""
     lost_runs: int = 0
+    """etcd loses all keys of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One bounded system. ``others``: the slots of workers that were started with ``other_bounds`` (min, max)."""
+    """One bounded system to explore."""
 
     rules: Rules
     workers: int
+    """The number of nodes. Each has a *slot*, from 0 on, which it keeps when it restarts."""
     budget: Budget
     others: tuple[int, ...] = ()
+    """The slots of the nodes that were started with ``other_bounds``."""
     other_bounds: tuple[int, int] = (1, 1)
+    """The minimum and maximum of these nodes."""
 
 
 def rules_of(config: Config, worker: Worker) -> Rules:
-    """The rules that this worker follows."""
+    """Return the parameters with which this node was started."""
     if slot_of(worker) not in config.others:
         return config.rules
-    lowest, highest = config.other_bounds
-    return replace(config.rules, min_workers=lowest, max_workers=highest)
+    min_nodes, max_nodes = config.other_bounds
+    return replace(config.rules, min_workers=min_nodes, max_workers=max_nodes)
 
 
 class Etcd(NamedTuple):
-    """Etcd, and the requests that are still on their way to it."""
+    """The state of etcd, and of the network that leads to it."""
 
     keys: Store = Store()
     late: frozenset[Request] = frozenset()
+    """The requests that are still in flight, although their senders have stopped waiting for a reply."""
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What must be remembered to state the requirements: the highest version that became final, and three things that
-    must not have happened: one did so again, without the confirmation of a member, or after the run was closed."""
+    """What the properties in ``spec/etcd3.py`` need to know about the past."""
 
     published: int = 0
+    """The highest number of a round that has become final."""
     reused: bool = False
+    """Whether a round became final with a number that was not above all earlier ones."""
     unconfirmed: bool = False
+    """Whether a round became final without the confirmation of a member."""
     reopened: bool = False
+    """Whether a round became final after the run was closed."""
 
 
 class State(NamedTuple):
+    """One state of the whole system."""
+
     store: Etcd
     workers: tuple[Worker, ...]
+    """The nodes, by slot."""
     left: Budget
+    """What is left of the budget."""
     history: History
 
 
 def initial(config: Config) -> State:
-    """An empty etcd."""
+    """Return the state in which etcd is empty and no node has done anything."""
     workers = tuple(machine.fresh(f"{slot}.0") for slot in range(config.workers))
     return State(Etcd(), workers, config.budget, History())
 
 
 def moves(config: Config, store: Etcd, worker: Worker) -> tuple[Move, ...]:
-    """All steps of one worker on this store, whatever the budget."""
+    """Return all steps that one node can take on this store. The caller checks the budget."""
     rules = rules_of(config, worker)
     if worker.pc == "crashed":
-        return (Move("Restart", store, machine.fresh(next_id(worker)), "restarts"),)
+        return (Move("Restart", store, machine.fresh(next_id(worker)), cost="restarts"),)
     if worker.pc == machine.MEMBER:
-        found = list(_member_moves(rules, store, worker))
+        possible = list(_member_moves(rules, store, worker))
     elif worker.pc in machine.ENDED:
         return tuple(_closing_moves(rules, store, worker))
     else:
-        found = list(_joining_moves(rules, store, worker))
+        possible = list(_joining_moves(rules, store, worker))
     if worker.pc == "grant":
-        found.append(Move("StartClosing", store, machine.start_closing(worker), "closes"))
-    found.append(Move("Crash", store, machine.crash(worker), "crashes"))
-    return tuple(found)
+        possible.append(Move("StartClosing", store, machine.start_closing(worker), cost="closes"))
+    possible.append(Move("Crash", store, machine.crash(worker), cost="crashes"))
+    return tuple(possible)
 
 
 def _closing_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+    """Yield a step for each outcome with which the node may start to close the run."""
     for outcome in machine.outcomes(rules, worker):
         action = {SUCCEEDED: "Succeed", FAILED: "FailForGood", "": "CloseForAll"}[outcome]
-        yield Move(action, store, machine.start_closing(worker, outcome), "closes" if outcome else None)
+        yield Move(action, store, machine.start_closing(worker, outcome), cost="closes" if outcome else None)
 
 
 def _member_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
-    yield Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), "rejoins")
+    """Yield the steps of a member: it joins again, closes the run, sees it closed, or does its ``upkeep``."""
+    yield Move("Rejoin", store, machine.reenter(rules, worker, next_id(worker)), cost="rejoins")
     yield from _closing_moves(rules, store, worker)
     noticed = machine.notice(rules, worker, store.keys.below(machine.run_prefix(rules)))
     if noticed != worker:
@@ -124,21 +147,23 @@ def _member_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
     request = machine.upkeep(rules, worker, store.keys.below(machine.root_prefix(rules)))
     if request is not None:
         after, reply = etcd.apply(store.keys, request)
-        yield Move("Tend", _normalize(rules, store, after), worker, None, request, reply)
+        yield Move("Tend", _normalize(rules, store, after), worker, request=request, reply=reply)
         yield _lose_reply(store, worker, request)
 
 
 def _joining_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+    """Yield the steps of a node that has a request to send: the request, its faults, and the node's timers."""
     request = machine.want(rules, worker)
     if etcd.enabled(store.keys, request):
         after, reply = etcd.apply(store.keys, request)
-        then = machine.step(rules, worker, reply)
-        yield Move(machine.TABLE[worker.pc].action, _normalize(rules, store, after), then, None, request, reply)
+        action = machine.TABLE[worker.pc].action
+        answered = machine.step(rules, worker, reply)
+        yield Move(action, _normalize(rules, store, after), answered, request=request, reply=reply)
     if isinstance(request, Revoke | Txn):
         yield _lose_reply(store, worker, request)
     if isinstance(request, Await) and request.seen is not None:
-        forgotten = machine.step(rules, worker, Compacted())
-        yield Move("Compact", store, forgotten, "compactions", request, Compacted())
+        answered = machine.step(rules, worker, Compacted())
+        yield Move("Compact", store, answered, cost="compactions", request=request, reply=Compacted())
     if worker.lease is not None and worker.lease not in store.keys.leases:
         informed = machine.lease_lost(rules, worker)
         if informed != worker:
@@ -148,87 +173,103 @@ def _joining_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
     if machine.awaits_others(worker):
         yield Move("OthersStay", store, machine.others_stay(rules, worker))
     if worker.pc not in machine.BETWEEN:
-        yield Move("Deadline", store, machine.deadline(rules, worker), "deadlines")
+        yield Move("Deadline", store, machine.deadline(rules, worker), cost="deadlines")
 
 
 def _lose_reply(store: Etcd, worker: Worker, request: Request) -> Move:
-    """No reply comes: the request may be under way for long, and the worker repeats it."""
-    return Move("LoseReply", store._replace(late=store.late | {request}), worker, "lost_replies", request)
+    """Return the step in which no reply comes. The request stays in flight, and the node will repeat it."""
+    return Move("LoseReply", store._replace(late=store.late | {request}), worker, cost="lost_replies", request=request)
 
 
 def _normalize(rules: Rules, before: Etcd, after: Store) -> Etcd:
-    """Etcd without what no decision depends on: revisions count the writes of the document only, workers bear the
-    order of their creation, and whether they have asked since the document was created."""
+    """Return the state of etcd after a step, without the differences in revisions that no decision depends on.
+
+    This keeps the number of states small. Only a write to the document advances the revision. A registration keeps two
+    facts: its position in the order of creation, and whether it was written after the document was created.
+    """
     if after == before.keys:
         return before
-    version, below = after.get(machine.version_key(rules)), machine.worker_key(rules, "")
-    order = sorted(node.created for node in after.nodes if node.key.startswith(below))
-    opened = after.revision if version is None else version.created
+    document_entry = after.get(machine.version_key(rules))
+    registrations = machine.worker_key(rules, "")
+    creation_order = sorted(node.created for node in after.nodes if node.key.startswith(registrations))
+    opened_at = after.revision if document_entry is None else document_entry.created
 
-    def settled(node: etcd.Node) -> etcd.Node:
-        if node is version:
+    def normalize_key(node: etcd.Node) -> etcd.Node:
+        if node is document_entry:
             return node
-        if not node.key.startswith(below):
+        if not node.key.startswith(registrations):
             return node._replace(created=1, modified=1)
-        modified = opened + 1 if node.modified > opened else 1
-        return node._replace(created=order.index(node.created) - len(order), modified=modified)
+        created = creation_order.index(node.created) - len(creation_order)  # Negative, so that any new key is later.
+        modified = opened_at + 1 if node.modified > opened_at else 1
+        return node._replace(created=created, modified=modified)
 
-    nodes = tuple(map(settled, after.nodes))
-    revision = before.keys.revision if version is None else version.modified
+    nodes = tuple(map(normalize_key, after.nodes))
+    revision = before.keys.revision if document_entry is None else document_entry.modified
     return before._replace(keys=Store(nodes, after.leases, revision))
 
 
 def reason(config: Config, worker: Worker) -> str:
+    """Say what the node waits for."""
     return machine.reason(rules_of(config, worker), worker)
 
 
 def told(config: Config, state: State, worker: Worker) -> bool:
-    """What ``num_nodes_waiting() > 0`` says to a member."""
+    """Return whether ``num_nodes_waiting()`` tells this member to join again."""
     rules = rules_of(config, worker)
     return machine.membership_status(rules, worker, state.store.keys.below(machine.run_prefix(rules))).waiting > 0
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    """The leases that do not end unless one is lost early."""
+    """Return the leases that the node renews. They end only by the fault ``lost_leases``."""
     return tuple(lease.name for lease in machine.leases(rules_of(config, worker), worker))
 
 
 def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> tuple[Event, ...]:
-    """All steps that no worker takes on this store, whatever the budget. ``held``: what ``held_keys`` says."""
-    found = []
+    """Return all steps that no node takes: a lease ends, a delayed request arrives, or etcd loses the run's keys.
+
+    ``held`` has the leases that some node renews. The caller checks the budget.
+    """
+    events = []
     for lease in store.keys.leases:
         after = _normalize(rules, store, etcd.expire(store.keys, lease))
         if lease in held:
-            found.append(Event("LoseLease", after, "lost_leases", lease))
+            events.append(Event("LoseLease", after, cost="lost_leases", key=lease))
         elif lease.endswith(machine.CLOSING_LEASE_SUFFIX):
-            found.append(Event("ExpireClosed", after, "expiries", lease))
+            events.append(Event("ExpireClosed", after, cost="expiries", key=lease))
         else:
-            found.append(Event("ExpireLease", after, None, lease))
+            events.append(Event("ExpireLease", after, cost=None, key=lease))
     for request in sorted(store.late, key=repr):
-        after = _normalize(rules, store, etcd.apply(store.keys, request)[0])
-        found.append(Event("Arrive", after._replace(late=store.late - {request}), None, None, request))
+        keys, _ = etcd.apply(store.keys, request)
+        after = _normalize(rules, store, keys)._replace(late=store.late - {request})
+        events.append(Event("Arrive", after, cost=None, request=request))
     if store.keys.nodes:
-        found.append(Event("LoseRun", store._replace(keys=replace(store.keys, nodes=())), "lost_runs"))
-    return tuple(found)
+        events.append(Event("LoseRun", store._replace(keys=replace(store.keys, nodes=())), cost="lost_runs"))
+    return tuple(events)
 
 
 def remember(rules: Rules, history: History, before: Etcd, after: Etcd) -> History:
-    """The history after a version became final."""
-    old, new = (machine.find_document(rules, etcd.keys.nodes) for etcd in (before, after))
-    if new is None or new[1].status != docs.FINAL or (old is not None and old[1].status == docs.FINAL):
+    """Return the history after a step. It changes only when a round becomes final."""
+    old = machine.find_document(rules, before.keys.nodes)
+    new = machine.find_document(rules, after.keys.nodes)
+    was_final = old is not None and old.document.status == docs.FINAL
+    if new is None or new.document.status != docs.FINAL or was_final:
         return history
-    now = machine.round_number(rules, new[0])
+    version = machine.round_number(rules, new.entry)
+    was_confirmed = old is not None and all_confirmed(rules, before.keys, old.entry, old.document)
     return History(
-        max(history.published, now),
-        history.reused or now <= history.published,
-        history.unconfirmed or old is None or not all_confirmed(rules, before.keys, *old),
-        history.reopened or machine.is_closed(rules, before.keys.nodes),
+        published=max(history.published, version),
+        reused=history.reused or version <= history.published,
+        unconfirmed=history.unconfirmed or not was_confirmed,
+        reopened=history.reopened or machine.is_closed(rules, before.keys.nodes),
     )
 
 
 def all_confirmed(rules: Rules, store: Store, node: etcd.Node, document: docs.Document) -> bool:
-    """All members but the leader, who is about to write, have confirmed this list, as far as they are there."""
-    values = {node.key: node.value for node in store.nodes}
+    """Return whether the round is frozen, and every member that is still registered has confirmed its list.
+
+    The leader need not. This does not call the node's own check, because it is what that check is tested against.
+    """
+    values = {entry.key: entry.value for entry in store.nodes}
     return document.status == docs.FROZEN and all(
         values.get(machine.confirmed_key(rules, name)) == str(node.modified)
         for name in document.members[1:]

@@ -1,6 +1,7 @@
-"""Each rule of ours taken away from outside, to see what it is needed for. Twin of ``Rendezvous3Variants.tla``.
+"""The node without each of its rules, to show what the rule prevents. ``Rendezvous3Variants.tla`` has the same.
 
-``machine`` has the functions of ``worker.py``, and each does without the rules that are off in its ``Rules``.
+``machine`` has the functions of ``worker.py``, but each of them omits the rules that are switched off in the ``Rules``
+that it is given. Real jobs use ``worker.py`` directly.
 """
 
 from __future__ import annotations
@@ -28,21 +29,25 @@ VARIANTS: dict[str, Instead] = {
         participant._with_same_bounds: lambda rules, nodes: nodes,
         participant.has_other_bounds: lambda *_: False,
     },
-    "told_when_stale": {membership._round_is_over: lambda worker: MembershipStatus(0, False, "")},
+    "told_when_stale": {membership._round_is_over: lambda worker: MembershipStatus(waiting=0, stale=False, reason="")},
     "leased_document": {requests._put_document: lambda rules, worker, text: Put(version_key(rules), text, None)},
     "tended": {membership.upkeep: lambda *_: None},
     "lease_watched": {ours.lease_lost: lambda rules, worker: worker},
     "leave_at_once": {ours._revoke_lease_then: lambda worker, then: Worker(worker.id, then, address=worker.address)},
     "asked_anew": {participant._opened_at: lambda rules, view: 0},
     "closed_named": {requests.close: requests._close_without_reading},
-    "members_decide": {ours.outcomes: lambda rules, worker: ("",) if worker.pc in ("timed_out", "mismatch") else ()},
+    "members_decide": {ours.outcomes: lambda rules, worker: ("",) if worker.is_at("timed_out", "mismatch") else ()},
 }
-"""A rule -> the functions that hold it, each with what is done without it."""
+"""For each rule: the functions that implement it, and what replaces each of them when it is switched off."""
 
 
 def machine_of(rules: Rules) -> ModuleType:
-    instead = {old: new for name in VARIANTS if not getattr(rules, name) for old, new in VARIANTS[name].items()}
-    return varied((ours, requests, membership, participant), instead) if instead else ours
+    """Return ``worker.py``, or a copy of it without the rules that are switched off."""
+    switched_off = [name for name in VARIANTS if not getattr(rules, name)]
+    if not switched_off:
+        return ours
+    replacements = {old: new for name in switched_off for old, new in VARIANTS[name].items()}
+    return varied((ours, requests, membership, participant), replacements)
 
 
 if TYPE_CHECKING:

@@ -1,22 +1,47 @@
-"""One participant of a rendezvous on etcd v3 as a machine: which request it wants next, what a reply makes of it.
+"""The rendezvous on etcd v3, as the state machine of one node.
 
-May live here: every decision of a participant. Must not live here: performing anything, clocks, faults. Driven as
-``model/etcd/worker.py`` is: ``want`` and ``step``, one function per event, ``leases``, ``membership_status``,
-``reason``.
+How the protocol works
+----------------------
 
-Keys below ``rules.root``; each is held by the lease of who wrote it, so that the dead leave nothing behind:
+The nodes of a job must agree on who takes part in a round, and on each one's rank. One of them, the *leader*, decides,
+and the others confirm. They communicate through these keys below ``rules.root``:
 
-    run/version       the document (``document.py``). Who creates it leads: it alone writes it, and is rank 0
-    run/closed        the run is closed, for as long as its own lease lasts: how its job has ended, and in which version
-    workers/<id>      a worker that wants to meet, with its bounds; ranks follow the create revisions
-    confirmed/<id>    which list of members this worker has confirmed: the revision at which the document was frozen
+    run/version       The document (``document.py``): the round's status, its leader and its members.
+    run/closed        The marker of a closed run, with the job's outcome and the number of its last round.
+    workers/<id>      The registration of a node that wants to take part, with its minimum and maximum.
+    confirmed/<id>    A node's confirmation: the revision of the document whose list of members it has seen.
 
-Everybody watches ``run/`` and only the leader all keys, so N workers cause O(N) events. A worker decides by what is
-there, never by what happened: a missed event, a repeated request or a lost lease leads to another look, no more.
+Each node has one lease, which holds every key that it writes except the marker. So a dead node leaves nothing behind.
 
-Why no transaction compares the keys of the members: etcd takes 128 compares by default, and it would prove nothing. A
-member that dies right before the document is final is no different from one that dies right after: the leader sees it,
-and ends the version.
+1. A node gets a lease ("grant") and registers ("join"). The same transaction creates the document if there is none. The
+   node that creates it is the leader, and will have rank 0.
+2. The leader watches the registrations ("gather"), while the others watch the document ("wait"). When the maximum has
+   registered, or the minimum has and the last call is over, the leader writes the list of members ("freeze"). Their
+   ranks follow the order in which they registered.
+3. Each node on the list confirms it ("confirm"). If one of them is lost first, the leader withdraws the list ("thaw").
+4. When all have confirmed, the leader makes the document final ("finalise"). Each node that then finds itself on the
+   list is a member.
+
+After each of its writes, the leader reads all keys again ("look"). In a final round it goes on watching
+(``membership.py``): it publishes how many nodes are waiting, and deletes the document when a member is lost. If the
+leader itself is lost, the document expires with its lease. In both cases the members revoke their leases ("leave"), and
+start again at step 1 with new ids.
+
+Every node watches ``run/``, but only the leader watches all keys, so N nodes cause O(N) events. A node decides by the
+keys as they are now, never by the events that led there. A missed event, a repeated request or a lost lease therefore
+only makes it read again.
+
+No transaction checks that the members are still alive. etcd allows only 128 comparisons by default, and the check would
+prove nothing: a member may as well die just after the round became final. Either way, the leader ends the round.
+
+How the machine is driven
+-------------------------
+
+This module makes every decision of a node, and performs nothing: it has no I/O and no clock. A driver sends the request
+that ``want`` returns, and passes the reply to ``step``, until the node is in one of the ``ENDED`` states. Timeouts
+arrive as events, such as ``last_call_over`` and ``deadline``. Meanwhile the driver renews the node's ``leases``.
+
+As in PyTorch's etcd handler, the code calls a node a ``Worker``, and the number of a round its ``version``.
 """
 
 from __future__ import annotations
@@ -29,6 +54,7 @@ from rallypoint.model.etcd3 import requests
 from rallypoint.model.etcd3.document import FINAL, FROZEN, JOINABLE
 from rallypoint.model.etcd3.membership import (
     Lease,
+    is_superseded,
     leases,
     may_finish,
     membership_status,
@@ -41,6 +67,7 @@ from rallypoint.model.etcd3.participant import (
     CLOSING,
     ENDED,
     MEMBER,
+    NodeState,
     Worker,
     candidates,
     closed_marker,
@@ -54,7 +81,7 @@ from rallypoint.model.etcd3.participant import (
     seen_document,
     unconfirmed_members,
 )
-from rallypoint.model.etcd3.requests import CLOSING_LEASE_SUFFIX, closing_lease
+from rallypoint.model.etcd3.requests import CLOSING_LEASE_SUFFIX
 from rallypoint.model.etcd3.rules import (
     SWITCHES,
     Rules,
@@ -65,96 +92,90 @@ from rallypoint.model.etcd3.rules import (
     version_key,
     worker_key,
 )
-from rallypoint.model.etcd3.store import Await, Compacted, Done, Grant, NoLease, Reply, Request, View
+from rallypoint.model.etcd3.store import Compacted, Done, NoLease, Reply, Request, View
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.text import count_nodes, describe_joined, describe_other_bounds
+from rallypoint.model.text import abbreviate_names, count_nodes, describe_joined, describe_other_bounds
 
-# What the drivers call, and the names of the files beside this one that they need.
-__all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason", "reenter", "step", "want"]
-__all__ += [
-    "SWITCHES",
-    "Rules",
-    "closed_key",
-    "confirmed_key",
-    "root_prefix",
-    "run_prefix",
-    "version_key",
-    "worker_key",
-]
-__all__ += [
-    "BETWEEN",
-    "CLOSING",
-    "ENDED",
-    "MEMBER",
-    "Worker",
-    "candidates",
-    "closed_marker",
-    "find_document",
-    "is_closed",
-    "round_number",
-]
-__all__ += [
-    "CLOSING_LEASE_SUFFIX",
-    "Lease",
-    "leases",
-    "membership_status",
-    "owns_last_call",
-    "should_abort_wait",
-    "upkeep",
-    "watched_prefix",
-]
+# A driver needs only this module, so it also exports what the driver needs from the modules beside it.
+__all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "owns_last_call", "reason", "reenter"]
+__all__ += ["BETWEEN", "CLOSING", "CLOSING_LEASE_SUFFIX", "ENDED", "MEMBER", "SWITCHES", "Lease", "Rules", "Worker"]
+__all__ += ["closed_key", "confirmed_key", "root_prefix", "run_prefix", "version_key", "watched_prefix", "worker_key"]
+__all__ += ["candidates", "closed_marker", "find_document", "is_closed", "round_number"]
+__all__ += ["leases", "membership_status", "should_abort_wait", "step", "upkeep", "want"]
 
 
-# --- decisions --------------------------------------------------------------------------------------------------
+# --- decisions ----------------------------------------------------------------------------------------------------
 
 
-def _at(worker: Worker, pc: str, **fields: object) -> Worker:
-    """The worker at ``pc`` with just the fields that matter there (and its lease and address)."""
-    return Worker(worker.id, pc, lease=worker.lease, address=worker.address, **fields)  # type: ignore[arg-type]
+def _at(worker: Worker, pc: NodeState, *, seen: View | None = None, version: int | None = None) -> Worker:
+    """Move the node to the state ``pc``. It keeps its id, lease and address, and forgets all that is not passed in."""
+    return Worker(worker.id, pc, seen=seen, version=version, lease=worker.lease, address=worker.address)
 
 
-def _revoke_lease_then(worker: Worker, then: str) -> Worker:
-    """Give up the lease, so that nobody waits for a TTL, and go on at ``then``."""
-    return _at(worker, then) if worker.lease is None else _at(worker, "leave", then=then)
+def _start_over(worker: Worker) -> Worker:
+    """Go back to getting a lease, because the old one no longer exists."""
+    return Worker(worker.id, "grant", address=worker.address)
+
+
+def _revoke_lease_then(worker: Worker, then: NodeState) -> Worker:
+    """Move to the state ``then``. Revoke the node's lease first, so that its peers need not wait for the TTL."""
+    if worker.lease is None:
+        return _at(worker, then)
+    return replace(_at(worker, "leave"), then=then)
+
+
+def _end_as_closed(worker: Worker, outcome: str) -> Worker:
+    return replace(_revoke_lease_then(worker, "closed"), outcome=outcome)
+
+
+def _count_candidates(rules: Rules, worker: Worker, view: View) -> int:
+    """Return how many nodes could be in this leader's round, including itself."""
+    return 1 + len(other_candidates(rules, view, worker.id))
 
 
 def _dispatch(rules: Rules, worker: Worker, view: View) -> Worker:
-    """Decide by what is below ``run/`` now."""
-    if (closed := closed_marker(rules, view)) is not None:
-        return replace(_revoke_lease_then(worker, "closed"), outcome=closed.outcome)
+    """Choose the node's next state from the document and the closed marker, however the node got here."""
+    closed = closed_marker(rules, view)
+    if closed is not None:
+        return _end_as_closed(worker, closed.outcome)
     found = find_document(rules, view)
-    if found is None or worker.version not in (None, round_number(rules, found[0])):
-        return _at(worker, "join")  # again, whatever has become of this worker's key
-    node, now = found
-    if now.leader == worker.id and now.status != FINAL:
-        return _at(worker, "gather", version=round_number(rules, node))
-    if now.status == FINAL and worker.id in now.members:
-        rank = now.members.index(worker.id)
-        met = _at(worker, MEMBER, version=round_number(rules, node), rank=rank, world=len(now.members))
-        return replace(met, address=now.address)
-    if has_other_bounds(rules, now):
-        return _at(worker, "foreign", seen=view, version=round_number(rules, node))
-    pc = "confirm" if now.status == FROZEN and worker.id in now.members else "wait"
-    return _at(worker, pc, seen=view, version=round_number(rules, node))
+    if found is None:
+        return _at(worker, "join")
+    document = found.document
+    version = round_number(rules, found.entry)
+    if worker.version not in (None, version):
+        return _at(worker, "join")  # A registration counts only in the round in which it was written.
+    if document.leader == worker.id and document.status != FINAL:
+        return _at(worker, "gather", version=version)
+    if document.status == FINAL and worker.id in document.members:
+        member = _at(worker, MEMBER, version=version)
+        rank = document.members.index(worker.id)
+        return replace(member, rank=rank, world=len(document.members), address=document.address)
+    if has_other_bounds(rules, document):
+        return _at(worker, "foreign", seen=view, version=version)
+    if document.status == FROZEN and worker.id in document.members:
+        return _at(worker, "confirm", seen=view, version=version)
+    return _at(worker, "wait", seen=view, version=version)
 
 
 def _decide_as_leader(rules: Rules, worker: Worker, view: View) -> Worker:
-    """Decide by all that is there now, as the leader of a version in the making."""
+    """Choose the leader's next write from all keys of the run. A node that has no round to form acts like any other."""
     found = find_document(rules, view)
-    if is_closed(rules, view) or found is None or found[1].leader != worker.id or found[1].status == FINAL:
+    is_forming = found is not None and found.document.leader == worker.id and found.document.status != FINAL
+    if found is None or not is_forming or is_closed(rules, view):
         return _dispatch(rules, worker, keys_below(view, run_prefix(rules)))
-    node, now = found
-    pc = "gather"
-    if now.status == JOINABLE and 1 + len(other_candidates(rules, view, worker.id)) >= rules.max_workers:
+    entry, document = found
+    pc: NodeState = "gather"
+    if document.status == JOINABLE and _count_candidates(rules, worker, view) >= rules.max_workers:
         pc = "freeze"
-    elif now.status == FROZEN and lost_members(rules, view, now):
+    elif document.status == FROZEN and lost_members(rules, view, document):
         pc = "thaw"
-    elif now.status == FROZEN and not unconfirmed_members(rules, view, now, node.modified):
+    elif document.status == FROZEN and not unconfirmed_members(rules, view, document, entry.modified):
         pc = "finalise"
-    return _at(worker, pc, seen=view, version=round_number(rules, node))
+    return _at(worker, pc, seen=view, version=round_number(rules, entry))
 
 
-# --- one function per reply -------------------------------------------------------------------------------------
+# --- reactions to replies -----------------------------------------------------------------------------------------
 
 
 def _on_granted(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -167,34 +188,45 @@ def _on_joined(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_change(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Decide by the keys that a watch has returned. If etcd has compacted its history, read them without waiting."""
     if isinstance(reply, Compacted):
         return replace(worker, seen=None)
     assert isinstance(reply, Done)
-    return (_decide_as_leader if worker.pc in ("gather", "look") else _dispatch)(rules, worker, reply.view)
+    if worker.is_at("gather", "look"):
+        return _decide_as_leader(rules, worker, reply.view)
+    return _dispatch(rules, worker, reply.view)
 
 
 def _on_confirmed(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Wait for the document to change. If the confirmation was refused, it has changed already."""
     return replace(worker, pc="wait")
 
 
 def _on_written(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Read again, because only the keys tell whether the write has taken effect."""
+    """Read again. A refusal may answer the repetition of a write that succeeded, so only the keys tell the result."""
     return replace(worker, pc="look")
 
 
 def _on_left(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Go on to the state that ``_revoke_lease_then`` has noted."""
+    assert worker.then
     return replace(worker, pc=worker.then, then="", lease=None)
 
 
 def _on_close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """A run is closed once, but for a failure. A member has no say in a job that goes on without it."""
+    """Decide whether this node may close the run.
+
+    A run is closed only once, except that a failure replaces any other outcome. A member cannot decide the outcome of a
+    job that has gone on without it.
+    """
     assert isinstance(reply, Done)
-    closed, found = closed_marker(rules, reply.view), find_document(rules, reply.view)
+    found = find_document(rules, reply.view)
+    closed = closed_marker(rules, reply.view)
     if closed is not None and (worker.outcome != FAILED or closed.outcome == FAILED):
-        return replace(_revoke_lease_then(worker, "closed"), outcome=closed.outcome)
-    if worker.outcome and found and found[1].status == FINAL and round_number(rules, found[0]) != worker.version:
+        return _end_as_closed(worker, closed.outcome)
+    if worker.outcome and is_superseded(rules, worker, reply.view):
         return _revoke_lease_then(worker, "overruled")
-    return replace(worker, pc="close_grant", seen=found[:1] if found else ())
+    return replace(worker, pc="close_grant", seen=() if found is None else (found.entry,))
 
 
 def _on_close_grant(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -202,45 +234,46 @@ def _on_close_grant(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
+    """Finish if the marker was written. Otherwise another node wrote first, so read again."""
     assert isinstance(reply, Done)
     if reply.held:
-        return replace(_revoke_lease_then(worker, "closed"), outcome=worker.outcome)
+        return _end_as_closed(worker, worker.outcome)
     return replace(worker, pc="close_read", seen=None)
 
 
-# --- the table --------------------------------------------------------------------------------------------------
+# --- the table ----------------------------------------------------------------------------------------------------
 
 
 class Row(NamedTuple):
-    """One line of the worker's table: its action's name, its next request, what it does with the reply, and why."""
+    """What a node does in one state."""
 
     action: str
+    """The name of the step, which is the same in the TLA+ specification and in traces."""
     want: Callable[[Rules, Worker], Request]
+    """Builds the request."""
     react: Callable[[Rules, Worker, Reply], Worker]
+    """Returns the node's state after the reply."""
     about: str
+    """Describes the state in logs and errors."""
 
 
-TABLE: dict[str, Row] = {
-    "grant": Row("Grant", lambda r, w: Grant(w.id, r.keep_alive_ttl), _on_granted, "getting a lease"),
+TABLE: dict[NodeState, Row] = {
+    "grant": Row("Grant", requests.grant, _on_granted, "getting a lease"),
     "join": Row("Join", requests.join, _on_joined, "asking to join"),
-    "wait": Row("Wait", lambda r, w: Await(run_prefix(r), w.seen), _on_change, "waiting for the leader"),
-    "foreign": Row(
-        "AwaitOthers", lambda r, w: Await(run_prefix(r), w.seen), _on_change, "checking whether the leader is alive"
-    ),
+    "wait": Row("Wait", requests.await_run, _on_change, "waiting for the leader"),
+    "foreign": Row("AwaitOthers", requests.await_run, _on_change, "checking whether the leader is alive"),
     "confirm": Row("Confirm", requests.confirm, _on_confirmed, "confirming"),
-    "gather": Row("Gather", lambda r, w: Await(root_prefix(r), w.seen), _on_change, "waiting for nodes"),
-    "look": Row("Look", lambda r, w: Await(root_prefix(r), w.seen), _on_change, "reading the state of the round"),
+    "gather": Row("Gather", requests.await_any_key, _on_change, "waiting for nodes"),
+    "look": Row("Look", requests.await_any_key, _on_change, "reading the state of the round"),
     "freeze": Row("Freeze", requests.freeze, _on_written, "naming the members"),
     "thaw": Row("Thaw", requests.thaw, _on_written, "looking for another member"),
     "finalise": Row("Finalise", requests.finalise, _on_written, "telling the members that all have confirmed"),
     "leave": Row("Leave", requests.leave, _on_left, "giving up the lease"),
-    "close_read": Row("CloseRead", lambda r, w: Await(run_prefix(r)), _on_close_read, "reading the run to close it"),
-    "close_grant": Row(
-        "CloseGrant", lambda r, w: Grant(closing_lease(w), r.closed_ttl), _on_close_grant, "closing the run"
-    ),
+    "close_read": Row("CloseRead", requests.read_run, _on_close_read, "reading the run to close it"),
+    "close_grant": Row("CloseGrant", requests.grant_closing_lease, _on_close_grant, "closing the run"),
     "close": Row("Close", requests.close, _on_close, "closing the run"),
 }
-"""The worker's table: state of the machine -> request, reaction, description."""
+"""The state machine: one row for each state in which the node has a request to send."""
 
 
 def want(rules: Rules, worker: Worker) -> Request:
@@ -249,13 +282,15 @@ def want(rules: Rules, worker: Worker) -> Request:
 
 
 def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Return the node's state after the reply to ``want``."""
-    if isinstance(reply, NoLease):
-        return replace(worker, pc="close_grant") if worker.pc == "close" else Worker(worker.id, address=worker.address)
-    return TABLE[worker.pc].react(rules, worker, reply)
+    """Return the node's state after the reply to ``want``. A write whose lease has expired leads to a new lease."""
+    if not isinstance(reply, NoLease):
+        return TABLE[worker.pc].react(rules, worker, reply)
+    if worker.pc == "close":
+        return replace(worker, pc="close_grant")
+    return _start_over(worker)
 
 
-# --- events -----------------------------------------------------------------------------------------------------
+# --- events -------------------------------------------------------------------------------------------------------
 
 
 def fresh(new_id: str) -> Worker:
@@ -269,11 +304,11 @@ def addressed(worker: Worker, address: str) -> Worker:
 
 
 def owns_last_call(rules: Rules, worker: Worker) -> bool:
-    """The leader waits out the last call once min workers are in."""
+    """Return whether this node must time the last call: it leads a joinable round that has its minimum of nodes."""
     if worker.pc != "gather" or worker.seen is None or is_closed(rules, worker.seen):
         return False
-    _, now = seen_document(rules, worker)
-    return now.status == JOINABLE and 1 + len(other_candidates(rules, worker.seen, worker.id)) >= rules.min_workers
+    document = seen_document(rules, worker).document
+    return document.status == JOINABLE and _count_candidates(rules, worker, worker.seen) >= rules.min_workers
 
 
 def last_call_over(worker: Worker) -> Worker:
@@ -282,7 +317,10 @@ def last_call_over(worker: Worker) -> Worker:
 
 
 def awaits_others(worker: Worker) -> bool:
-    """A leader with other bounds is in the way; it may be dead until its lease has outlived a TTL."""
+    """Return whether the node waits to learn if a leader with another ``--nnodes`` is alive.
+
+    That leader may be the remains of an earlier job. It is known to be alive only once it has outlived a TTL.
+    """
     return worker.pc == "foreign"
 
 
@@ -292,15 +330,20 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
 
 
 def lease_lost(rules: Rules, worker: Worker) -> Worker:
-    """Etcd says that the lease is gone: start over. A member is told by its ``membership_status``."""
-    if worker.pc in (*ENDED, *BETWEEN):
+    """Handle a renewal that found the lease expired.
+
+    A node that is joining starts over. A member learns from its ``membership_status`` that its round has ended.
+    """
+    if worker.is_at(*ENDED, *BETWEEN):
         return worker
-    return Worker(worker.id, address=worker.address)
+    return _start_over(worker)
 
 
 def deadline(rules: Rules, worker: Worker) -> Worker:
-    """Handle the timeout of the rendezvous: withdraw and give up, at once if withdrawing times out, too."""
-    return _revoke_lease_then(replace(worker, lease=None) if worker.pc == "leave" else worker, "timed_out")
+    """Handle the timeout of the rendezvous: revoke the lease and give up. If revoking times out too, just give up."""
+    if worker.pc == "leave":
+        worker = replace(worker, lease=None)
+    return _revoke_lease_then(worker, "timed_out")
 
 
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
@@ -315,37 +358,39 @@ def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
 
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
     """Start to close the run. An ``outcome`` counts only if the job does not go on without this member."""
-    return _at(worker, "close_read", version=worker.version if outcome else None, outcome=outcome)
+    closing = _at(worker, "close_read", version=worker.version if outcome else None)
+    return replace(closing, outcome=outcome)
 
 
 def notice(rules: Rules, worker: Worker, view: View) -> Worker:
-    """Update a member that has read the state. Once it has seen the run closed, only a failed job calls it back."""
+    """Update a member that has read the keys. It remembers that it may finish, because the closed marker expires."""
     if worker.pc == MEMBER and may_finish(worker, closed_marker(rules, view)):
         return _at(worker, "closed", version=worker.version)
     return worker
 
 
 def crash(worker: Worker) -> Worker:
+    """Return the state of a node whose process has died. It no longer renews its lease."""
     return Worker(worker.id, "crashed")
 
 
 def reason(rules: Rules, worker: Worker) -> str:
     """Say what the node waits for, for logs, errors and status pages."""
-    found = None if worker.seen is None else find_document(rules, worker.seen)
-    if worker.pc in ("foreign", "mismatch") and found:
-        return describe_other_bounds((found[1].min, found[1].max), (rules.min_workers, rules.max_workers))
+    view = worker.seen or ()
+    found = find_document(rules, view)
+    if worker.is_at("foreign", "mismatch") and found is not None:
+        return describe_other_bounds((found.document.min, found.document.max), (rules.min_workers, rules.max_workers))
     if worker.pc in ENDED:
         return worker.pc
     about = TABLE[worker.pc].about
-    if found is None or worker.seen is None or worker.pc not in ("gather", "wait"):
+    if found is None or not worker.is_at("gather", "wait"):
         return about
-    node, now = found
-    if now.status == FINAL:
-        return f"waiting until the running round of {count_nodes(len(now.members))} admits this node"
+    entry, document = found
+    if document.status == FINAL:
+        return f"waiting until the running round of {count_nodes(len(document.members))} admits this node"
     if worker.pc == "wait":
-        return f"{about} {now.leader}: the round is {now.status}"
-    if now.status == FROZEN:
-        late = unconfirmed_members(rules, worker.seen, now, node.modified)
-        return f"waiting for {', '.join(late[:3])}{' and others' * (len(late) > 3)} to confirm"
-    count = 1 + len(other_candidates(rules, worker.seen, worker.id))
+        return f"{about} {document.leader}: the round is {document.status}"
+    if document.status == FROZEN:
+        return f"waiting for {abbreviate_names(unconfirmed_members(rules, view, document, entry.modified))} to confirm"
+    count = _count_candidates(rules, worker, view)
     return f"{about}: {describe_joined(count, rules.min_workers, rules.max_workers)}"

@@ -52,11 +52,11 @@ def _key(key: str) -> tuple[str, int, int | tuple[int, int]]:
 
 
 def _document(document: Document | None) -> dict[str, object]:
-    if document is None:
-        document = Document("absent")
+    status = "absent" if document is None else document.status
+    document = document or Document(docs.SETUP)  # Its other fields are empty.
     owners = dict(document.owners or ())
     return {
-        "status": document.status,
+        "status": status,
         "version": document.version or 0,
         "size": docs.size(document),
         "bounds": list(document.bounds or ()),

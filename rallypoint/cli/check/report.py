@@ -100,7 +100,7 @@ def anchor(*names: str) -> str:
 def _actions(seen: Seen) -> Iterator[tuple[str, str, int, int, int, int]]:
     """Each action, what it is for, the width of its bar; in how many transitions of the model it was taken, in how
     many spaces, and how often live."""
-    tables: list[Mapping[str, Any]] = [dynamic_worker.TABLE, etcd3_worker.TABLE, etcd_worker.TABLE, system.LINES]
+    tables: list[Mapping[Any, Any]] = [dynamic_worker.TABLE, etcd3_worker.TABLE, etcd_worker.TABLE, system.LINES]
     known = {row.action: row.about for table in tables for row in table.values()}
     taken = sum((Counter(found.actions) for found in seen.spaces), Counter[str]())
     live: Counter[str] = Counter()

@@ -70,7 +70,7 @@ def document_text(text: str | None) -> str:
         document = docs.parse(text)
     except BrokenDocumentError:
         return text
-    parts = [document.status]
+    parts: list[str] = [document.status]
     if document.version is not None:
         parts.append(f"version {document.version}")
     if document.participants is not None:

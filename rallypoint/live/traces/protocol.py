@@ -113,7 +113,7 @@ class Protocol(ABC):
 
     format: int
     machine: Any
-    table: Mapping[str, Any]
+    table: Mapping[Any, Any]
     rules: Any
     worker: Any
     request: Any

@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, NamedTuple, TypeAlias, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET
 
@@ -127,8 +127,10 @@ def built(kind: Any, data: dict[str, Any], later: AbstractSet[str] = frozenset()
 
 @cache
 def _types(kind: Any) -> dict[str, Any]:
-    """The members of a union, or the type itself, by name."""
-    return {one.__name__: one for one in (get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,))}
+    """Return the members of a union, or the type itself, by name. A ``Literal`` of states counts as ``str``."""
+    members = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
+    types = (str if get_origin(member) is Literal else member for member in members)
+    return {member.__name__: member for member in types}
 
 
 @cache
