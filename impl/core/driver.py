@@ -9,8 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
@@ -24,6 +23,7 @@ from rallypoint.model.job.admission import LastCall
 logger = logging.getLogger(__name__)
 
 LAST_CALL_POLL_S = 0.25
+WATCHED_WAIT_S = 10.0
 EXPIRY_LAG_S = 1.0  # seconds by which etcd may be late to remove a key whose TTL has run out
 WITHDRAWAL_GRACE_S = 2.0  # seconds after the deadline for giving up the lease
 
@@ -154,7 +154,7 @@ class ProtocolDriver(Generic[R, W]):
                     worker = self._enter_state(machine.others_stay(self.rules, worker), on_step)
                     continue
                 until = min(until, others_known[1])
-            reply = self._perform(worker, until)
+            reply = self._perform_watched(worker, until)
             if reply is not None:
                 worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)
         self._log_wait(worker)
@@ -233,11 +233,21 @@ class ProtocolDriver(Generic[R, W]):
         """Return the node's state after an event that is not a reply, or None if there was none."""
         return None
 
+    def _perform_watched(self, worker: W, until: float) -> Any:
+        """While the keeper renews its leases, a node waits in short turns, so that the watchdog sees it act."""
+        if self.policy is None:
+            return self._perform(worker, until)
+        if self._tickets:
+            until = min(until, time.monotonic() + max(WATCHED_WAIT_S, self.rules.keep_alive_ttl) + self.slack)
+        self.policy.watchdog.feed(until - time.monotonic())
+        reply = self._perform(worker, until)
+        self.policy.watchdog.feed()
+        return reply
+
     def _perform(self, worker: W, until: float) -> Any:
         """Perform the node's next request. Return None if no reply came in time."""
         try:
-            with self._waiting_for_store(until):
-                reply = self._send_next_request(worker, until)
+            reply = self._send_next_request(worker, until)
         except Unavailable as error:
             if not self.cut_off:
                 logger.warning("%s, while %s; trying again", error, self.reason(worker))
@@ -247,17 +257,6 @@ class ProtocolDriver(Generic[R, W]):
             return None
         self.cut_off = ""
         return reply
-
-    @contextmanager
-    def _waiting_for_store(self, until: float) -> Iterator[None]:
-        """An agent that waits for a reply is not blocked, however long the wait is."""
-        if self.policy is not None:
-            self.policy.watchdog.feed(until - time.monotonic())
-        try:
-            yield
-        finally:
-            if self.policy is not None:
-                self.policy.watchdog.feed()
 
     def _send_next_request(self, worker: W, until: float) -> Any:
         return self.client.perform(self.machine.want(self.rules, worker), until)

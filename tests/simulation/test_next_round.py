@@ -37,14 +37,14 @@ def restart_with_a_slow_node(cluster):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("at_request", [0, 5], ids=["while it stops", "while it joins"])
+@pytest.mark.parametrize("at_request", [0, 4], ids=["while it stops", "while it joins"])
 def test_a_blocked_agent_is_left_behind_and_joins_again_later(backend, at_request):
     job = JobSpec(backend, 2, 3, max_restarts=1, conf={"last_call_timeout": "5"}, collectives_hang=True)
     with SimulatedCluster(job) as cluster:
         restart_with_a_slow_node(cluster)
-        cluster.inject(Fault(FaultKind.BLOCK, "C", 70, at_request=at_request, within="next_rendezvous"))
-        seconds_until_training(cluster, "AB", STOP_TIMEOUT_S + 3 * HEARTBEAT_TIMEOUT_S)
-        seconds_until_training(cluster, "ABC", 70)
+        cluster.inject(Fault(FaultKind.BLOCK, "C", 80, at_request=at_request, within="next_rendezvous"))
+        seconds_until_training(cluster, "AB", STOP_TIMEOUT_S + 45)
+        seconds_until_training(cluster, "ABC", 80)
 
 
 @pytest.mark.ci

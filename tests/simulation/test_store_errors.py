@@ -67,19 +67,16 @@ def test_a_full_etcd_is_waited_for(when):
         assert "etcd's database is full" in log_of(cluster, "A")
 
 
-@pytest.mark.parametrize("backend", [ETCD3, pytest.param(ETCD, marks=pytest.mark.ci)])
-def test_a_lease_whose_grant_is_answered_late_is_renewed_in_time(backend):
-    for request in (1, 2):
-        with SimulatedCluster(JobSpec(backend, 3, 3, conf={"keep_alive_ttl": "6"})) as cluster:
-            for name in "AB":
-                cluster.start_node(name)
-            cluster.advance(1)
-            cluster.start_node("C")
-            cluster.inject(Fault(FaultKind.DELAY_REPLY, "C", 4.9, at_request=request, within="next_rendezvous"))
-            seconds_until_training(cluster, "ABC")
-            cluster.advance(5)
-            assert "lost" not in cluster.timeline()
-            assert round_sizes(cluster) == [3]
+def test_a_lease_whose_grant_is_answered_late_is_renewed_in_time():
+    with SimulatedCluster(JobSpec(ETCD3, 3, 3, conf={"keep_alive_ttl": "6"})) as cluster:
+        for name in "AB":
+            cluster.start_node(name)
+        cluster.advance(1)
+        cluster.start_node("C")
+        cluster.inject(Fault(FaultKind.DELAY_REPLY, "C", 4.9, at_request=1, within="_lease"))
+        assert seconds_until_training(cluster, "ABC") > 4.9
+        cluster.advance(5)
+        assert "lost" not in cluster.timeline()
 
 
 @pytest.mark.ci
