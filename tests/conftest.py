@@ -47,7 +47,8 @@ LONGEST_FILES = """
     tla/test_side_by_side cli/test_cli impl/agent/test_job_end stateful/test_machine_backends tla/test_proofs
     defects/test_defects stateful/test_whole_jobs live/trace/test_trace_judges tla/test_job_graph
     stateful/test_machine_live mutation/test_mutation hosts/test_hosts model/test_dynamic tla/test_prover_expressions
-    examples/test_training tla/test_rendezvous_graph live/trace/test_trace_dynamic docs/test_docs
+    examples/test_training examples/test_kubernetes cli/test_review_since
+    tla/test_rendezvous_graph live/trace/test_trace_dynamic docs/test_docs
     torchrun/test_dynamic_mishaps npu/test_emulation cli/test_replay tla/test_register_graph tla/test_meeting
     npu/test_workers model/test_worker tla/test_dynamic_graph torchrun/test_access differential/test_etcd_model
     torchrun/test_ends tla/test_tlc_command model/test_worker3 cli/pages/test_report impl/core/test_handler

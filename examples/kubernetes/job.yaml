@@ -16,7 +16,11 @@ spec:
   parallelism: 4
   completions: 4
   completionMode: Indexed
-  backoffLimit: 8
+  backoffLimitPerIndex: 3  # how often each pod may crash or be killed
+  podFailurePolicy:
+    rules:  # An eviction or a pre-emption does not count, as a lost node uses none of --max-restarts.
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget}]
   template:
     spec:
       restartPolicy: Never

@@ -307,7 +307,7 @@ def containers(value: object) -> Iterator[dict[str, Any]]:
 
 @pytest.mark.parametrize("file", MANIFESTS, ids=lambda file: file.name)
 def test_a_manifest_is_one(file: Path) -> None:
-    """By the schemas of Kubernetes, where they are installed; its commands by their programs' parsers."""
+    """Its commands pass their programs' parsers. tests/examples/test_kubernetes.py gives it to a real API server."""
     manifests = list(yaml.safe_load_all(file.read_text()))
     for manifest in manifests:
         assert {"apiVersion", "kind", "metadata", "spec"} <= manifest.keys()
@@ -316,9 +316,6 @@ def test_a_manifest_is_one(file: Path) -> None:
         template = manifest["spec"].get("template")
         if "selector" in manifest["spec"] and template:
             assert manifest["spec"]["selector"]["matchLabels"].items() <= template["metadata"]["labels"].items()
-    schemas = pytest.importorskip("kubernetes_validate", reason="not checked: the schemas of Kubernetes (see .ci/run)")
-    for manifest in manifests:
-        schemas.validate(manifest, "1.33", strict=True)
 
 
 @pytest.mark.v3

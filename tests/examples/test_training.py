@@ -1,10 +1,12 @@
 """The example training: through the demo's faults, and on a real Slurm."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,7 +53,7 @@ def start_slurm(folder):
         ClusterName=test SlurmctldHost={socket.gethostname().partition(".")[0]}({BRIDGE}) SlurmUser=root
         AuthInfo=socket={folder}/munge,cred_expire=10 StateSaveLocation={folder} SlurmdSpoolDir={folder}/%n
         SlurmctldPidFile={folder}/controller.pid SlurmdPidFile={folder}/%n.pid MailProg=/bin/true MessageTimeout=30
-        ProctrackType=proctrack/linuxproc SelectType=select/linear SchedulerParameters=sched_interval=1
+        ProctrackType=proctrack/linuxproc SelectType=select/linear SchedulerParameters=sched_interval=1 WaitTime=1
     """.split()
     settings += [f"NodeName={host.name} NodeAddr={host.address}" for host in hosts]
     Path("slurm.conf").write_text("\n".join([*settings, "PartitionName=all Nodes=ALL Default=YES\n"]))
@@ -107,3 +109,58 @@ def run_on_slurm():
 def test_two_steps_a_requeue_and_a_node_failure_on_slurm():
     require("ip", "unshare", "slurmctld", "slurmd", "munged")
     run_on_slurm()
+
+
+STAND_IN = """
+import os, pathlib, signal, sys, time
+
+def save(*_):
+    time.sleep(2)
+    print("saved a checkpoint", flush=True)
+    sys.exit(1)
+
+signal.signal(signal.SIGTERM, save if "--saves" in sys.argv else signal.SIG_DFL)
+print(f"node {os.environ['SLURM_NODEID']} of {os.environ['WORLD_SIZE']} has agent {os.getppid()}", flush=True)
+time.sleep(3 if os.environ["WORLD_SIZE"] == "2" or "--fails" in sys.argv else 600)
+sys.exit("--fails" in sys.argv)
+"""
+
+
+@isolated(850)
+def check_the_states_of_jobs():
+    os.chdir(os.environ["TMPDIR"])
+    start_slurm(Path.cwd())
+    Path("examples").mkdir()
+    Path("examples/train.py").write_text(STAND_IN)
+
+    def submit(*arguments):
+        job = shell(f"sbatch --parsable {EXAMPLES}/train.sbatch {' '.join(arguments)}").strip()
+        return job, Path(f"slurm-{job}.out")
+
+    def wait_for_three_workers(output):
+        assert wait_until(lambda: output.exists() and output.read_text().count(" of 3 has") == 3, 240), output
+
+    def final_state(job):
+        assert wait_until(lambda: time.sleep(0.5) or not shell("squeue --noheader"), 240)
+        return shell(f"squeue --noheader --states=all --jobs={job} --format=%T").strip()
+
+    job, output = submit()
+    wait_for_three_workers(output)
+    os.kill(int(re.search(r"node 2 of 3 has agent (\d+)", output.read_text())[1]), signal.SIGKILL)
+    assert final_state(job) == "COMPLETED", output.read_text()
+    assert output.read_text().count(" of 2 has") == 2
+
+    job, output = submit("--fails")
+    assert final_state(job) == "FAILED", output.read_text()
+    assert " of 3 has" in output.read_text()
+
+    job, output = submit("--saves")
+    wait_for_three_workers(output)
+    shell(f"scancel {job}")
+    assert final_state(job) == "CANCELLED"
+    assert output.read_text().count("saved a checkpoint") == 3, output.read_text()
+
+
+def test_slurm_records_the_result_of_the_training_and_lets_it_save_when_cancelled():
+    require("ip", "unshare", "slurmctld", "slurmd", "munged")
+    check_the_states_of_jobs()
