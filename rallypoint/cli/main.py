@@ -23,7 +23,10 @@ import click
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 
-EXTRA_MODULES = {"torch": "torch", **dict.fromkeys(("hypothesis", "jinja2", "markupsafe", "pygments", "z3"), "check")}
+EXTRA_MODULES = {
+    "torch": "torch",
+    **dict.fromkeys(("hypothesis", "greenlet", "jinja2", "markupsafe", "pygments", "z3"), "check"),
+}
 UNUSABLE = 2
 INTERRUPTED = 128 + signal.SIGINT
 _ended_by: list[int] = []  # the signals that asked this process to end
@@ -49,7 +52,8 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next."),
     "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them."),
     "live": SubCommand(".live", "Run random jobs with real processes and injected faults."),
-    "replay": SubCommand(".replay", "Run a job of `live` again, from the schedule that a failure printed."),
+    "simulate": SubCommand(".simulate", "Run thousands of random jobs on a simulated clock and network."),
+    "replay": SubCommand(".replay", "Run a job again, from the schedule that a failure printed or saved."),
     "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
     "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing."),
 }

@@ -1,8 +1,10 @@
-"""``rallypoint replay``: play again what a live run has played, from the schedule that a failure printed."""
+"""``rallypoint replay``: play a job or a walk again, from the schedule that a failure printed or saved."""
 
 from __future__ import annotations
 
 import json
+import re
+import time
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -10,9 +12,6 @@ from typing import Any
 import click
 
 from rallypoint.cli.shared.options import FILE, json_option, write_json
-from rallypoint.live.jobs.player import Setting
-from rallypoint.live.jobs.schedule import Schedule, load_schedule
-from rallypoint.live.jobs.search import replay_job
 from rallypoint.live.machine import script as scripts
 from rallypoint.live.machine.registry import backends
 from rallypoint.live.machine.run import replay_script
@@ -23,7 +22,12 @@ from rallypoint.live.model_walks.walks import Walk
 from rallypoint.live.mutants.faults import FAULTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.cluster import ClusterError
+from rallypoint.testing.real import RealCluster
+from rallypoint.testing.run import replay
+from rallypoint.testing.schedule import Schedule, is_schedule, load_schedule
+from rallypoint.testing.simulation import SimulatedCluster
 
 LONGEST = 1 << 20  # bytes of a schedule; one that was drawn has less than a thousand
 SIZES = {
@@ -37,10 +41,11 @@ SIZES = {
 @click.argument("file", type=FILE)
 @json_option
 def command(file: Path, json_file: Path | None) -> int:
-    """Run the schedule in FILE on a real server with real processes, and check the invariants.
+    """Run the schedule in FILE again, and check the invariants.
 
-    FILE has one line of JSON: what follows "schedule:" in the message of a failed live run, or a path that you have
-    saved in `rallypoint explore --serve`.
+    FILE is a schedule that a failed test has saved, the message of a failure with its line "schedule:", or a path that
+    you have saved in `rallypoint explore --serve`. A simulated job repeats exactly, and all others run with real
+    processes. For a whole job, the logs of all nodes are shown in one timeline.
 
     The exit code is 0 if they hold, 1 if one is violated, and 2 if FILE is not a schedule or cannot be run here.
     """
@@ -57,9 +62,21 @@ def command(file: Path, json_file: Path | None) -> int:
 
 
 def _whole_job(schedule: Schedule) -> tuple[str, dict[str, Any]]:
-    result = replay_job(schedule, Setting())
-    found = {"verdict": result.verdict, "failure": result.failure or None, "seconds": result.seconds}
-    return result.size, {**found, "counts": dict(result.counts)}
+    started = time.monotonic()
+    try:
+        run, violation = replay(schedule, (SimulatedCluster if schedule.is_simulated else RealCluster)(schedule.job))
+    except (ClusterError, ValueError) as error:
+        raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
+    click.echo(printable(run.cluster.timeline(), "\n"))
+    verdict = VIOLATED if violation else HOLDS if run.counts["rounds"] else NOT_CHECKED
+    found = {
+        "verdict": verdict,
+        "failure": str(violation) if violation else None,
+        "seconds": time.monotonic() - started,
+    }
+    traps = sum(incident.fault.at_request > 0 for incident in run.history.incidents)
+    counts = {**run.counts, "events": len(run.history.incidents), "traps": traps}
+    return ", ".join(f"{count} {name}" for name, count in run.counts.items()), {**found, "counts": counts}
 
 
 def _job(script: Script) -> tuple[str, dict[str, Any]]:
@@ -91,7 +108,10 @@ def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
             data = stream.read(LONGEST + 1)
         if len(data) > LONGEST:
             raise ValueError(f"not a schedule: more than {LONGEST} bytes")
-        return json.loads(data), _loads(data.decode())
+        text = data.decode(json.detect_encoding(data))
+        if line := re.search(r"(?m)^[^{\n]*\bschedule: *(\{.*)", text):
+            text = line[1]
+        return json.loads(text), _loads(text)
     except (OSError, ValueError, RecursionError) as error:
         raise UnusableError("cannot read the schedule", f"{file}: {error}", todo) from error
 
@@ -99,7 +119,7 @@ def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
 def _loads(text: str) -> Schedule | Script | Walk | ModelPath:
     """Raises ValueError for anything else."""
     data = json.loads(text)
-    if isinstance(data, dict) and data.keys() == {"job"}:
+    if is_schedule(data):
         return load_schedule(text)
     if isinstance(data, dict) and "steps" not in data and data.keys() & {"path", "walk"}:
         return paths.loads(text) if "path" in data else walks.loads(text)

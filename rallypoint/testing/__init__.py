@@ -13,10 +13,11 @@ from rallypoint.testing.cluster import Cluster, ClusterError, Fault, FaultKind, 
 
 if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
+    from rallypoint.testing.machine import JobMachine
 
-__all__ = ["BackendTests", "Cluster", "ClusterError", "Fault", "FaultKind", "JobSpec", "NodeSpec"]
+__all__ = ["BackendTests", "Cluster", "ClusterError", "Fault", "FaultKind", "JobMachine", "JobSpec", "NodeSpec"]
 
-_MODULES = {"BackendTests": "backends"}
+_MODULES = {"JobMachine": "machine", "BackendTests": "backends"}
 
 
 def __getattr__(name: str) -> object:

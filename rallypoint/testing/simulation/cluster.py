@@ -253,6 +253,7 @@ class SimulatedCluster(Cluster):
         if undo is not None:
             self.world.call_later(fault.seconds, self.world.write_log, fault.node, f"FAULT {fault.kind.value} ends")
             self.world.call_later(fault.seconds, undo)
+            self.world.call_later(fault.seconds, self._note_change)
         self._note_change()
 
     def _strike_node(self, fault: Fault, agent: Agent) -> Callable[[], None] | None:

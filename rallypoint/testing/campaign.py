@@ -1,0 +1,115 @@
+"""Plays many simulated jobs on all processors, and sums up what they have found."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any, NamedTuple
+
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import get_state_machine_test
+
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
+from rallypoint.testing.run import Violation, replay, shrink
+from rallypoint.testing.schedule import Schedule
+from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
+from rallypoint.testing.simulation.cluster import installed_program
+
+BATCH_JOBS = 50
+BYTES_PER_JOB = 2048
+SHRINK_SEEDS = 3
+SHAPES: Mapping[str, Mapping[str, Any]] = {
+    "small": {},
+    "large": {"min_size": 17, "max_nodes": 24},
+    "long": {"max_nodes": 3, "idle_s": 7500},
+}
+"""The attributes of the machine for each kind of job. From 17 nodes on, the dynamic protocol writes in batches."""
+BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1))
+"""The two recommended backends get most jobs."""
+
+
+class Batch(NamedTuple):
+    """Jobs that one run of hypothesis draws."""
+
+    backend: str
+    jobs: int
+    seed: int
+    shape: str = "small"
+
+
+@dataclass
+class Result:
+    """What was played, and all violations. ``seconds`` are those of the processor."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    violations: list[Violation] = field(default_factory=list)
+    seconds: float = 0.0
+
+    def __add__(self, other: Result) -> Result:
+        return Result(self.counts + other.counts, self.violations + other.violations, self.seconds + other.seconds)
+
+    @property
+    def verdict(self) -> str:
+        return VIOLATED if self.violations else HOLDS if self.counts["rounds"] else NOT_CHECKED
+
+    @property
+    def size(self) -> str:
+        return ", ".join(f"{count:,} {name}" for name, count in self.counts.items())
+
+
+def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) -> list[Batch]:
+    """Of 1,000 jobs, about 10 are large, and one lasts for hours."""
+    batches: list[Batch] = []
+    for shape, share, size in (("long", 0.001, 2), ("large", 0.01, 5), ("small", 1, BATCH_JOBS)):
+        count = int(share * jobs) if shape != "small" else jobs - sum(batch.jobs for batch in batches)
+        for index, done in enumerate(range(0, count, size)):
+            batches.append(Batch(backends[index % len(backends)], min(size, count - done), seed + len(batches), shape))
+    return batches
+
+
+def play_batch(batch: Batch, program: Program | None = None) -> Result:
+    """Play all jobs of a batch, also after a violation.
+
+    hypothesis makes each job of new random bytes. Its own search would vary each job several times, which finds less.
+    """
+    result, started = Result(), time.process_time()
+    known_options = (program or installed_program()).module("rallypoint.impl.core.options").OPTION_TABLE
+
+    class Machine(JobMachine):
+        def draw_conf(self, data: st.DataObject) -> dict[str, str]:
+            conf = super().draw_conf(data)  # An earlier release may not know all options.
+            return {name: value for name, value in conf.items() if name in (*known_options, "join_timeout")}
+
+        def report(self, violation: Violation) -> None:
+            result.violations.append(violation)
+
+        def teardown(self) -> None:
+            super().teardown()
+            if sys.exc_info()[1] is None:  # Otherwise hypothesis has abandoned the job before its end.
+                result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
+
+    for name, value in {**SHAPES[batch.shape], "backend": batch.backend, "program": program}.items():
+        setattr(Machine, name, value)
+    how = settings(stateful_step_count=STEPS_PER_JOB + 1, database=None, deadline=None)
+    play_job = get_state_machine_test(Machine, settings=how).hypothesis.fuzz_one_input  # type: ignore[no-untyped-call]
+    random = Random(f"{batch.seed} {batch.backend}")
+    while result.counts["jobs"] < batch.jobs:
+        play_job(random.randbytes(BYTES_PER_JOB))
+    result.seconds = time.process_time() - started
+    return result
+
+
+def simulate(schedule: Schedule, program: Program | None = None) -> Violation | None:
+    """Play one schedule under simulation, and return its first violation."""
+    return replay(schedule, SimulatedCluster(schedule.job, program))[1]
+
+
+def shrink_simulated(violation: Violation, program: Program | None = None) -> Violation:
+    return shrink(violation, partial(simulate, program=program), SHRINK_SEEDS)

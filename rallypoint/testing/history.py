@@ -1,0 +1,177 @@
+"""What has happened to a job so far, in the terms in which the invariants speak of it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec, Outcome, Worker
+
+ROUND = "RALLYPOINT_ROUND"
+FATAL_FAULTS = frozenset({FaultKind.KILL, FaultKind.KILL_AGENT, FaultKind.POWER_OFF, FaultKind.TERMINATE})
+SHUTDOWN_TIMEOUT_S = 30
+GRACE_S = 60
+EXIT_BARRIER_TIMEOUT_S = 300
+
+
+class Incident(NamedTuple):
+    """A fault that has struck."""
+
+    time: float
+    fault: Fault
+
+    @property
+    def end(self) -> float:
+        return self.time + self.fault.seconds
+
+
+@dataclass
+class Node:
+    spec: NodeSpec
+    started_at: float
+    machine: str
+    """The name of the first node on its machine."""
+    lost_at: float = math.inf
+    """When the test killed or terminated it."""
+    exited_at: float = math.inf
+    exit_code: int | None = None
+
+    def is_healthy_at(self, time: float) -> bool:
+        return self.started_at <= time < min(self.lost_at, self.exited_at)
+
+    @property
+    def has_exited_by_itself(self) -> bool:
+        return self.exited_at < self.lost_at
+
+
+class Group:
+    """The workers of one round, or those that have exchanged one token."""
+
+    def __init__(self, workers: Sequence[Worker]) -> None:
+        self.workers = workers
+        self.nodes = {worker.node: int(worker.environment["GROUP_RANK"]) for worker in workers}
+        self.is_complete = len({worker.rank for worker in workers}) == workers[0].world_size
+        self.started_at = max(worker.started_at for worker in workers)
+        """When its last worker started."""
+        self.ended_at = min(math.inf if worker.ended_at is None else worker.ended_at for worker in workers)
+        """When its first worker ended."""
+
+    @property
+    def connected_at(self) -> float:
+        return max(math.inf if worker.connected_at is None else worker.connected_at for worker in self.workers)
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.is_complete and all(worker.outcome is Outcome.FINISHED for worker in self.workers)
+
+    def number(self, variable: str) -> int:
+        return int(self.workers[0].environment.get(variable, 0))
+
+    def __str__(self) -> str:
+        ranks = " ".join(f"{worker.node}:{worker.rank}/{worker.world_size}" for worker in self.workers)
+        return f"{f'round {self.number(ROUND)}' if self.number(ROUND) else 'a group'} ({ranks})"
+
+
+@dataclass
+class History:
+    """The nodes and the faults of a job. ``groups`` and ``rounds`` are those of the last ``update_groups``."""
+
+    cluster: Cluster
+    nodes: dict[str, Node] = field(default_factory=dict)
+    incidents: list[Incident] = field(default_factory=list)
+    finishing_since: float = math.inf
+    calm_at: float = 0.0
+    """The last time at which no fault was active and the job trained with all nodes that it had room for."""
+    crashes: Sequence[str] = ()
+    groups: list[Group] = field(default_factory=list)
+    """By their token."""
+    rounds: list[Group] = field(default_factory=list)
+    """By RALLYPOINT_ROUND, so with the workers that never connected. Without that variable, by their token."""
+
+    def update_groups(self) -> None:
+        by_token: dict[object, list[Worker]] = {}
+        by_round: dict[object, list[Worker]] = {}
+        relaunches = [node.started_at for name, node in self.nodes.items() if self.hosts_store(name)][1:]
+        for worker in self.cluster.workers():
+            environment = worker.environment
+            if worker.token:
+                by_token.setdefault(worker.token, []).append(worker)
+            if ROUND in environment:
+                # A store that has come back empty may count from 1 again.
+                store_number = sum(time < worker.started_at for time in relaunches)
+                address = store_number and (environment["MASTER_ADDR"], environment["MASTER_PORT"])
+                by_round.setdefault((environment[ROUND], store_number, address), []).append(worker)
+        self.groups = [Group(workers) for workers in by_token.values()]
+        self.rounds = [Group(workers) for workers in by_round.values()] or self.groups
+
+    def option(self, name: str, default: float) -> float:
+        return float(self.cluster.job.conf.get(name, default))
+
+    @property
+    def heartbeat_timeout_s(self) -> float:
+        return self.option("keep_alive_ttl", 3 * self.option("keep_alive_interval", 10 / 3))
+
+    @property
+    def recovery_limit_s(self) -> float:
+        """The sum of all waits that can lie between the end of a fault and a new round."""
+        timeouts = self.option("outage_timeout", 120) + self.option("last_call_timeout", 30)
+        start_s = max((node.spec.start_s + node.spec.finish_s for node in self.nodes.values()), default=0)
+        waits = GRACE_S + 2 * SHUTDOWN_TIMEOUT_S + self.heartbeat_timeout_s
+        return timeouts + start_s + waits + self.cluster.slack_s
+
+    @property
+    def quiet_since(self) -> float:
+        """When the last fault ends, the last node started, or the workers were told to finish."""
+        times = [*(incident.end for incident in self.incidents), *(node.started_at for node in self.nodes.values())]
+        return max([0.0, *times, *[self.finishing_since][: self.is_finishing]])
+
+    @property
+    def is_finishing(self) -> bool:
+        return self.finishing_since != math.inf
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether a node has exited that the test left alone."""
+        return any(node.has_exited_by_itself for node in self.nodes.values())
+
+    def healthy_nodes(self, time: float | None = None) -> list[str]:
+        time = self.cluster.now if time is None else time
+        return [name for name, node in self.nodes.items() if node.is_healthy_at(time)]
+
+    def hosts_store(self, name: str) -> bool:
+        store_node = self.cluster.store_node
+        return (
+            store_node in self.nodes
+            and name in self.nodes
+            and self.nodes[name].machine == self.nodes[store_node].machine
+        )
+
+    def store_losses(self) -> list[Incident]:
+        return [incident for incident in self.faults_of(FATAL_FAULTS) if self.hosts_store(incident.fault.node)]
+
+    def faults_of(self, kinds: Iterable[FaultKind]) -> list[Incident]:
+        return [incident for incident in self.incidents if incident.fault.kind in kinds]
+
+    def faults_between(self, start: float, end: float) -> list[Incident]:
+        return [incident for incident in self.incidents if incident.end >= start and incident.time <= end]
+
+    def has_enough_nodes(self) -> bool:
+        healthy = self.healthy_nodes()
+        return len(healthy) >= self.cluster.job.min_nodes and self.cluster.store_node in (None, *healthy)
+
+    def is_calm(self) -> bool:
+        """Is no fault active, and does the job train with all healthy nodes that it has room for?"""
+        if any(incident.end > self.cluster.now for incident in self.incidents):
+            return False
+        members, healthy = self.cluster.training_nodes(), self.healthy_nodes()
+        is_full = len(members) == min(len(healthy), self.cluster.job.max_nodes) > 0
+        return is_full and set(members) <= set(healthy) and self.has_enough_nodes()
+
+    def count_failures(self) -> int:
+        """Return how many restarts the job may have used up."""
+        failed = sum(worker.outcome is Outcome.FAILED for worker in self.cluster.workers())
+        machines = [self.nodes[incident.fault.node].machine for incident in self.faults_of(FATAL_FAULTS)]
+        crash_loops = sum(max(0, machines.count(machine) - 2) for machine in set(machines))
+        return failed + len(self.faults_of({FaultKind.HANG_WORKER})) + crash_loops

@@ -1,0 +1,318 @@
+"""The state machine for whole jobs: hypothesis starts nodes and injects faults, and the invariants watch the job."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar
+
+from hypothesis import event, note, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.history import FATAL_FAULTS
+from rallypoint.testing.invariants import INVARIANTS, Invariant
+from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.run import JobRun, Violation
+from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
+from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
+from rallypoint.testing.simulation.sites import request_sites
+
+_T = TypeVar("_T")
+STEPS_PER_JOB = 4
+HYPOTHESIS_STEPS = 50
+MAX_INCIDENTS = 12
+REAL_WAIT_S = 5
+"""No fault and no wait lasts longer on a real cluster."""
+LONGER_THAN_ANY_WAIT_S = 260
+
+INSTANT_FAULTS = FATAL_FAULTS | {FaultKind.FAIL_WORKER, FaultKind.RESET, FaultKind.LOSE_REPLY}
+STORE_FAULTS = [kind for kind in FaultKind if kind.name.startswith("STORE_")]
+LOSSES = [FaultKind.KILL, FaultKind.TERMINATE, FaultKind.KILL_AGENT, FaultKind.POWER_OFF]
+DISTURBANCES = [kind for kind in FaultKind if kind not in (*STORE_FAULTS, *LOSSES, FaultKind.FAIL_WORKER)]
+
+
+def weighted(weights: Mapping[_T, int]) -> st.SearchStrategy[_T]:
+    """Draw the keys in these proportions. Shrinking leads to the first."""
+    return st.sampled_from([value for value, weight in weights.items() for _ in range(weight)])
+
+
+NUMBERS = st.integers(0, 23)
+"""Chooses among whatever the running job has. So no draw depends on the job, whose real timing is not repeatable."""
+SECONDS = weighted({1: 4, 4: 3, 7: 3, 12: 4, 19: 2, 50: 1})
+AFTERWARDS = weighted({Settle(): 5, Wait(0): 2, Wait(0.1): 1, Wait(0.5): 1, Wait(3): 1, Wait(12): 1})
+AFTER_START: st.SearchStrategy[Step] = weighted({Settle(): 6, Wait(0): 1, Wait(0.2): 1})
+NODES = st.builds(
+    NodeSpec,
+    workers=weighted({1: 3, 2: 2, 3: 1}),
+    role=weighted({"default": 5, "server": 1}),
+    start_s=weighted({0: 24, 14: 1}),
+    stop_s=weighted({0: 9, 5: 1}),
+    finish_s=weighted({0: 5, 3: 1}),
+)
+
+
+def _runs_simulated(machine: JobMachine) -> bool:
+    """Preconditions see only simulated jobs. Rules for real ones are always enabled, and may do nothing."""
+    return machine.cluster.is_simulated and machine.is_running
+
+
+def _trains(machine: JobMachine) -> bool:
+    return _runs_simulated(machine) and not machine.run.history.is_finishing and bool(machine.cluster.training_nodes())
+
+
+class JobMachine(RuleBasedStateMachine):
+    """Random faults on one job. Derive a class, set its attributes, and let pytest collect its ``TestCase``.
+
+    Your own rules change the job through ``perform``, so that a saved schedule has their steps. Your own invariants
+    look at ``cluster``. The backends of rallypoint are simulated by default, and all others run on real agents.
+    """
+
+    backend: ClassVar[str] = BACKENDS[0]
+    """Any name that torchrun's ``--rdzv-backend`` accepts."""
+    conf: ClassVar[Mapping[str, str]] = {}
+    """Entries of ``--rdzv-conf`` that every job has."""
+    real: ClassVar[bool] = False
+    """Whether real agents run a backend that could be simulated. Each of the next three attributes implies it."""
+    launcher: ClassVar[Sequence[str]] = ()
+    """A command in place of torchrun."""
+    endpoint: ClassVar[str] = ""
+    """A store that is running already."""
+    device: ClassVar[str] = ""
+    """The workers use gloo with "cpu", and hccl with "npu"."""
+    program: ClassVar[Program | None] = None
+    """The code that is simulated, if it is not the installed one."""
+    policies: ClassVar[bool | None] = None
+    """Whether rallypoint's own rules are checked, too. By default they are for its own backends."""
+    only: ClassVar[Collection[str]] = ()
+    """The names of the invariants to check, if not all."""
+    faults: ClassVar[Collection[FaultKind]] = frozenset(FaultKind)
+    """The faults to inject, as far as the cluster supports them."""
+    min_size: ClassVar[int] = 2
+    max_nodes: ClassVar[int] = 4
+    """A job starts with ``min_size`` to ``max_nodes`` nodes, and never has more at a time."""
+    max_workers: ClassVar[int] = 3
+    """How many workers a node has at most."""
+    idle_s: ClassVar[float] = 15
+    """For how long a simulated job is sometimes left alone."""
+    schedule_folder: ClassVar[Path] = Path(".hypothesis", "schedules")
+    """Where the schedule of a failure is saved."""
+
+    cluster: Cluster
+    run: JobRun
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Many short jobs find more than a few long ones, unless the user has chosen a number of steps."""
+        super().__init_subclass__(**keywords)
+        if cls.TestCase.settings.stateful_step_count == HYPOTHESIS_STEPS:
+            cls.TestCase.settings = settings(cls.TestCase.settings, stateful_step_count=STEPS_PER_JOB + 1)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.has_failed = False
+
+    @classmethod
+    def is_simulated(cls) -> bool:
+        return cls.backend in BACKENDS and not (cls.real or cls.launcher or cls.endpoint or cls.device)
+
+    @classmethod
+    def checks_policies(cls) -> bool:
+        return cls.backend.startswith("rallypoint") if cls.policies is None else cls.policies
+
+    @property
+    def is_running(self) -> bool:
+        """Whether there is still a job to act on."""
+        history = self.run.history
+        return not (self.has_failed or history.has_ended) and len(history.incidents) < MAX_INCIDENTS + self.max_nodes
+
+    def create_cluster(self, job: JobSpec) -> Cluster:
+        if self.is_simulated():
+            return SimulatedCluster(job, self.program)
+        from rallypoint.testing.real import RealCluster
+
+        return RealCluster(job, self.launcher, self.endpoint, self.device)
+
+    def draw_conf(self, data: st.DataObject) -> dict[str, str]:
+        """Return the ``--rdzv-conf`` of one job. Real jobs get short timeouts."""
+        if not self.is_simulated():
+            conf = {"last_call_timeout": "1"}
+            if self.backend in BACKENDS and not self.device:  # Workers that import torch keep the machine busy.
+                has_heartbeats = self.backend in ("rallypoint-c10d", "rallypoint-etcd-v2")
+                conf.update({"keep_alive_interval": "1"} if has_heartbeats else {"keep_alive_ttl": "3"})
+            return {**conf, **self.conf}
+        conf = {"last_call_timeout": data.draw(weighted({"1": 6, "30": 1})), "join_timeout": "400"}
+        if data.draw(weighted({False: 5, True: 1})):
+            conf["ports"] = "29500-29503"
+        return {**conf, "outage_timeout": "40", **self.conf}
+
+    def perform(self, *steps: Step) -> None:
+        """Act on the job, and add the steps to its schedule."""
+        for step in steps:
+            is_possible = not isinstance(step, Fault) or step.kind in self._possible_faults()
+            if is_possible and self.is_running and step != Wait(0):
+                self.run.perform(step)
+
+    def report(self, violation: Violation) -> None:
+        """Save the schedule and fail. hypothesis runs the smallest failing example last, so that one stays."""
+        file = self.schedule_folder / f"{type(self).__name__}-{violation.invariant}.json"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"{violation.schedule.dumps()}\n")
+        note(self.cluster.timeline())
+        note(f"To repeat this job: rallypoint replay {file}")
+        raise violation
+
+    @initialize(data=st.data())
+    def start_job(self, data: st.DataObject) -> None:
+        count = data.draw(st.integers(self.min_size, self.max_nodes))
+        standbys = data.draw(weighted({0: 4, 1: 3, -1: 2, 2: 2}))
+        high = min(self.max_nodes, max(data.draw(weighted({2: 7, 1: 1})), count - standbys))
+        low = max(1, min(count, high) - data.draw(weighted({0: 2, 1: 2, 2: 1})))
+        max_restarts = data.draw(weighted({3: 5, 1: 2, 0: 1}))
+        hangs = self.is_simulated() and data.draw(weighted({False: 2, True: 1}))
+        job = JobSpec(
+            self.backend, low, high, max_restarts, self.draw_conf(data), hangs, data.draw(st.integers(0, 999))
+        )
+        specs = [data.draw(NODES) for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
+        afterwards: Step = data.draw(AFTER_START)
+        self.cluster = self.create_cluster(job)
+        self.run = JobRun(self.cluster, policies=self.checks_policies(), only=self.only)
+        for spec in specs:
+            self._start(spec)
+        self.perform(afterwards)
+
+    @rule(node=NUMBERS, afterwards=AFTERWARDS)
+    def fail_worker(self, node: int, afterwards: Step) -> None:
+        self.perform(self._fault(FaultKind.FAIL_WORKER, node), afterwards)
+
+    @rule(kind=st.sampled_from(LOSSES), node=NUMBERS, afterwards=AFTERWARDS, comes_back=st.booleans())
+    def lose_node(self, kind: FaultKind, node: int, afterwards: Step, comes_back: bool) -> None:
+        fault = self._fault(kind, node)
+        self.perform(fault, Wait(0.1) if comes_back and afterwards == Settle() else afterwards)
+        if comes_back:
+            self._start(NodeSpec(host=fault.node))
+            self.perform(afterwards)
+
+    @rule(spec=NODES, afterwards=AFTERWARDS)
+    def add_node(self, spec: NodeSpec, afterwards: Step) -> None:
+        self._start(spec)
+        self.perform(afterwards)
+
+    @rule(kind=st.sampled_from(DISTURBANCES), node=NUMBERS, seconds=SECONDS, afterwards=AFTERWARDS)
+    def disturb_node(self, kind: FaultKind, node: int, seconds: float, afterwards: Step) -> None:
+        self.perform(self._fault(kind, node, seconds), afterwards)
+
+    @rule(kind=st.sampled_from(STORE_FAULTS), seconds=SECONDS, afterwards=AFTERWARDS)
+    def disturb_store(self, kind: FaultKind, seconds: float, afterwards: Step) -> None:
+        self.perform(self._fault(kind, 0, seconds), afterwards)
+
+    @precondition(_trains)
+    @rule(seconds=SECONDS, afterwards=AFTERWARDS)
+    def cut_members_from_store(self, seconds: float, afterwards: Step) -> None:
+        members = [name for name in self.cluster.training_nodes() if name != self.cluster.store_node]
+        self.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members), afterwards)
+
+    @precondition(_runs_simulated)
+    @rule(data=st.data(), node=NUMBERS, afterwards=AFTERWARDS)
+    def strike_during_a_change(self, data: st.DataObject, node: int, afterwards: Step) -> None:
+        """Arm faults for exact requests, and then change the round. Random timing would miss these windows."""
+        sites = request_sites(self.backend, self.program)
+        kinds = [kind for kind in (*DISTURBANCES, *LOSSES, *STORE_FAULTS) if kind is not FaultKind.HANG_WORKER]
+        for _ in range(data.draw(weighted({1: 2, 2: 1}))):
+            kind = data.draw(st.sampled_from([FaultKind.LOSE_REPLY, FaultKind.PAUSE]) | st.sampled_from(kinds))
+            function = data.draw(st.sampled_from(list(sites)))
+            fault = self._fault(kind, node, data.draw(SECONDS))
+            self.perform(
+                Fault(kind, "", fault.seconds, fault.peer, data.draw(st.integers(1, sites[function])), function)
+            )
+        change = data.draw(weighted({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1}))
+        if isinstance(change, FaultKind):
+            self.perform(self._fault(change, node))
+        elif change == "join":
+            self._start(NodeSpec())
+        else:
+            self.perform(Finish())
+        self.perform(Wait(0.5), afterwards)
+
+    @precondition(_runs_simulated)
+    @rule(choice=st.integers(0, 23), node=NUMBERS)
+    def leave_alone(self, choice: int, node: int) -> None:
+        """Let a job run for long. Sometimes it has to recover from a failure while another fault outlasts all waits."""
+        lasting = (FaultKind.BLOCK, FaultKind.STORE_SLOW, FaultKind.PAUSE)
+        if 0 < choice <= len(lasting):
+            fault = self._fault(lasting[choice - 1], node, LONGER_THAN_ANY_WAIT_S)
+            self.perform(Settle(), fault, self._fault(FaultKind.FAIL_WORKER, node + 1), Settle())
+        else:
+            self.perform(Settle(), Wait(self.idle_s))
+
+    @rule(
+        afterwards=weighted({Wait(0): 2, Wait(0.2): 2, Wait(1): 2}), node=NUMBERS, fails=weighted({False: 4, True: 1})
+    )
+    def end_training(self, afterwards: Step, node: int, fails: bool) -> None:
+        """Let the workers finish while further faults come, or let them fail until no restart is left."""
+        if fails:
+            for _ in range(self.cluster.job.max_restarts + 1):
+                self.perform(Settle(), self._fault(FaultKind.FAIL_WORKER, node))
+        elif len(self.run.history.incidents) > 0 or node % 2:
+            self.perform(Finish(), afterwards)
+
+    @invariant()
+    def is_a_rendezvous(self) -> None:
+        self._check(INVARIANTS)
+
+    @invariant()
+    def keeps_rallypoints_promises(self) -> None:
+        if self.checks_policies():
+            self._check(POLICIES)
+
+    def teardown(self) -> None:
+        """Play the job to its end, unless the example has failed or was abandoned."""
+        if not hasattr(self, "run"):
+            return
+        with self.cluster:
+            try:
+                if sys.exc_info()[1] is None and not self.has_failed:
+                    self.run.play_to_end()
+            except Violation as violation:
+                self._fail(violation)
+        for incident in self.run.history.incidents:
+            event(f"fault: {incident.fault.kind.value}")
+        event(f"rounds: {min(len(self.run.history.rounds), 5)}")
+
+    def _check(self, invariants: Mapping[str, Invariant]) -> None:
+        try:
+            if not self.has_failed:
+                self.run.check(invariants)
+        except Violation as violation:
+            self._fail(violation)
+
+    def _fail(self, violation: Violation) -> None:
+        self.has_failed = True
+        self.report(violation)
+
+    def _possible_faults(self) -> frozenset[FaultKind]:
+        return self.cluster.supported_faults.intersection(self.faults)
+
+    def _start(self, spec: NodeSpec) -> None:
+        if len(self.run.history.healthy_nodes()) < self.max_nodes:
+            workers = min(spec.workers, self.max_workers)
+            times = (spec.start_s, spec.stop_s, spec.finish_s) if self.cluster.is_simulated else (0, 0, 0)
+            self.perform(Start(self.run.unused_name("N"), NodeSpec(workers, spec.role, spec.host, *times)))
+
+    def _fault(self, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
+        """The loss of the store's host is the end of the job on most backends, so it is spared on real clusters."""
+        nodes = self.run.history.healthy_nodes()
+        if kind in FATAL_FAULTS and (number % 3 or not self.cluster.is_simulated):
+            nodes = [name for name in nodes if name != self.cluster.store_node]
+        if kind in (FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER):
+            nodes = self.cluster.training_nodes() or nodes
+        node, peer = (nodes[(number + offset) % len(nodes)] if nodes else "" for offset in (0, 1))
+        if not self.cluster.is_simulated:
+            seconds = min(seconds, REAL_WAIT_S)
+        return Fault(
+            kind,
+            "" if kind in STORE_FAULTS else node,
+            0 if kind in INSTANT_FAULTS else seconds,
+            peer if kind is FaultKind.CUT_PEER else "",
+        )

@@ -1,0 +1,204 @@
+"""What rallypoint promises beyond every rendezvous: the rules of docs/guides/jobs.md, as invariants."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from itertools import combinations, pairwise
+
+from rallypoint.testing.cluster import FaultKind, Outcome
+from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, ROUND, Group, History
+from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.timing import TIMING_POLICIES
+
+RESTARTS = "TORCHELASTIC_RESTART_COUNT"
+FAILURES = "RALLYPOINT_FAILURE_COUNT"
+PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND})
+UNREACHABLE_ADDRESS_S = 20
+REGISTRATION_S = 3
+"""A node that has just started may be unknown to the others for this long."""
+
+
+def round_agrees(history: History) -> Iterator[str]:
+    """The workers of a round have the same address of their store, and the same counts of restarts and failures."""
+    for group in history.rounds:
+        for name in ("MASTER_ADDR", "MASTER_PORT", RESTARTS, FAILURES):
+            if len({worker.environment.get(name) for worker in group.workers}) > 1:
+                yield f"{group} disagrees on {name}"
+
+
+def role_ranks_are_dense(history: History) -> Iterator[str]:
+    """The workers of each role have ROLE_RANK 0 to ROLE_WORLD_SIZE - 1."""
+    for group in history.rounds:
+        roles: dict[str, list[tuple[int, int]]] = {}
+        for environment in (worker.environment for worker in group.workers if group.is_complete):
+            place = int(environment["ROLE_RANK"]), int(environment["ROLE_WORLD_SIZE"])
+            roles.setdefault(environment["ROLE_NAME"], []).append(place)
+        if any(sorted(places) != [(rank, len(places)) for rank in range(len(places))] for places in roles.values()):
+            yield f"{group} has the roles {roles}"
+
+
+def ranks_are_stable(history: History) -> Iterator[str]:
+    """From one round to the next, nodes keep their ranks. If the job shrinks, they keep their order."""
+    for before, after in pairwise(history.rounds):
+        if after.number(ROUND) in (0, before.number(ROUND) + 1):
+            survivors = sorted(before.nodes.keys() & after.nodes.keys(), key=before.nodes.__getitem__)
+            if after.number("GROUP_WORLD_SIZE") < before.number("GROUP_WORLD_SIZE"):
+                is_stable = survivors == sorted(survivors, key=after.nodes.__getitem__)
+            else:
+                is_stable = all(before.nodes[node] == after.nodes[node] for node in survivors)
+            if not is_stable:
+                yield f"{before} became {after}"
+
+
+def one_round_runs_at_a_time(history: History) -> Iterator[str]:
+    """No two rounds ever have all their workers running."""
+    complete = sorted((group for group in history.rounds if group.is_complete), key=lambda group: group.started_at)
+    for earlier, later in combinations(complete, 2):
+        end = min(earlier.ended_at, later.ended_at, history.cluster.now)
+        if later.started_at < end and not _cannot_know_of_earlier_rounds(history, later):
+            yield f"{earlier} and {later} ran side by side from {later.started_at:.1f} s to {end:.1f} s"
+
+
+def _cannot_know_of_earlier_rounds(history: History, group: Group) -> bool:
+    """The store has lost its data, and none of these agents was a member before."""
+    losses = [incident.time for incident in history.store_losses() if incident.time < group.started_at]
+    workers = history.cluster.workers()
+    return bool(losses) and not any(worker.node in group.nodes and worker.started_at < losses[-1] for worker in workers)
+
+
+def rounds_stay_apart(history: History) -> Iterator[str]:
+    """A worker never enters the process group of another round."""
+    for group in history.groups:
+        rounds = {worker.node: worker.environment.get(ROUND) for worker in group.workers}
+        if len(set(rounds.values())) > 1:
+            yield f"these nodes, with their rounds, are in one process group: {rounds}"
+
+
+def only_failures_cost(history: History) -> Iterator[str]:
+    """Only failures of workers use up ``--max-restarts``, and no round starts beyond it."""
+    allowed = min(history.count_failures(), history.cluster.job.max_restarts)
+    for group in history.rounds:
+        used = group.number(FAILURES if FAILURES in group.workers[0].environment else RESTARTS)
+        if used > allowed:
+            yield f"{group} has used up {used} restarts, and {allowed} are justified"
+
+
+def every_restart_is_counted(history: History) -> Iterator[str]:
+    """TORCHELASTIC_RESTART_COUNT counts all rounds before this one."""
+    for group in history.rounds:
+        if FAILURES in group.workers[0].environment and group.number(RESTARTS) != group.number(ROUND) - 1:
+            yield f"{group} has the restart count {group.number(RESTARTS)}"
+
+
+def healthy_nodes_go_on(history: History) -> Iterator[str]:
+    """A node that the test has left alone exits with an error only for a reason that the manual names."""
+    for name, node in history.nodes.items():
+        if node.has_exited_by_itself and node.exit_code != 0 and not _may_fail(history, name):
+            yield f"{name} has exited with {node.exit_code} at {node.exited_at:.1f} s"
+
+
+def _may_fail(history: History, name: str) -> bool:
+    job, exited_at = history.cluster.job, history.nodes[name].exited_at
+    restarts_left = job.max_restarts - history.count_failures()
+    has_timed_out = exited_at - history.calm_at >= history.option("join_timeout", 900)
+    is_ended_by_host = any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
+    if restarts_left < 0 or is_ended_by_host or _may_give_up_on_address(history):
+        return True
+    if any(group.has_succeeded and name in group.nodes for group in history.groups) and _is_undisturbed_end(history):
+        return False
+    return has_timed_out or (restarts_left == 0 and _may_lack_nodes_or_store(history)) or _has_missed_end(history, name)
+
+
+def _is_undisturbed_end(history: History) -> bool:
+    return not any(incident.time >= history.calm_at for incident in history.faults_of(FATAL_FAULTS))
+
+
+def _may_lack_nodes_or_store(history: History) -> bool:
+    """Workers have failed with a lost node, while too few nodes remained or some could not be reached."""
+    losses = history.faults_of(FATAL_FAULTS)
+    for loss in losses:
+        known = set(history.healthy_nodes(loss.time)) & set(history.healthy_nodes(loss.time - REGISTRATION_S))
+        known |= {name for group in history.rounds if group.started_at <= loss.time for name in group.nodes}
+        if len(known & set(history.healthy_nodes(loss.time))) < history.cluster.job.min_nodes:
+            return True
+    has_lost_peer = any(worker.outcome is Outcome.LOST_PEER for worker in history.cluster.workers())
+    return bool(history.store_losses()) or (has_lost_peer and any(each.fault.seconds for each in history.incidents))
+
+
+def _may_give_up_on_address(history: History) -> bool:
+    """A node that has never trained takes a lasting partition from rank 0 for a wrong configuration."""
+    partitions = [incident for incident in history.faults_of(PARTITIONS) if incident.end >= history.calm_at]
+    if sum(incident.fault.seconds for incident in partitions) < UNREACHABLE_ADDRESS_S:
+        return False
+    trained = {name for group in history.groups for name in group.nodes}
+    return any(node.has_exited_by_itself and name not in trained for name, node in history.nodes.items())
+
+
+def _has_missed_end(history: History, name: str) -> bool:
+    """The store has ended with its host, while this node may not have been able to read it."""
+    hosts = (node for other, node in history.nodes.items() if history.hosts_store(other) and other != name)
+    if not (any(node.has_exited_by_itself for node in hosts) or (history.has_ended and history.store_losses())):
+        return False
+    if any(group.has_succeeded and name in group.nodes for group in history.groups):
+        return False
+    is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - REGISTRATION_S
+    return is_new or bool(history.faults_between(history.calm_at - history.heartbeat_timeout_s, math.inf))
+
+
+def nodes_that_must_exit(history: History) -> list[str]:
+    """Return the nodes that still run, although the job is to end."""
+    if _may_give_up_on_address(history):
+        return []
+    remaining = [name for name, node in history.nodes.items() if node.exit_code is None]
+    return [name for name in remaining if not (_has_missed_end(history, name) or _is_next_job(history, name))]
+
+
+def _is_next_job(history: History, name: str) -> bool:
+    """The store's host was started again, and the others have not waited for it."""
+    return history.has_ended and history.hosts_store(name) and history.nodes[name].machine != name
+
+
+def end_limit_s(history: History) -> float:
+    """A finished node whose store has ended waits for it as long as for any other outage."""
+    is_store_gone = history.cluster.store_node in history.cluster.exit_codes() or bool(history.store_losses())
+    wait_s = max(EXIT_BARRIER_TIMEOUT_S, history.option("join_timeout", 900))
+    return history.recovery_limit_s + (wait_s if is_store_gone else 0)
+
+
+def job_ends(history: History) -> Iterator[str]:
+    """When the workers finish, or a node has exited with the job's outcome, all nodes exit."""
+    exits = [node.exited_at for node in history.nodes.values() if node.has_exited_by_itself]
+    if exits or (history.is_finishing and history.has_enough_nodes()):
+        waited_s = history.cluster.now - max(history.quiet_since, min(exits, default=0))
+        if waited_s > end_limit_s(history) and (remaining := nodes_that_must_exit(history)):
+            yield f"{' '.join(remaining)} still run after {waited_s:.0f} s"
+
+
+def workers_end_with_their_agent(history: History) -> Iterator[str]:
+    """No worker outlives its agent by more than a second."""
+    for worker in history.cluster.workers():
+        alive_at = history.cluster.now if worker.ended_at is None else worker.ended_at
+        if alive_at > history.nodes[worker.node].exited_at + 1 + history.cluster.slack_s:
+            yield f"the worker with rank {worker.rank} has outlived {worker.node}"
+
+
+def nothing_crashes(history: History) -> Iterator[str]:
+    """No thread of an agent ends with an error that it did not expect. Only the simulation sees that."""
+    yield from history.crashes
+
+
+POLICIES: Mapping[str, Invariant] = {
+    "NoCrash": nothing_crashes,
+    "RoundAgrees": round_agrees,
+    "RoleRanksDense": role_ranks_are_dense,
+    "RoundsStayApart": rounds_stay_apart,
+    "OneRoundAtATime": one_round_runs_at_a_time,
+    "OnlyFailuresCost": only_failures_cost,
+    "EveryRestartCounted": every_restart_is_counted,
+    "HealthyNodesGoOn": healthy_nodes_go_on,
+    "WorkersEndWithAgent": workers_end_with_their_agent,
+    "JobEnds": job_ends,
+    **TIMING_POLICIES,
+    "RanksStable": ranks_are_stable,
+}

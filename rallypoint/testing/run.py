@@ -1,0 +1,218 @@
+"""Performs the steps of a schedule on a cluster, and checks the invariants. The machine and a replay both use it."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
+
+from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec
+from rallypoint.testing.history import FATAL_FAULTS, History, Incident, Node
+from rallypoint.testing.invariants import INVARIANTS, Invariant
+from rallypoint.testing.policies import POLICIES, end_limit_s, nodes_that_must_exit
+from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
+from rallypoint.testing.simulation import SimulatedCluster
+
+LAST_STEPS: tuple[Step, ...] = (Settle(), Finish(), Settle())
+
+
+class Violation(AssertionError):  # noqa: N818
+    """A broken invariant, what shows it, and the schedule that leads to it."""
+
+    def __init__(self, invariant: str, evidence: str, schedule: Schedule) -> None:
+        super().__init__(invariant, evidence, schedule)
+        self.invariant = invariant
+        self.evidence = evidence
+        self.schedule = schedule
+
+    def __str__(self) -> str:
+        return f"{self.invariant}: {self.evidence}\nschedule: {self.schedule.dumps()}"
+
+
+class JobRun:
+    """One job on a cluster. A step that does not apply, such as a fault of a node that is gone, does nothing.
+
+    ``only`` names the invariants that are checked. By default, all are.
+    """
+
+    def __init__(self, cluster: Cluster, *, policies: bool = True, only: Collection[str] = ()) -> None:
+        self.cluster = cluster
+        self.history = History(cluster)
+        self._policies = policies
+        self._only = tuple(only)
+        if unknown := set(only) - INVARIANTS.keys() - (POLICIES.keys() if policies else set()):
+            raise ValueError(f"no such invariant is checked: {min(unknown)!r}")
+        self._steps: list[Step] = []
+        self._simulation = cluster if isinstance(cluster, SimulatedCluster) else None
+        if self._simulation is not None:
+            self.history.crashes = self._simulation.world.crashes
+
+    @property
+    def schedule(self) -> Schedule:
+        return Schedule(self.cluster.job, tuple(self._steps), self.cluster.is_simulated, self._policies, self._only)
+
+    @property
+    def counts(self) -> Counter[str]:
+        """How much has happened."""
+        history = self.history
+        sizes = {"agents": history.nodes, "rounds": history.rounds, "workers": self.cluster.workers()}
+        return Counter(jobs=1, **{name: len(items) for name, items in sizes.items()}, faults=len(history.incidents))
+
+    def perform(self, step: Step) -> None:
+        self._steps.append(step)
+        self._perform(step)
+
+    def play_to_end(self) -> None:
+        """Perform the steps that end every schedule, and check after each."""
+        for step in LAST_STEPS:
+            self._perform(step)
+            self.check_all()
+
+    def check(self, invariants: Mapping[str, Invariant]) -> None:
+        """Raise a Violation if one of these does not hold."""
+        for name, invariant in invariants.items():
+            if name in self._only or not self._only:
+                for evidence in invariant(self.history):
+                    raise Violation(name, evidence, self.schedule)
+
+    def check_all(self) -> None:
+        self.check(INVARIANTS)
+        if self._policies:
+            self.check(POLICIES)
+
+    def unused_name(self, prefix: str) -> str:
+        return next(name for number in itertools.count(1) if (name := f"{prefix}{number}") not in self.history.nodes)
+
+    def _perform(self, step: Step) -> None:
+        match step:
+            case Start(name, spec):
+                self._start(name, spec)
+            case Fault():
+                self._inject(step)
+            case Wait(seconds):
+                end = self.cluster.now + seconds
+                while self.cluster.now < end:
+                    self.cluster.wait_until(self._observe, min(end - self.cluster.now, 1000 * self.cluster.poll_s))
+            case Settle():
+                self._settle()
+            case Finish() if not self.history.is_finishing:
+                self.history.finishing_since = self.cluster.now
+                self.cluster.finish_training()
+        self._observe()
+        self.history.update_groups()
+
+    def _start(self, name: str, spec: NodeSpec) -> None:
+        nodes = self.history.nodes
+        machine = nodes[spec.host].machine if spec.host in nodes else name
+        is_occupied = any(node.machine == machine and node.exit_code is None for node in nodes.values())
+        if name in nodes or is_occupied or self.history.has_ended:
+            return
+        nodes[name] = Node(spec, self.cluster.now, machine)
+        self.cluster.start_node(name, spec if spec.host in nodes else replace(spec, host=""))
+
+    def _inject(self, fault: Fault) -> None:
+        history = self.history
+        needs_node = not (fault.at_request or fault.kind.name.startswith("STORE_"))
+        if (needs_node or fault.node) and fault.node not in history.healthy_nodes():
+            return
+        if fault.kind is FaultKind.CUT_PEER and fault.peer not in history.nodes:
+            return
+        if fault.kind is FaultKind.HANG_WORKER:  # Only a peer's collective can notice it.
+            members = self.cluster.training_nodes()
+            if fault.node not in members or len(members) < 2 or history.is_finishing:
+                return
+        if self._simulation is None:
+            self._note(Incident(self.cluster.now, fault))
+        self.cluster.inject(fault)
+
+    def _note(self, incident: Incident) -> None:
+        self.history.incidents.append(incident)
+        if incident.fault.kind in FATAL_FAULTS:
+            node = self.history.nodes[incident.fault.node]
+            node.lost_at = min(node.lost_at, incident.time)
+
+    def _observe(self) -> None:
+        history = self.history
+        if self._simulation is not None:
+            for time, fault in self._simulation.struck[len(history.incidents) :]:
+                self._note(Incident(time, fault))
+        for name, code in self.cluster.exit_codes().items():
+            if history.nodes[name].exit_code is None:
+                history.nodes[name].exit_code, history.nodes[name].exited_at = code, self.cluster.now
+                history.update_groups()
+
+    def _settle(self) -> None:
+        while (left_s := self._settling_deadline() - self.cluster.now) >= 0:
+            if self.cluster.wait_until(self._is_settled, left_s + self.cluster.poll_s):
+                break
+        if self._simulation is not None:
+            self._simulation.disarm()
+
+    def _settling_deadline(self) -> float:
+        history = self.history
+        if not (history.has_ended or history.is_finishing):
+            return max(history.quiet_since, history.calm_at) + history.recovery_limit_s
+        exits = [node.exited_at for node in history.nodes.values() if node.has_exited_by_itself]
+        return max(history.quiet_since, min(exits, default=0)) + end_limit_s(history)
+
+    def _is_settled(self) -> bool:
+        history = self.history
+        self._observe()
+        if history.has_ended:
+            return not (self._policies and nodes_that_must_exit(history))
+        self._replace_lost_nodes()
+        if history.is_finishing or not history.is_calm():
+            return False
+        history.calm_at = self.cluster.now
+        return True
+
+    def _replace_lost_nodes(self) -> None:
+        store_node, history = self.cluster.store_node, self.history
+        if store_node in history.nodes and history.nodes[store_node].exit_code is not None:
+            self._start(self.unused_name("R"), NodeSpec(host=store_node))
+        if self.cluster.store_node in (None, *history.healthy_nodes()):
+            for _ in range(self.cluster.job.min_nodes - len(history.healthy_nodes())):
+                self._start(self.unused_name("R"), NodeSpec())
+
+
+def replay(schedule: Schedule, cluster: Cluster) -> tuple[JobRun, Violation | None]:
+    """Play a schedule on a new cluster, up to its first violation, and close the cluster."""
+    run = JobRun(cluster, policies=schedule.policies, only=schedule.only)
+    with cluster:
+        try:
+            for step in schedule.steps:
+                run.perform(step)
+                run.check_all()
+            run.play_to_end()
+        except Violation as violation:
+            return run, violation
+    return run, None
+
+
+def shrink(violation: Violation, play: Callable[[Schedule], Violation | None], attempts: int = 1) -> Violation:
+    """Drop what the violation does not need. A smaller schedule has other timing, so each gets several seeds."""
+
+    def reproduce(schedule: Schedule) -> Violation | None:
+        jobs = (replace(schedule.job, seed=schedule.job.seed + attempt) for attempt in range(attempts))
+        results = (play(replace(schedule, job=job)) for job in jobs)
+        return next((result for result in results if result and result.invariant == violation.invariant), None)
+
+    position = misses = 0
+    while misses < len(candidates := list(simplifications(violation.schedule))):
+        if smaller := reproduce(candidates[position % len(candidates)]):
+            violation, misses = smaller, 0
+        else:
+            position, misses = position + 1, misses + 1
+    return violation
+
+
+def simplifications(schedule: Schedule) -> Iterator[Schedule]:
+    """Yield the schedules that are simpler by one change."""
+    steps, job = schedule.steps, schedule.job
+    for index, step in reversed(list(enumerate(steps))):
+        yield replace(schedule, steps=steps[:index] + steps[index + 1 :])
+        if isinstance(step, Start) and step.spec != (plain := NodeSpec(host=step.spec.host)):
+            yield replace(schedule, steps=(*steps[:index], Start(step.name, plain), *steps[index + 1 :]))
+    if job.collectives_hang:
+        yield replace(schedule, job=replace(job, collectives_hang=False))

@@ -1,0 +1,160 @@
+"""The policies that say when a job may restart, and how soon it trains again.
+
+They hold only if no process is starved of CPU, so they are checked under simulation alone.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+
+from rallypoint.testing.cluster import FaultKind, Outcome
+from rallypoint.testing.history import FATAL_FAULTS, GRACE_S, SHUTDOWN_TIMEOUT_S, Group, History, Incident
+from rallypoint.testing.invariants import Invariant
+
+PROMPT_RECOVERY_S = 4.0
+"""From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
+WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
+SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
+STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
+
+
+def _aftermath_s(history: History) -> float:
+    """For how long after its end a fault can have effects: requests time out, and then heartbeats do."""
+    return 2 * history.heartbeat_timeout_s
+
+
+def restarts_have_a_reason(history: History) -> Iterator[str]:
+    """Workers that train are stopped only for a failure, for a node that comes or goes, or after a long outage."""
+    for group in history.groups:
+        first = min(group.workers, key=lambda worker: worker.ended_at or math.inf)
+        if first.outcome not in (Outcome.STOPPED, Outcome.LOST_PEER):
+            continue
+        outsiders = set(history.healthy_nodes(group.ended_at)) - group.nodes.keys()
+        has_room = len(group.nodes) < history.cluster.job.max_nodes
+        incidents = history.faults_between(group.started_at - _aftermath_s(history), group.ended_at)
+        losses = {incident.fault.node for incident in incidents if incident.fault.kind in FATAL_FAULTS}
+        if not (has_room and (outsiders or losses)) and _must_be_ridden_out(history, group, incidents, len(outsiders)):
+            faults = ", ".join(incident.fault.kind.value for incident in incidents) or "no fault"
+            yield f"{group} was stopped at {group.ended_at:.1f} s, after {faults}"
+
+
+def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Incident], standbys: int) -> bool:
+    lasting = []
+    for incident in incidents:
+        fault = incident.fault
+        concerns_group = not fault.node or fault.node in group.nodes or history.hosts_store(fault.node)
+        if concerns_group and fault.kind in FATAL_FAULTS:
+            return False
+        if fault.kind in WORKER_FAULTS and incident.end >= min(worker.started_at for worker in group.workers):
+            return False
+        if concerns_group and fault.seconds and fault.kind not in WORKER_FAULTS:
+            lasting.append(incident)
+    if not lasting:
+        return True
+    fault, nodes = lasting[0].fault, {incident.fault.node for incident in lasting}
+    if len({(incident.time, incident.fault.kind, incident.fault.seconds) for incident in lasting}) > 1:
+        return False  # Faults that follow each other can add up to more than any of the limits below.
+    if fault.kind is FaultKind.STORE_SLOW or fault.seconds <= history.heartbeat_timeout_s / 5:
+        return True
+    if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - _aftermath_s(history):
+        return False
+    is_of_host = any(map(history.hosts_store, nodes))
+    is_outage = fault.kind in STORE_OUTAGES or (is_of_host and fault.kind is FaultKind.PAUSE)
+    if is_outage or (fault.kind is FaultKind.DELAY_REPLY and fault.seconds < history.heartbeat_timeout_s):
+        return True
+    if is_of_host and fault.kind in (FaultKind.ISOLATE, FaultKind.CUT_STORE, FaultKind.CUT_INBOUND):
+        return history.cluster.job.min_nodes > 1  # Only the host itself still reaches the store.
+    unaffected = len(group.nodes.keys() - nodes) + (fault.kind is FaultKind.CUT_PEER and is_of_host)
+    return unaffected + standbys < history.cluster.job.min_nodes
+
+
+def no_member_is_left_behind(history: History) -> Iterator[str]:
+    """A healthy member is in the next round, however long its workers take to stop. A suspect may yield its place."""
+    for before, after in pairwise(group for group in history.rounds if group.is_complete):
+        incidents = history.faults_between(before.started_at - _aftermath_s(history), after.started_at)
+        is_unknown = history.store_losses() and history.option("last_call_timeout", 30) < SHUTDOWN_TIMEOUT_S
+        if is_unknown or any(incident.fault.seconds for incident in incidents):
+            continue
+        failures = [incident.fault.node for incident in history.faults_of(WORKER_FAULTS)]
+        for name in sorted(before.nodes.keys() - after.nodes.keys()):
+            is_suspect = name in failures and len(failures) > 1
+            if history.nodes[name].is_healthy_at(after.started_at) and not is_suspect:
+                yield f"{name} is healthy and in {before}, but not in {after}"
+
+
+def recovery_is_prompt(history: History) -> Iterator[str]:
+    """After failed workers and lost nodes, the others train again without waiting for a last call.
+
+    A process that ends is noticed at once, and a silent machine by its heartbeat.
+    """
+    stop_s = max((node.spec.stop_s for node in history.nodes.values()), default=0)
+    start_s = max((node.spec.start_s for node in history.nodes.values()), default=0)
+    episode: list[Incident] = []
+    for index, incident in enumerate(history.incidents):
+        if all(incident.time > earlier.end + _aftermath_s(history) for earlier in episode):
+            episode = []
+        episode.append(incident)
+        deadline = incident.time + PROMPT_RECOVERY_S + 2 * stop_s + start_s
+        if len(episode) > 1:
+            deadline += 2 * history.heartbeat_timeout_s
+        elif incident.fault.kind is FaultKind.POWER_OFF or "ports" in history.cluster.job.conf:
+            deadline += history.heartbeat_timeout_s
+        ends = (later.time for later in history.incidents[index + 1 :])
+        is_judged = deadline < min(history.cluster.now, history.finishing_since, *ends)
+        if is_judged and _needs_no_wait(history, episode, deadline) and not _trains(history, incident.time, deadline):
+            faults = ", ".join(f"{each.fault.kind.value} {each.fault.node}" for each in episode)
+            yield f"no group trains {deadline - incident.time:.0f} s after {faults}"
+
+
+def _needs_no_wait(history: History, episode: Sequence[Incident], deadline: float) -> bool:
+    """Did the job train before, with enough nodes that are still there, a member and the store among them?"""
+    began_at = episode[0].time
+    groups = [group for group in history.groups if group.connected_at <= began_at <= group.ended_at]
+    remaining = history.healthy_nodes(deadline)
+    if not groups or history.has_ended or history.store_losses() or any(each.fault.seconds for each in episode):
+        return False
+    members = groups[-1].nodes.keys()
+    if any(node.started_at > began_at - 2 and name not in members for name, node in history.nodes.items()):
+        return False
+    return len(remaining) >= history.cluster.job.min_nodes and bool(members & set(remaining))
+
+
+def _trains(history: History, start: float, end: float) -> bool:
+    """Does a group begin to train in this span, or train at its end?"""
+    return any(
+        start < group.connected_at <= end or group.connected_at <= end < group.ended_at for group in history.groups
+    )
+
+
+def lasting_faults_block_nobody(history: History) -> Iterator[str]:
+    """A job recovers while its store is slow, and while one node that it can spare is silent or does not act."""
+    for incident in history.incidents:
+        fault = incident.fault
+        is_spare = fault.kind in SILENCING_FAULTS and not history.hosts_store(fault.node)
+        if fault.seconds < history.recovery_limit_s or not (is_spare or fault.kind is FaultKind.STORE_SLOW):
+            continue
+        others = [other.end for other in history.faults_between(0, incident.end) if other is not incident]
+        starts = [node.started_at for node in history.nodes.values() if node.started_at <= incident.end]
+        since = max(incident.time, *others, *starts)
+        deadline = since + history.recovery_limit_s
+        remaining = set(history.healthy_nodes(deadline)) - {fault.node}
+        is_judged = deadline < min(incident.end, history.cluster.now, history.finishing_since)
+        can_train = len(remaining) >= history.cluster.job.min_nodes and not (
+            history.has_ended or history.store_losses()
+        )
+        if is_judged and can_train and not _trains(history, since, deadline):
+            yield f"no group trains for {deadline - since:.0f} s during {fault.kind.value} {fault.node}".rstrip()
+
+
+def _only_simulated(invariant: Invariant) -> Invariant:
+    return lambda history: invariant(history) if history.cluster.is_simulated else iter(())
+
+
+TIMING_POLICIES: Mapping[str, Invariant] = {
+    "NoNeedlessRestart": _only_simulated(restarts_have_a_reason),
+    "NoMemberLeftBehind": _only_simulated(no_member_is_left_behind),
+    "RecoversPromptly": _only_simulated(recovery_is_prompt),
+    "LastingFaultsBlockNobody": _only_simulated(lasting_faults_block_nobody),
+}
