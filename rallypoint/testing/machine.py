@@ -134,6 +134,9 @@ class JobMachine(RuleBasedStateMachine):
 
         return RealCluster(job, self.launcher, self.endpoint, self.device)
 
+    def create_run(self) -> JobRun:
+        return JobRun(self.cluster, policies=self.checks_policies(), only=self.only)
+
     def draw_conf(self, data: st.DataObject) -> dict[str, str]:
         """Return the ``--rdzv-conf`` of one job. Real jobs get short timeouts."""
         if not self.is_simulated():
@@ -177,7 +180,7 @@ class JobMachine(RuleBasedStateMachine):
         specs = [data.draw(NODES) for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
         afterwards: Step = data.draw(AFTER_START)
         self.cluster = self.create_cluster(job)
-        self.run = JobRun(self.cluster, policies=self.checks_policies(), only=self.only)
+        self.run = self.create_run()
         for spec in specs:
             self._start(spec)
         self.perform(afterwards)
