@@ -1,7 +1,7 @@
 """Our subclass of PyTorch's ``LocalElasticAgent``, and the seam by which PyTorch's launcher comes to use it.
 
-This is the only module that uses private names of PyTorch's agent, and ``PRIVATE_NAMES`` lists them. PyTorch starts,
-polls and stops the workers. The ``Supervisor`` says when, and with which ranks.
+This is the only module that uses private names of PyTorch's agent, and ``PRIVATE_NAMES`` lists them. PyTorch starts the
+workers and collects their results. The ``Supervisor`` says when, and with which ranks. ``LocalWorkers`` stops them.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ import inspect
 import logging
 import os
 import signal
+import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -21,31 +22,48 @@ from torch.distributed import DistError
 from torch.distributed.elastic.agent.server.api import RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.metrics.api import put_metric
+from torch.distributed.elastic.multiprocessing import api as multiprocessing_api
 from torch.distributed.elastic.multiprocessing.api import SignalException
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,
     RendezvousError,
     RendezvousInfo,
+    RendezvousStoreInfo,
 )
+from torch.distributed.elastic.utils.api import macros
 from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
 
 from rallypoint.impl.agent import story
+from rallypoint.impl.agent.failures import with_root_cause
+from rallypoint.impl.agent.hangs import HangDetector
 from rallypoint.impl.agent.health import UnhealthyNodeError
+from rallypoint.impl.agent.hooks import startup_path
 from rallypoint.impl.agent.launch import describe_launch
+from rallypoint.impl.agent.log_folders import LogFolders
 from rallypoint.impl.agent.processes import WorkerProcesses
+from rallypoint.impl.agent.signals import Signals
+from rallypoint.impl.agent.spares import Command, Spares
+from rallypoint.impl.agent.startup.rallypoint_hook import HookedFunction
 from rallypoint.impl.agent.supervisor import NodeSpec, Supervisor
+from rallypoint.impl.agent.workers import LocalWorkers, Stop
 from rallypoint.impl.core.handler import AnyHandler, Handler
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.node import DEPART, EXIT, RESTART, WAIT
 from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import RUNNING
+from rallypoint.model.job.record import FINISHING, RUNNING
 
 logger = logging.getLogger(__name__)
 
 ROUND_VARIABLE = "RALLYPOINT_ROUND"
+FAILURES_VARIABLE = "RALLYPOINT_FAILURE_COUNT"
+ATTEMPT_VARIABLE = "TORCHELASTIC_RESTART_COUNT"
 EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
+DEFAULT_STOP_TIMEOUT_S = 30  # For a PyTorch that has no --shutdown-timeout.
 TRACEBACK_WAIT_S = 1.5  # Once the job has failed, this node's workers get this long to fail with their own error.
 
 PRIVATE_METHODS = {
@@ -57,17 +75,35 @@ PRIVATE_METHODS = {
     "_start_workers": 1,
     "_setup_local_watchdog": 1,
     "_monitor_workers": 1,
+    "_shutdown": 0,
     "_exit_barrier": 0,
+    "_record_metrics": 1,
+    "_record_worker_events": 1,
 }
 """The private methods that are called or overridden here, and with how many arguments."""
 PRIVATE_NAMES = (*PRIVATE_METHODS, "_remaining_restarts", "_exit_barrier_timeout", "_in_exit_barrier")
+"""Any other private name is looked up as a string, with a fallback for a PyTorch that lacks it."""
+
+_spares_lock = threading.Lock()  # Agents in several threads would undo each other's replacement of ``_popen``.
 
 
-class RallypointAgent(LocalElasticAgent):
+class _AgentSelector(LocalElasticAgent):
+    """Stands for ``LocalElasticAgent`` in PyTorch's launcher, and creates our agent for our handlers only.
+
+    Both agents are instances of this class, so that a patch on the launcher's class reaches them.
+    """
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        is_ours = cls is _AgentSelector and isinstance((args[0] if args else kwargs["spec"]).rdzv_handler, Handler)
+        return super().__new__(RallypointAgent if is_ours else cls)
+
+
+class RallypointAgent(_AgentSelector):
     """A ``LocalElasticAgent`` for a handler of rallypoint, with the same arguments."""
 
-    _processes: WorkerProcesses | None = None
+    _workers: LocalWorkers | None = None
     _result = RunResult(WorkerState.INIT)
+    _action = WAIT
 
     def run(self, role: str = "default") -> RunResult:
         """Run this node's part of the job. A standby of a job that has succeeded returns a success without values."""
@@ -79,9 +115,12 @@ class RallypointAgent(LocalElasticAgent):
         low, high = self._handler.rendezvous.bounds
         backend, run_id = self._handler.get_backend(), self._handler.run_id
         story.tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
+        self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_STOP_TIMEOUT_S)
+        self._log_folders = LogFolders()
+        self._spares = Spares(self._handler.options.preload, self._spare_commands(spec))
         self._supervisor = Supervisor(self._handler, self._describe_node(spec))
         at_once = False
-        with _sigterm_raises(), story.without_traceback(RendezvousError, UnhealthyNodeError, SignalException):
+        with story.without_traceback(RendezvousError, UnhealthyNodeError, SignalException), Signals() as self._signals:
             try:
                 result: RunResult = super().run(role)
                 return result
@@ -92,29 +131,45 @@ class RallypointAgent(LocalElasticAgent):
                 story.tell(error, logging.ERROR)  # The store's host raises it only when the others are done.
                 raise
             finally:
-                self._release_processes()
+                self._release_workers()
+                self._spares.close()
                 self._supervisor.leave(at_once=at_once)
 
     def _describe_node(self, spec: WorkerSpec) -> NodeSpec:
         return NodeSpec(
-            describe_launch(spec.role, spec.entrypoint, spec.args),
-            spec.local_world_size,
-            spec.max_restarts,
-            self._exit_barrier_timeout,
-            self._exchange_as_pytorch,
-            lambda: self._processes is not None and self._processes.killed,
-            stop_timeout=getattr(self, "_shutdown_timeout", 30),
+            launch=describe_launch(spec.role, spec.entrypoint, spec.args),
+            workers=spec.local_world_size,
+            max_restarts=spec.max_restarts,
+            barrier_timeout=self._exit_barrier_timeout,
+            exchange_as_pytorch=self._exchange_as_pytorch,
+            was_worker_killed=lambda: self._workers is not None and self._workers.was_killed,
+            stop_timeout=self._stop_timeout,
+            evidence=lambda: Evidence() if self._workers is None else self._workers.evidence(),
             limit_lifetime=self._limit_lifetime,
         )
 
     def _limit_lifetime(self, seconds: float | None) -> None:
-        if (processes := self._processes) is not None:
-            processes.limit_lifetime(seconds)
+        if (workers := self._workers) is not None:
+            workers.processes.limit_lifetime(seconds)
 
     def _invoke_run(self, role: str = "default") -> RunResult:
+        try:
+            return self._run_rounds()
+        except SignalException as error:
+            # The others keep their workers until this node's have ended, so that all can write one checkpoint.
+            with self._signals.deferred():
+                self._stop(error.sigval)
+                self._signals.acknowledge()
+            if self._action == EXIT and self._result.is_failed():
+                story.tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
+            self._supervisor.announce_departure(error.sigval)
+            raise
+
+    def _run_rounds(self) -> RunResult:
         group = self.get_worker_group()
         try:
             self._supervisor.ending.check_program()
+            self._spares.refill()
             self._initialize_workers(group)
             while self._run_round() == RESTART:
                 self._restart_workers(group)
@@ -123,22 +178,37 @@ class RallypointAgent(LocalElasticAgent):
             group.workers = []
             return RunResult(WorkerState.SUCCEEDED)
         except RendezvousConnectionError as error:
-            if self._processes is None or not self._result.is_failed():
+            if self._workers is None or not self._workers.has_failed:
                 raise
             story.tell(f"the workers have failed, and the store is lost: {error}", logging.ERROR)
+            self._action = EXIT
+            self._stop()
             return self._result
+        except SignalException:
+            raise
         except BaseException:
             self._supervisor.announce_departure()
             raise
         return self._conclude()
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
-        self._release_processes()
-        with self.record_duration("RENDEZVOUS"):
-            self._round = self._supervisor.join()
-        ranks, address, info = self._round.ranks, self._round.address, self._round.info
-        group: Any = worker_group  # PyTorch declares these attributes as None.
-        group.workers = [
+        """PyTorch's own method runs, with its events, metrics and log, but it is the supervisor that joins."""
+        self._release_workers()
+        with _replaced(worker_group.spec, "rdzv_handler", _HandlerThatJoinsBy(self._join, self._handler)):
+            super()._rendezvous(worker_group)
+
+    def _join(self) -> RendezvousInfo:
+        self._signals.check()
+        self._round = self._supervisor.join()
+        self._remaining_restarts = self.get_worker_group().spec.max_restarts - self._round.failures
+        ranks, address = self._round.ranks, RendezvousStoreInfo(*self._round.address)
+        return RendezvousInfo(self._round.info.store, ranks.group_rank, ranks.group_world_size, address)
+
+    def _assign_worker_ranks(
+        self, store: Any, group_rank: int, group_world_size: int, spec: WorkerSpec
+    ) -> list[Worker]:
+        ranks = self._round.ranks
+        return [
             Worker(
                 local_rank=index,
                 global_rank=ranks.first_rank + index,
@@ -146,62 +216,171 @@ class RallypointAgent(LocalElasticAgent):
                 world_size=ranks.world_size,
                 role_world_size=ranks.role_world_size,
             )
-            for index in range(group.spec.local_world_size)
+            for index in range(spec.local_world_size)
         ]
-        group.store, group.group_rank, group.group_world_size = info.store, ranks.group_rank, ranks.group_world_size
-        group.master_addr = group.spec.master_addr or address.host
-        group.master_port = group.spec.master_port or address.port
-        self._remaining_restarts = group.spec.max_restarts - self._supervisor.restarts
 
     def _exchange_as_pytorch(self, info: RendezvousInfo) -> Ranks:
-        first = self._assign_worker_ranks(info.store, info.rank, info.world_size, self.get_worker_group().spec)[0]
+        first = super()._assign_worker_ranks(info.store, info.rank, info.world_size, self.get_worker_group().spec)[0]
         workers = first.global_rank, first.world_size, first.role_rank, first.role_world_size
         return Ranks(info.rank, info.world_size, *workers)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
-        self._processes, self._result = WorkerProcesses(), RunResult(WorkerState.HEALTHY)
-        self._processes.limit_lifetime(self._round.lifetime)
-        pids: dict[int, int] = super()._start_workers(worker_group)
-        self._processes.watch(pids.values())
+        spec, hang_timeout = worker_group.spec, self._handler.options.hang_timeout
+        self._signals.check()
+        with self._signals.deferred(), ExitStack() as replacements:
+            processes = WorkerProcesses()
+            hangs = HangDetector(hang_timeout, *self._round.address) if hang_timeout else None
+            self._workers = LocalWorkers(processes, self._round.ranks.first_rank, hangs)
+            self._result = RunResult(WorkerState.HEALTHY)
+            processes.limit_lifetime(self._round.lifetime)
+            if self._signals.is_active:  # PyTorch installs this handler whenever it starts workers.
+                handler = self._signals.handle
+                replacements.enter_context(_replaced(multiprocessing_api, "_terminate_process_handler", handler))
+            if callable(spec.entrypoint):
+                replacements.enter_context(_replaced(spec, "entrypoint", HookedFunction(spec.entrypoint)))
+            if self._spares.is_enabled:
+                replacements.enter_context(_starting_from(self._spares))
+            pids: dict[int, int] = super()._start_workers(worker_group)
+            self._signals.take_over()
+            error_files = {rank: env.get("TORCHELASTIC_ERROR_FILE", "") for rank, env in self._environments.items()}
+            processes.watch(pids, error_files)
+            self._log_folders.remember(self._round.attempt, self._round.number, error_files[0])
         return pids
 
     def _setup_local_watchdog(self, envs: dict[int, dict[str, str]]) -> None:
         """This is the one method to which PyTorch hands the workers' environments before it starts them."""
-        assert self._processes is not None
-        for environment in envs.values():
-            environment.update({ROUND_VARIABLE: str(self._round.number), **self._processes.environment})
+        assert self._workers is not None
+        self._environments = envs
+        self._log_folders.make_room(self._round.attempt)
+        for local_rank, environment in envs.items():
+            environment[ROUND_VARIABLE] = str(self._round.number)
+            environment[ATTEMPT_VARIABLE] = str(self._round.attempt)
+            environment[FAILURES_VARIABLE] = str(self._round.failures)
+            environment.update(self._workers.processes.environment(local_rank))
+            if isinstance(self.get_worker_group().spec.entrypoint, str):
+                environment["PYTHONPATH"] = startup_path()
         super()._setup_local_watchdog(envs)
 
+    def _spare_commands(self, spec: WorkerSpec) -> list[Command]:
+        if not self._handler.options.preload:
+            return []
+        if problem := _why_no_spares(spec):
+            story.tell(f"the workers start cold in spite of preload: {problem}", logging.WARNING)
+            return []
+        commands = []
+        for local_rank in range(spec.local_world_size):
+            variables: dict[str, Any] = {
+                "LOCAL_RANK": str(local_rank),
+                "LOCAL_WORLD_SIZE": str(spec.local_world_size),
+                "ROLE_NAME": spec.role,
+                "TORCHELASTIC_MAX_RESTARTS": str(spec.max_restarts),
+                "TORCHELASTIC_RUN_ID": self._handler.get_run_id(),
+                "TORCHELASTIC_USE_AGENT_STORE": str(self._handler.use_agent_store),
+                "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
+            }
+            if select_device := getattr(self, "_set_local_rank_env", None):
+                select_device(variables, local_rank, spec)
+            arguments = macros.substitute(list(spec.args), str(local_rank))
+            commands.append(Command((sys.executable, *map(str, arguments)), variables))
+        return commands
+
     def _run_round(self) -> str:
-        assert self._processes is not None
         self._action = WAIT
         while self._action == WAIT:
-            self._processes.wait(self._poll_interval())
-            if self._processes.failed and self._supervisor.monitor is not None:
-                # The others are told first, because PyTorch may take long to stop this node's remaining workers.
-                self._action = self._supervisor.step(FAILED)
-                self._poll_workers()
-            elif (workers := self._poll_workers()) == SUCCEEDED:
+            if (workers := self._wait_for_workers()) == SUCCEEDED:
                 self._exit_barrier()
             else:
                 self._action = self._supervisor.step(workers)
+                self._spares.refill()
         return self._action
 
     def _poll_interval(self) -> float:
         monitor = self._supervisor.monitor
         return self.get_worker_group().spec.monitor_interval if monitor is None else monitor.poll_interval
 
-    def _poll_workers(self) -> str:
+    def _wait_for_workers(self) -> str:
+        """Wait for one poll interval at most, and return the state of the workers."""
+        assert self._workers is not None
+        self._signals.check()
+        monitor = self._supervisor.monitor
+        self._workers.wait(
+            self._poll_interval(), is_job_ending=monitor is not None and monitor.record.phase == FINISHING
+        )
+        if self._workers.has_failed:
+            return FAILED
+        # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
+        with _replaced(getattr(self, "_pcontext", None), "close", lambda *_, **__: None):
+            self._poll_pytorch()
+        state = self._result.state
+        if state == WorkerState.FAILED:
+            self._workers.note_failures({each.local_rank: each.exitcode for each in self._result.failures.values()})
+            return FAILED
+        if state not in (WorkerState.HEALTHY, WorkerState.SUCCEEDED):
+            raise UnhealthyNodeError(f"the workers of this node are {state.name}: repair it and start it again")
+        return RUNNING if state == WorkerState.HEALTHY else SUCCEEDED
+
+    def _poll_pytorch(self, *, has_failed: bool = False) -> None:
         group = self.get_worker_group()
         if self._result.state == WorkerState.HEALTHY:
-            self._result = self._monitor_workers(group)
+            result = self._monitor_workers(group)
+            self._result = RunResult(WorkerState.FAILED, failures=result.failures) if has_failed else result
             group.state = self._result.state
             put_metric(f"workers.{group.spec.role}.remaining_restarts", self._remaining_restarts)
             put_metric(f"workers.{group.spec.role}.{group.state.name.lower()}", 1)
-        states = {WorkerState.HEALTHY: RUNNING, WorkerState.SUCCEEDED: SUCCEEDED, WorkerState.FAILED: FAILED}
-        if group.state not in states:
-            raise UnhealthyNodeError(f"the workers of this node are {group.state.name}: repair it and start it again")
-        return states[group.state]
+
+    def _shutdown(self, *args: Any, **kwargs: Any) -> None:
+        """PyTorch finds the workers ended, and closes their logs and its own servers."""
+        try:
+            self._stop()
+        finally:
+            super()._shutdown(*args, **kwargs)
+
+    def _stop(self, received: signal.Signals | None = None) -> None:
+        """End all processes of the round, with the signal that this node or a leaving node has received."""
+        if self._workers is None or self._workers.is_stopped:
+            return
+        supervisor, signals = self._supervisor, self._signals
+        forwarded = len(signals.received) if received else 0
+        number = received or signal.SIGTERM
+        if not received and supervisor.stop_signal in signals.handled:
+            number = signal.Signals(supervisor.stop_signal)
+
+        def attend() -> Sequence[signal.Signals]:
+            nonlocal forwarded
+            new = signals.received[forwarded:]
+            forwarded += len(new)
+            return new
+
+        stop = Stop(
+            number=number,
+            timeout=self._stop_timeout,
+            is_forwarded=received is not None,
+            is_final=self._action != RESTART,
+            has_lost_peer=supervisor.has_lost_peer,
+            root_cause=supervisor.root_cause,
+        )
+        with signals.deferred():
+            self._workers.stop(stop, attend)
+            if not received or self._action == EXIT:
+                self._collect_failures(self._workers)
+
+    def _collect_failures(self, workers: LocalWorkers) -> None:
+        """If the workers had failed before they were stopped, make that the result, with the right root cause."""
+        first = workers.first_failure()
+        if first is None or first.rank is None:
+            return
+        self._poll_pytorch(has_failed=True)
+        failures = dict(self._result.failures)
+        if first.rank not in failures:  # Of functions, PyTorch reports only one. A hung worker may have exited with 0.
+            local_rank = first.rank - self._round.ranks.first_rank
+            pid: Any = self.get_worker_group().workers[local_rank].id
+            error_file = self._environments[local_rank].get("TORCHELASTIC_ERROR_FILE", "")
+            failures = {first.rank: ProcessFailure(local_rank, pid, first.exit_code or 1, error_file)}
+        notes = [first.message] if first.message and isinstance(failures[first.rank].message, str) else []
+        cause = self._supervisor.root_cause
+        if cause is not None and cause.rank != first.rank:
+            notes.append(f"The root cause in the whole job: {cause}")
+        self._result = RunResult(WorkerState.FAILED, failures=with_root_cause(failures, first.rank, *notes))
 
     def _exit_barrier(self) -> None:
         self._in_exit_barrier = True  # PyTorch's health check server then expects no progress from the workers.
@@ -229,34 +408,42 @@ class RallypointAgent(LocalElasticAgent):
         return EXIT
 
     def _conclude(self) -> RunResult:
+        assert self._workers is not None
         monitor = self._supervisor.monitor
         if self._action == DEPART:
             story.tell("the workers of this node have finished; it exits while other nodes are still at work")
         elif monitor is None:
-            self._supervisor.ending.conclude_mixed_round(FAILED if self._result.is_failed() else SUCCEEDED)
+            self._supervisor.ending.conclude_mixed_round(FAILED if self._workers.has_failed else SUCCEEDED)
+            self._stop()
         else:
             summary = self._supervisor.ending.conclude(monitor.record, was_broken=monitor.was_broken)
             deadline = time.monotonic() + TRACEBACK_WAIT_S
-            while self._poll_workers() == RUNNING and time.monotonic() < deadline:
-                time.sleep(self._poll_interval())
+            while self._result.state == WorkerState.HEALTHY and time.monotonic() < deadline:
+                if self._wait_for_workers() != RUNNING:
+                    break
+            self._stop()
             if monitor.record.phase == FAILED and not self._result.is_failed():
+                self._record_metrics(RunResult(WorkerState.FAILED))
+                has_finished = self._result.state == WorkerState.SUCCEEDED
+                self._record_worker_events(self._result if has_finished else RunResult(WorkerState.FAILED))
                 raise RendezvousClosedError(f"run {self._handler.run_id!r} is closed: {summary}")
         return self._result
 
-    def _release_processes(self) -> None:
-        if self._processes is not None:
-            self._processes.close()
-            self._processes = None
+    def _release_workers(self) -> None:
+        if (workers := self._workers) is not None:
+            self._workers = None
+            workers.close()
 
 
-class _AgentSelector(LocalElasticAgent):
-    """Stands for ``LocalElasticAgent`` in PyTorch's launcher, and creates our agent for our handlers only."""
+class _HandlerThatJoinsBy:
+    """The handler as PyTorch's ``_rendezvous`` gets it."""
 
-    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        if cls is not _AgentSelector:
-            return super().__new__(cls)
-        spec = args[0] if args else kwargs["spec"]
-        return (RallypointAgent if isinstance(spec.rdzv_handler, Handler) else LocalElasticAgent)(*args, **kwargs)
+    def __init__(self, join: Callable[[], RendezvousInfo], handler: AnyHandler) -> None:
+        self.next_rendezvous = join
+        self._handler = handler
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._handler, name)
 
 
 def install_agent() -> None:
@@ -285,16 +472,49 @@ def _has_method(name: str, argument_count: int) -> bool:
 
 
 @contextmanager
-def _sigterm_raises() -> Iterator[None]:
-    """Let a node leave in order on SIGTERM. PyTorch installs such a handler only when it starts the first workers."""
-
-    def interrupt(number: int, frame: object) -> None:
-        raise SignalException(f"process {os.getpid()} has received SIGTERM", signal.SIGTERM)
-
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, interrupt)
+def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    """Replace an attribute for the time of a block. Do nothing if there is no such attribute."""
+    if not hasattr(owner, name):
+        yield
+        return
+    was_own, original = name in vars(owner), getattr(owner, name)
     try:
+        setattr(owner, name, value)
         yield
     finally:
-        if signal.getsignal(signal.SIGTERM) is interrupt:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if was_own:
+            setattr(owner, name, original)
+        else:
+            with suppress(AttributeError):
+                delattr(owner, name)
+
+
+def _why_no_spares(spec: WorkerSpec) -> str:
+    arguments = [str(word) for word in spec.args]
+    program = next((word for word in arguments if word != "-u"), "-")
+    if spec.entrypoint != sys.executable or (program.startswith("-") and program != "-m"):
+        return "they are no script or module that torchrun's own Python runs"
+    if getattr(spec, "numa_options", None) is not None:
+        return "they are bound to NUMA nodes"
+    if not hasattr(SubprocessHandler, "_popen"):
+        return "this version of PyTorch starts its workers in an unknown way"
+    return ""
+
+
+@contextmanager
+def _starting_from(spares: Spares) -> Iterator[None]:
+    """Let PyTorch get the workers that this thread starts from the spares."""
+    thread = threading.get_ident()
+
+    def start(handler: Any, words: Sequence[str], environment: dict[str, str]) -> Any:
+        if threading.get_ident() == thread and {"local_rank_id", "_stdout", "_stderr"} <= vars(handler).keys():
+            files = {1: handler._stdout, 2: handler._stderr}
+            outputs = [file.fileno() if file else inherited for inherited, file in files.items()]
+            if process := spares.take(handler.local_rank_id, words, environment, outputs):
+                return process
+        return start_cold(handler, words, environment)
+
+    with _spares_lock:
+        start_cold: Any = SubprocessHandler._popen
+        with _replaced(SubprocessHandler, "_popen", start):
+            yield

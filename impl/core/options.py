@@ -10,6 +10,7 @@ import logging
 import re
 import uuid
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, SupportsFloat
 
@@ -18,6 +19,7 @@ logger = logging.getLogger(__name__)
 MAX_DURATION_S = 10**9
 NO_ID = "none"  # torchrun's run id for a job that was given none
 ANY_PORT = (0,)
+DEFAULT_PRELOAD = ("torch", "torch._dynamo")  # Every optimizer imports the second.
 
 BACKENDS = ("c10d", "etcd3", "etcd", "etcd-v2")
 _WITH_ETCD = ("etcd3", "etcd", "etcd-v2")
@@ -57,7 +59,7 @@ class Options:
     ttl: int = 7200
     outage_timeout: float = 120
     hang_timeout: float | None = None
-    preload: str | None = None
+    preload: tuple[str, ...] = ()
     node_unit: int = 1
 
 
@@ -139,6 +141,16 @@ def _parse_flag(name: str, value: object) -> bool:
     return text[0] in "1ty"
 
 
+def _parse_modules(name: str, value: object) -> tuple[str, ...]:
+    """Parse a flag or the names of modules. torchrun has taken commas and semicolons as the ends of options."""
+    with suppress(ValueError):
+        return DEFAULT_PRELOAD if _parse_flag(name, value) else ()
+    modules = list(value) if isinstance(value, list | tuple) else re.split(r"[+:\s]+", str(value).strip())
+    if not all(isinstance(module, str) and all(map(str.isidentifier, module.split("."))) for module in modules):
+        raise ValueError(f"{name}={redacted(value)}: it must be true, or modules such as torch._dynamo+transformers")
+    return tuple(dict.fromkeys(["torch", *modules])) if modules else ()
+
+
 def _parse_rank(name: str, value: object) -> int:
     if not re.fullmatch("[0-9]{1,9}", str(value)):
         raise ValueError(f"{name}={redacted(value)}: it must be a whole number from 0 on")
@@ -184,7 +196,7 @@ OPTION_TABLE = {
         ("health_timeout", parse_duration, "s", "how long the health command may take"),
         ("outage_timeout", parse_duration, "s", "how long workers go on while their node cannot reach the store"),
         ("hang_timeout", parse_duration, "s", "restarts the workers if no collective advances for this long"),
-        ("preload", parse_text, "modules", "keeps a spare interpreter for each worker, with these modules imported"),
+        ("preload", _parse_modules, "true, or A+B", "keeps a spare interpreter for each worker, with modules imported"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
     ),
     **_rows(
@@ -299,7 +311,7 @@ def options_table() -> str:
     for own, option in OPTION_TABLE.items():
         names = ", ".join(f"`{name}`" for name in (own, *option.aliases))
         backends = "all" if option.backends == BACKENDS else ", ".join(option.backends)
-        default = "" if option.default in (None, ANY_PORT) else f"`{option.default}`"
+        default = "" if option.default in (None, (), ANY_PORT) else f"`{option.default}`"
         rows.append(f"| {names} | {backends} | {option.unit} | {default} | {option.meaning} |")
     return "\n".join(rows)
 

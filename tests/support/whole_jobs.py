@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from rallypoint.live.jobs.cluster import Cluster
-from rallypoint.live.jobs.invariants import RESTARTS, find_violations
+from rallypoint.live.jobs.invariants import find_violations
 from rallypoint.live.processes.torchrun_agents import wait_until
 
 PATIENCE_S = 90
@@ -38,7 +38,7 @@ class Job(Cluster):
 
     def trains(self, nodes, restarts=0):
         """Wait until these nodes train, in this order of ranks."""
-        self.until(lambda: self.training_nodes() == list(nodes) and self.events()[-1].number(RESTARTS) == restarts)
+        self.until(lambda: self.training_nodes() == list(nodes) and self.events()[-1].failures == restarts)
         return self
 
     def says(self, node, text):

@@ -45,6 +45,11 @@ class WorkerEvent(NamedTuple):
         """Earlier releases tell no round, but each of their rounds has its own port."""
         return self.environment.get("RALLYPOINT_ROUND", self.environment["MASTER_PORT"])
 
+    @property
+    def failures(self) -> int:
+        """How many restarts the job has used up. In earlier releases, the restart count counted only those."""
+        return int(self.environment.get("RALLYPOINT_FAILURE_COUNT") or self.environment["TORCHELASTIC_RESTART_COUNT"])
+
     def number(self, variable: str) -> int:
         return int(self.environment[variable])
 

@@ -49,9 +49,9 @@ def _broken_in_round(workers: Sequence[WorkerEvent], failures: int) -> Iterator[
         yield "WorkerRanksDense"
     if any(one.number("RANK") == other.number("RANK") for one, other in combinations(workers, 2)):
         yield "WorkerRanksUnique"
-    if any(worker.number(RESTARTS) > failures for worker in workers):
+    if any(worker.failures > failures for worker in workers):
         yield "OnlyFailuresCost"
-    if any(len({worker.environment[name] for worker in workers}) > 1 for name in AGREED):
+    if len({(worker.failures, *(worker.environment[name] for name in AGREED)) for worker in workers}) > 1:
         yield "RoundAgrees"
     for role in {worker.environment["ROLE_NAME"] for worker in workers if _is_complete(workers)}:
         alike = [worker for worker in workers if worker.environment["ROLE_NAME"] == role]

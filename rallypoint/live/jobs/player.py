@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rallypoint.live.jobs.cluster import C10D, Cluster, use_release
-from rallypoint.live.jobs.invariants import RESTARTS, Violation, find_violations
+from rallypoint.live.jobs.invariants import Violation, find_violations
 from rallypoint.live.jobs.schedule import FAULTS, STEPS, Event, NodeSpec, Schedule, Trap
 from rallypoint.live.processes.network import isolated
 from rallypoint.npu.pool import lease_for, start_allowance
@@ -142,7 +142,7 @@ class _Player:
 
         self._failures = self._max_restarts
         self._wait("RestartsBounded", has_ended, exit_code=1)
-        if (restarts := max(event.number(RESTARTS) for event in self.cluster.events())) != self._max_restarts:
+        if (restarts := max(event.failures for event in self.cluster.events())) != self._max_restarts:
             raise _ViolatedError("OnlyFailuresCost", f"it has failed after {restarts} of {self._max_restarts} restarts")
 
     def _wait_for_exit_codes(self, exit_code: int) -> None:

@@ -20,7 +20,7 @@ from typing import NoReturn
 
 STEP_S = 0.05
 TOKEN_BYTES = 3  # A float32 holds such a number exactly.
-RECORDED = ("JOB_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "RALLYPOINT_ROUND")
+RECORDED = ("JOB_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "RALLYPOINT_")
 
 
 def record(event: str, file_name: str = "events") -> None:

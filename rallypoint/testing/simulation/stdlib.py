@@ -217,6 +217,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "signal": _set_signal_handler,
         "getsignal": _get_signal_handler,
         "raise_signal": _raise_signal,
+        "pthread_kill": lambda _, number: current_process().send_signal(number),
     },
     "socket": {
         "create_connection": network.create_connection,

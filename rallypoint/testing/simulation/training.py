@@ -6,9 +6,11 @@ to the workers that it finds there. Nothing checks that those belong to its roun
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Callable, Mapping
 
+from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
 
@@ -17,6 +19,9 @@ START_S = (0.05, 0.3)
 STOP_S = (0.01, 0.2)
 NOTICE_S = (0.02, 0.3)
 FINISH_S = (0.0, 0.3)
+COLLECTIVES_PER_SECOND = 20
+ERRORS = {Outcome.FAILED: "ValueError: the test's fault", Outcome.LOST_PEER: "RuntimeError: gloo: connection closed"}
+TIMEOUT_ERROR = "RuntimeError: gloo: timed out"
 
 
 class Training:
@@ -93,12 +98,30 @@ class WorkerProcess:
         self.exit_code: int | None = None
         self.group: list[WorkerProcess] = []
         self.is_hung = self.is_stopping = False
+        self._hung_at = math.inf
+        self._error = ""
         self.on_exit: list[Callable[[], None]] = []
         self._training = agent.training
         self._training.workers.append(self)
         agent.workers.append(self)
         self._training.call_after(START_S, agent.spec.start_s, self._join_store)
         self._training.on_change()
+
+    def status(self) -> WorkerStatus:
+        """Return what the worker's hook would say. A group's collectives advance until a member hangs or ends."""
+        now, collectives, is_waiting = self.agent.world.now, {}, False
+        if self.group and self.record.connected_at is not None:
+            stalled_at = min(peer._left_collectives_at() for peer in self.group)
+            is_waiting = stalled_at < min(now, self._left_collectives_at())
+            seconds = min(now, stalled_at) - self.record.connected_at
+            collectives["0"] = int(COLLECTIVES_PER_SECOND * max(0.0, seconds)) + is_waiting
+        return WorkerStatus(
+            errors=(self._error,) if self._error else (),
+            is_uncaught=bool(self._error),
+            is_exiting=not self.record.is_running,
+            collectives=collectives,
+            is_waiting=is_waiting and not self.is_stopping,
+        )
 
     def send_signal(self, number: int) -> None:
         if number == signal.SIGKILL:
@@ -110,6 +133,7 @@ class WorkerProcess:
     def hang(self, timeout_s: float) -> None:
         """Make no more progress. The peers' collectives fail after the timeout."""
         self.is_hung = True
+        self._hung_at = min(self._hung_at, self.agent.world.now)
         for peer in self.group:
             self.agent.world.call_later(timeout_s, peer._fail_collective, self)
 
@@ -117,9 +141,10 @@ class WorkerProcess:
         if not (self.is_hung or self.is_stopping):
             self.end(Outcome.FINISHED, 0)
 
-    def end(self, outcome: Outcome, exit_code: int) -> None:
+    def end(self, outcome: Outcome, exit_code: int, error: str = "") -> None:
         if not self.record.is_running:
             return
+        self._error = error or ERRORS.get(outcome, "")
         self.exit_code, self.record.outcome, self.record.ended_at = exit_code, outcome, self.agent.world.now
         self.agent.world.write_log(self.agent.name, f"worker with rank {self.record.rank}: {outcome.value}")
         self.agent.workers.remove(self)
@@ -129,6 +154,9 @@ class WorkerProcess:
         for callback in self.on_exit:
             callback()
         self._training.on_change()
+
+    def _left_collectives_at(self) -> float:
+        return min(self._hung_at, math.inf if self.record.ended_at is None else self.record.ended_at)
 
     def _notice_loss(self, lost: WorkerProcess) -> None:
         if not self.record.is_running:
@@ -140,7 +168,7 @@ class WorkerProcess:
 
     def _fail_collective(self, cause: WorkerProcess) -> None:
         if self.group and not (self.is_hung or self.is_stopping):
-            self.end(Outcome.LOST_PEER, 1)
+            self.end(Outcome.LOST_PEER, 1, TIMEOUT_ERROR if cause.record.is_running else "")
 
     def _join_store(self) -> None:
         if not self.record.is_running or self.is_stopping or self.is_hung:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SignalException
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
+from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
 
@@ -70,14 +71,18 @@ class WorkerProcesses:
     """The class of this name in ``impl/agent/processes.py``, with its guard. That also acts for a paused agent."""
 
     def __init__(self) -> None:
-        self.environment: dict[str, str] = {}
-        self.failed = self.killed = False
+        self.exit_codes: dict[int, int | None] = {}
+        self.running: set[int] = set()
+        self.has_expired = False
         self._agent = _current_agent()
-        self._workers: list[WorkerProcess] = []
+        self._workers: dict[int, WorkerProcess] = {}
         self._exits = WaitQueue()
         self._deadline: float | None = None
         self._is_closed = False
-        self._agent.on_death.append(lambda: self._agent.world.call_later(GUARD_LATENCY_S, self._kill_workers))
+        self._agent.on_death.append(lambda: self._agent.world.call_later(GUARD_LATENCY_S, self.kill))
+
+    def environment(self, local_rank: int) -> dict[str, str]:
+        return {}
 
     def limit_lifetime(self, seconds: float | None) -> None:
         world = self._agent.world
@@ -85,31 +90,48 @@ class WorkerProcesses:
         if seconds is not None:
             world.call_later(max(0.0, seconds), self._enforce, self._deadline)
 
-    def watch(self, pids: Iterable[int]) -> None:
-        wanted = set(pids)
-        self._workers = [worker for worker in self._agent.training.workers if worker.record.pid in wanted]
-        for worker in self._workers:
+    def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
+        by_pid = {worker.record.pid: worker for worker in self._agent.training.workers}
+        self._workers, self.running = {local_rank: by_pid[pid] for local_rank, pid in pids.items()}, set(pids)
+        for worker in self._workers.values():
             worker.on_exit.append(self._exits.wake_all)
+        if self.has_expired:
+            self.kill()
 
     def wait(self, seconds: float) -> None:
         if self._exits.wait_until(self._ended_workers, seconds):
-            for worker in self._ended_workers():
-                self._workers.remove(worker)
-                self.failed |= worker.exit_code != 0
-                self.killed |= (worker.exit_code or 0) < 0
+            for local_rank in self._ended_workers():
+                self.exit_codes[local_rank] = self._workers[local_rank].exit_code
+                self.running = self.running - {local_rank}
 
-    def close(self) -> None:
-        self._kill_workers()
-        self._workers, self._is_closed = [], True
+    def send_signal(self, local_rank: int, number: int) -> None:
+        self._workers[local_rank].send_signal(number)
 
-    def _ended_workers(self) -> list[WorkerProcess]:
-        return [worker for worker in self._workers if worker.exit_code is not None]
+    def stop_leftovers(self) -> bool:
+        return False
 
-    def _enforce(self, deadline: float) -> None:
-        if self._deadline == deadline:
-            self._kill_workers()
-
-    def _kill_workers(self) -> None:
+    def kill(self) -> None:
         if not self._is_closed:
             for worker in list(self._agent.workers):
                 worker.send_signal(signal.SIGKILL)
+
+    def read_status(self) -> dict[int, WorkerStatus]:
+        return {local_rank: worker.status() for local_rank, worker in self._workers.items()}
+
+    def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
+        return dict.fromkeys(local_ranks, "(simulated)")
+
+    def read_traceback(self, local_rank: int) -> str:
+        return ""
+
+    def close(self) -> None:
+        self.kill()
+        self._is_closed = True
+
+    def _ended_workers(self) -> list[int]:
+        return [local_rank for local_rank in sorted(self.running) if self._workers[local_rank].exit_code is not None]
+
+    def _enforce(self, deadline: float) -> None:
+        if self._deadline == deadline:
+            self.has_expired = True
+            self.kill()

@@ -6,6 +6,7 @@ import re
 import signal
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from torch.distributed.elastic.agent.server import api
@@ -245,7 +246,21 @@ def test_without_our_agent_the_job_runs_and_no_success_is_guessed(prepare):
 def test_other_backends_keep_pytorchs_agent():
     install_agent()
     spec = api.WorkerSpec("default", 1, rdzv_handler=object(), entrypoint="true")
-    assert type(launcher.LocalElasticAgent(spec=spec, logs_specs=DefaultLogsSpecs())) is LocalElasticAgent
+    agent = launcher.LocalElasticAgent(spec=spec, logs_specs=DefaultLogsSpecs())
+    assert [
+        name
+        for name in dir(LocalElasticAgent)
+        if getattr(type(agent), name) != getattr(LocalElasticAgent, name) and not name.startswith(("__", "_abc"))
+    ] == []
+
+
+@pytest.mark.parametrize("backend", ["c10d", C10D])
+@isolated(60)
+def test_a_patch_on_the_launchers_agent_class_is_used(backend):
+    install_agent()
+    config = launcher.LaunchConfig(1, 1, 1, run_id="job", rdzv_backend=backend, rdzv_endpoint="127.0.0.1:0")
+    with mock.patch.object(launcher.LocalElasticAgent, "run", side_effect=KeyError), pytest.raises(KeyError):
+        launcher.elastic_launch(config, "true")()
 
 
 @pytest.mark.parametrize("name", [name for name in PRIVATE_NAMES if name != "_in_exit_barrier"])  # It is only written.

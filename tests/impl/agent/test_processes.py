@@ -20,7 +20,7 @@ import os, signal, subprocess, sys
 from rallypoint.impl.agent.processes import WorkerProcesses
 processes = WorkerProcesses()
 worker = subprocess.Popen(["sh", "-c", {WORKER!r}], stdin=subprocess.PIPE, start_new_session=True)
-processes.watch([worker.pid])
+processes.watch({{0: worker.pid}}, {{}})
 print(worker.pid, flush=True)
 worker.stdin.close()
 exec(sys.stdin.readline())
@@ -64,7 +64,7 @@ def test_a_later_limit_replaces_the_earlier_one(renewed):
     processes = WorkerProcesses()
     processes.limit_lifetime(1)
     processes.limit_lifetime(renewed)
-    worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment)
+    worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment(0))
     try:
         with pytest.raises(subprocess.TimeoutExpired):
             worker.wait(1.5)

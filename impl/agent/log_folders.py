@@ -1,0 +1,37 @@
+"""Keeps the logs of earlier rounds. PyTorch empties the folder ``attempt_N`` before it starts workers."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from pathlib import Path
+
+logger = logging.getLogger(__name__)
+
+
+class LogFolders:
+    """The number of an attempt can repeat, for example after a round with a node of PyTorch."""
+
+    def __init__(self) -> None:
+        self._used: dict[int, tuple[Path, int]] = {}
+
+    def remember(self, attempt: int, round_number: int, error_file: str) -> None:
+        """Take note of a round's folder. PyTorch's error files are ``attempt_N/LOCAL_RANK/error.json``."""
+        folder = Path(error_file).parent.parent
+        if folder.name == f"attempt_{attempt}":
+            self._used[attempt] = folder, round_number
+
+    def make_room(self, attempt: int) -> None:
+        """Rename the folder in which an earlier round has written under this number."""
+        if attempt not in self._used:
+            return
+        folder, round_number = self._used.pop(attempt)
+        target = folder.with_name(f"{folder.name}_round_{round_number}")
+        if target.exists():
+            target = target.with_name(f"{target.name}_{secrets.token_hex(4)}")
+        try:
+            folder.rename(target)
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            logger.warning("cannot keep the logs of round %s: %s", round_number, error)

@@ -1,0 +1,166 @@
+"""A spare: an interpreter with the worker's own command line, which imports modules and then waits for its round.
+
+When ``start`` returns, Python runs the script as it always does. The agent sends one message: the worker's environment
+and what has changed in it, together with the descriptors of standard output and standard error.
+"""
+
+import _socket
+import gc
+import marshal
+import os
+import sys
+import time
+
+SPARE_VARIABLE = "RALLYPOINT_SPARE"
+PROBLEM_VARIABLE = "RALLYPOINT_SPARE_PROBLEM"
+MAX_MESSAGE_BYTES = 1 << 20
+OUTPUTS = (1, 2)
+
+
+class Preload:
+    """Imports modules as the script would, and remembers what the result depends on."""
+
+    def __init__(self, modules: "list[str]") -> None:
+        self.variables: set[str] = set()
+        self._folder = _script_folder()
+        self._outputs = [os.memfd_create("output") for _ in OUTPUTS]
+        began, local_names = time.time_ns(), _list_names(self._folder)
+        self._import(modules)
+        self._hiding_names = local_names & sys.modules.keys()
+        paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
+        self._files = {path: _identify_file(path) for path in paths if isinstance(path, str) and os.path.isabs(path)}
+        for path, (modified, *_) in list(self._files.items()):
+            if began <= modified <= time.time_ns():  # It is unknown which version was read.
+                self._files[path] = ()
+
+    def find_doubt(self, changed_variables: "set[str]") -> str:
+        """Return why this process might not behave like a new one, or ""."""
+        if names := sorted(self.variables & changed_variables):
+            return f"an import has read {', '.join(names)}, which only the round sets"
+        for path, identity in self._files.items():
+            if _identify_file(path) != identity:
+                return f"{path} has changed"
+        if _script_folder() != self._folder:
+            return "the script has moved to another folder"
+        if names := sorted((_list_names(self._folder) & sys.modules.keys()) - self._hiding_names):
+            return f"{os.path.join(self._folder, names[0])} is new, and may hide a module"
+        return ""
+
+    def replay_output(self) -> None:
+        """Write what the imports have printed to where the worker's output goes."""
+        for target, output in zip(OUTPUTS, self._outputs, strict=True):
+            if size := os.fstat(output).st_size:
+                os.write(target, os.pread(output, size, 0))
+            os.close(output)
+
+    def warn_of_late_variables(self) -> None:
+        """Say so if the script changes a variable that the imports have read. ``os.environ`` calls ``os.putenv``."""
+        putenv = os.putenv
+
+        def warn_and_put(name: "str | bytes", value: "str | bytes") -> None:
+            text = os.fsdecode(name)
+            if text in self.variables and os.environ.get(text) != os.fsdecode(value):
+                self.variables.discard(text)
+                print(f"rallypoint: the preloaded modules have read {text} before the script set it", file=sys.stderr)
+            putenv(name, value)
+
+        vars(os)["putenv"] = warn_and_put
+
+    def _import(self, modules: "list[str]") -> None:
+        plain = type(os.environ)
+
+        def record_read(environment: "os._Environ[str]", name: str) -> str:
+            self.variables.add(name)
+            return plain.__getitem__(environment, name)
+
+        originals = [os.dup(target) for target in OUTPUTS]
+        for target, output in zip(OUTPUTS, self._outputs, strict=True):
+            os.dup2(output, target)
+        os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": record_read})
+        sys.path.insert(0, self._folder)  # Python adds it only after this file has run.
+        try:
+            for name in modules:
+                __import__(name)
+            sys.stdout.flush()
+        finally:
+            sys.path.remove(self._folder)
+            os.environ.__class__ = plain
+            _redirect_outputs(originals)
+        gc.freeze()  # The collector need not walk through the modules again, which also shortens the worker's exit.
+
+
+def start() -> None:
+    """If this process is a spare, preload, and return when it has become a worker."""
+    if not (setting := os.environ.pop(SPARE_VARIABLE, "")):
+        return
+    descriptor, *modules = setting.split()
+    problem = os.environ.pop(PROBLEM_VARIABLE, "")
+    preload = None if problem else _preload_or_start_again(modules, descriptor)
+    environment, changes, outputs = _wait_for_round(int(descriptor))
+    if preload is None or (problem := preload.find_doubt(set(changes))):
+        print(f"rallypoint: rank {environment.get('RANK')} starts cold: {problem}", file=sys.stderr, flush=True)
+        _redirect_outputs(outputs)
+        os.execve(sys.executable, sys.orig_argv, environment)
+    _redirect_outputs(outputs)
+    preload.replay_output()
+    for name, value in changes.items():  # The imports may have set variables, too, which must stay.
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+    sys.path_importer_cache.clear()
+    preload.warn_of_late_variables()
+
+
+def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:
+    """After a problem, the spare waits as an empty interpreter, which holds neither memory nor a device."""
+    environment = dict(os.environ)
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.path.dirname(__file__), os.getenv("PYTHONPATH")]))
+    try:
+        preload = Preload(modules)
+        torch = sys.modules["torch"]
+        devices = [vars(torch)[name] for name in ("cuda", "npu") if name in vars(torch)]
+        problem = "an import has initialized a device" if any(device.is_initialized() for device in devices) else ""
+    except (Exception, SystemExit) as error:
+        problem = f"an import has failed: {error!r}"
+    if problem:
+        os.execve(sys.executable, sys.orig_argv, {**environment, SPARE_VARIABLE: descriptor, PROBLEM_VARIABLE: problem})
+    return preload
+
+
+def _wait_for_round(descriptor: int) -> "tuple[dict[str, str], dict[str, str | None], list[int]]":
+    connection = _socket.socket(fileno=descriptor)
+    message, ancillary, _, _ = connection.recvmsg(MAX_MESSAGE_BYTES, _socket.CMSG_SPACE(4 * len(OUTPUTS)))
+    connection.close()
+    if not message:  # The agent has died.
+        os._exit(0)
+    environment, changes = marshal.loads(message)
+    return environment, changes, list(memoryview(ancillary[0][2]).cast("i"))
+
+
+def _redirect_outputs(descriptors: "list[int]") -> None:
+    for target, descriptor in zip(OUTPUTS, descriptors, strict=True):
+        os.dup2(descriptor, target)
+        os.close(descriptor)
+
+
+def _script_folder() -> str:
+    return os.getcwd() if sys.argv[0] == "-m" else os.path.dirname(os.path.realpath(sys.argv[0]))
+
+
+def _list_names(folder: str) -> "set[str]":
+    """Return the names of the modules and packages in a folder."""
+    try:
+        names = os.listdir(folder)
+    except OSError:
+        return set()
+    packages = {name for name in names if os.path.exists(os.path.join(folder, name, "__init__.py"))}
+    return packages | {name.partition(".")[0] for name in names if name.endswith((".py", ".so"))}
+
+
+def _identify_file(path: str) -> "tuple[int, ...]":
+    try:
+        status = os.stat(path)
+    except OSError:
+        return (0,)
+    return status.st_mtime_ns, status.st_size, status.st_ino

@@ -1,0 +1,28 @@
+"""Starts the hook, and leaves the worker as it would be without this folder. Any version of Python may run this."""
+
+import os
+import sys
+
+if __name__ == "sitecustomize":
+    _modules = []
+    if sys.hexversion >= 0x030A0000:
+        _modules = [__import__("rallypoint_spare"), __import__("rallypoint_hook")]
+
+    _folder = os.path.dirname(__file__)
+    _paths = os.environ.pop("PYTHONPATH", "").split(os.pathsep)
+    if _folder in _paths:
+        _paths.remove(_folder)
+    if _paths:
+        os.environ["PYTHONPATH"] = os.pathsep.join(_paths)
+    sys.path[:] = [_path for _path in sys.path if _path != _folder]
+
+    _this = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)  # This is the user's or the system's, which this file has hidden.
+    except ImportError as _error:
+        if not str(_error).rstrip("'").endswith(__name__):
+            raise
+    finally:
+        sys.modules.setdefault(__name__, _this)
+        for _module in _modules:
+            _module.start()
