@@ -1,6 +1,6 @@
-"""Trace files read back (``spec/TRACE_FORMAT.md``): unknown input is an error, never skipped.
+"""Reads trace files (``spec/TRACE_FORMAT.md``), and groups them into runs. It does not validate the runs.
 
-May live here: the format, and which files are one run. Must not live here: judgement.
+Blank lines are ignored. Any other unknown input is an error, and is never skipped.
 """
 
 from __future__ import annotations
@@ -38,39 +38,41 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
     "left": {"by": str, "at": str},
     "met": {"version": int, "rank": int, "world": int, "address": str},
 }
-"""The fields of each event, beside those of ``HEAD``, and their types."""
-LONGEST = 1 << 20  # bytes of a line; a document of a thousand workers has a tenth
-MOST = 256 << 20  # bytes of a file
+"""The fields that each kind of event has in addition to those of ``HEAD``, with their types."""
+LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
+MOST = 256 << 20  # The largest file, in bytes.
 LATER = frozenset({"closed_named", "members_decide", "outcome"})
-"""Fields of rules and workers that some releases did not write. For their workers the defaults are right."""
+"""The fields of ``Rules`` and ``Worker`` that some releases did not write. Their defaults describe those releases."""
 
 
 @dataclass(slots=True)
 class Source:
-    """One file: its ``history``, and ``lines``: the number of the line that each item of it comes from.
-
-    ``cut``: its last line was cut off, and left out. ``unanswered``: requests without a reply. ``span``: the wall
-    clock's time of its first and of its last line.
-    """
+    """One trace file, which one handler has written."""
 
     path: Path
     root: str
+    """The run's directory in etcd, or its id."""
     rules: Any
+    """The rules with which the node was started."""
     history: History = field(default_factory=list)
     lines: list[int] = field(default_factory=list)
+    """For each item of the history, the number of the line that it comes from."""
     cut: bool = False
+    """Whether the last line was cut off, and has been left out."""
     unanswered: int = 0
+    """How many requests had no reply yet when the file ended."""
     span: tuple[float, float] = (0.0, 0.0)
+    """The wall-clock times of the first and the last event."""
 
     @property
     def indexes(self) -> list[int]:
-        """Etcd's, as far as it was told them."""
+        """The store's indices in the replies that have one."""
         return [item.index for item in self.history if isinstance(item, Record) and item.index]
 
 
 @dataclass(slots=True)
 class Run:
-    """The files of one run: those with the same root, which is its directory in etcd or its id."""
+    """The files of one run, which all have the same root."""
 
     rules: Any
     sources: list[Source]
@@ -84,28 +86,29 @@ class Run:
         return [source.history for source in self.sources]
 
     def judged_by(self, whose: str) -> Run:
-        """The run under the rules in its files ("recorded"), ours ("hardened"), or those of PyTorch ("upstream")."""
+        """Return the run under the rules in its files ("recorded"), ours ("hardened"), or PyTorch's ("upstream")."""
         judged_by = of(self.rules).judged_by
         sources = [replace(source, rules=judged_by(source.rules, whose)) for source in self.sources]
         return Run(sources[0].rules, sources)
 
     @property
     def others(self) -> list[Any]:
-        """By history, the rules that its worker was started with."""
+        """The rules with which the node of each history was started."""
         return [source.rules for source in self.sources]
 
     @property
     def other_etcd(self) -> Source | None:
-        """A file that was begun at a lower index than one before it had: etcd had lost its data, or was another one."""
+        """A file that starts below an index that an earlier file has reached: etcd was replaced, or lost its data."""
         for later in self.sources:
-            before = [index for one in self.sources if one.span[1] < later.span[0] for index in one.indexes]
-            if before and later.indexes and min(later.indexes) < max(before):
+            earlier = (source for source in self.sources if source.span[1] < later.span[0])
+            reached = [index for source in earlier for index in source.indexes]
+            if reached and later.indexes and min(later.indexes) < max(reached):
                 return later
         return None
 
 
 def read_runs(paths: Iterable[Path]) -> list[Run]:
-    """The runs in these files and folders. Raises UnusableError: one line that names file, line and what is wrong."""
+    """Return the runs in these files and folders. Raises UnusableError with the file and line of a fault."""
     runs: dict[str, Run] = {}
     for path in _files(paths):
         source = read(path)
@@ -120,6 +123,7 @@ def read_runs(paths: Iterable[Path]) -> list[Run]:
 
 
 def _files(paths: Iterable[Path]) -> list[Path]:
+    """Replace each folder by its trace files, and drop duplicates."""
     found: list[Path] = []
     for path in paths:
         inside = sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
@@ -130,7 +134,7 @@ def _files(paths: Iterable[Path]) -> list[Path]:
 
 
 def read(path: Path) -> Source:
-    """One file. Raises UnusableError."""
+    """Read one file. Raises UnusableError."""
     todo = "name files that RALLYPOINT_TRACE made (spec/TRACE_FORMAT.md)"
     try:
         with path.open("rb") as stream:
@@ -139,40 +143,48 @@ def read(path: Path) -> Source:
         raise UnusableError("cannot read the trace", f"{path}: {error.strerror}", todo) from error
     if len(data) > MOST:
         raise UnusableError("cannot read the trace", f"{path}: more than {MOST >> 20} MiB", todo)
-    *whole, rest = data.split(b"\n")
-    with suppress(ValueError, RecursionError):
-        json.loads(rest)
-        whole, rest = [*whole, rest], b""  # Only the last line end is missing.
-    while whole and not whole[-1].strip():
-        whole.pop()
-    number = 0
+    lines, is_cut = _complete_lines(data)
+    line_number = 1
     try:
-        if not whole:
-            raise ValueError("its only line is cut off" if rest else "the file is empty")
-        event = first = _checked(0, whole[0])
-        reading = _Reading(Source(path, *_opened(first), cut=bool(rest.strip())))
-        for number, line in enumerate(whole[1:], 1):
-            event = _checked(number, line)
-            reading.take(number + 1, event)
+        if not lines:
+            raise ValueError("its only line is cut off" if is_cut else "the file is empty")
+        line_number, line = lines[0]
+        event = first = _checked(0, line)
+        root, rules = _opened(first)
+        reading = _Reading(Source(path, root, rules, cut=is_cut))
+        for event_number, (line_number, line) in enumerate(lines[1:], 1):
+            event = _checked(event_number, line)
+            reading.take(line_number, event)
     except (ValueError, TypeError) as error:
-        raise UnusableError("not a trace", f"{path}, line {number + 1}: {error}", todo) from error
-    for number, asked in reading.asked.values():
-        reading.record(number, asked, None, 0)
+        raise UnusableError("not a trace", f"{path}, line {line_number}: {error}", todo) from error
+    for line_number, request in reading.asked.values():
+        reading.record(line_number, request, reply=None, index=0)
     return replace(reading.source, unanswered=len(reading.asked), span=(first["wall"], event["wall"]))
 
 
+def _complete_lines(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
+    """Return the lines that are not blank, with their numbers from 1, and whether a last one was cut off."""
+    *lines, rest = data.split(b"\n")
+    with suppress(ValueError, RecursionError):
+        json.loads(rest)
+        lines.append(rest)  # Only the last line end is missing.
+        rest = b""
+    return [(number, line) for number, line in enumerate(lines, 1) if line.strip()], bool(rest.strip())
+
+
 class _Reading:
-    """Events to the items of ``source``. ``asked``: the requests that wait for a reply, each after its line."""
+    """Turns the events of one file into the items of its history."""
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        self.asked: dict[int, tuple[int, dict[str, Any]]] = {}
+        self.asked: dict[int, tuple[int, dict[str, Any]]] = {}  # The requests that await a reply, with their lines.
         self._protocol = of(source.rules)
         self._attempts: dict[str, Any] = {}
-        self._answered: dict[str, int] = {}  # by attempt, the place of the record whose step is still to come
+        self._answered: dict[str, int] = {}  # By attempt: the position of the record that still lacks its step.
         self._records = 0
 
     def take(self, line: int, event: dict[str, Any]) -> None:
+        """Add the event in this line of the file. Raises ValueError if it does not fit the events before it."""
         if "by" in event and event["by"] not in (self._attempts if event.get("kind", MEET) == MEET else ("",)):
             raise ValueError(f"by {event['by']!r:.60}, which is no attempt that has begun")
         match event["event"]:
@@ -196,18 +208,18 @@ class _Reading:
                     self._answered[asked["by"]] = len(self.source.history)
                 self.record(line, asked, event["reply"], event["index"])
             case "step":
-                stand = MachinePosition(event["after"], event["version"], event["rank"])
-                place = self._answered.pop(event["by"], None)
-                if place is None:
-                    self._add(line, Moved(self._records, event["before"], stand, event["by"]))
+                after = MachinePosition(event["after"], event["version"], event["rank"])
+                position = self._answered.pop(event["by"], None)
+                if position is None:
+                    self._add(line, Moved(self._records, event["before"], after, event["by"]))
                 else:
-                    answered = self.source.history[place]
+                    answered = self.source.history[position]
                     assert isinstance(answered, Record)
-                    self.source.history[place] = replace(answered, after=stand)
+                    self.source.history[position] = replace(answered, after=after)
             case "met":
                 met = Met(self._records, event["version"], event["rank"], event["world"], event["address"])
                 self._add(line, met)
-            case "left":  # for the others, as a crash: nobody goes on with this attempt
+            case "left":  # To the other nodes this is a crash, because the attempt never continues.
                 if self._attempts[event["by"]].pc not in self._protocol.closing:
                     self._add(line, Killed(self._records))
             case "open":
@@ -233,6 +245,7 @@ class _Reading:
         return worker
 
     def record(self, line: int, asked: dict[str, Any], reply: Any, index: int) -> None:
+        """Add a request with its reply, which is None if none came."""
         record = Record(
             self._records, asked["kind"], asked["request"], reply, index, None, asked["by"], asked["action"]
         )
@@ -245,17 +258,17 @@ class _Reading:
 
 
 def _checked(number: int, line: bytes) -> dict[str, Any]:
-    """The event of a line, with exactly the fields of its kind."""
+    """Parse the event with this sequence number. Raises ValueError unless it has exactly the fields of its kind."""
     try:
         event = json.loads(line) if len(line) <= LONGEST else None
     except (ValueError, RecursionError) as error:
         raise ValueError(f"no JSON ({error})") from error
-    if not isinstance(event, dict) or event.get("event") not in tuple(FIELDS):  # it may be a list
+    if not isinstance(event, dict) or event.get("event") not in tuple(FIELDS):  # The value may be unhashable.
         raise ValueError(f"no event, but {line[:60]!r}")
     expected = {**HEAD, **FIELDS[event["event"]]}
     if set(event) != set(expected):
-        odd = sorted(set(event) ^ set(expected))
-        raise ValueError(f"missing or unknown fields: {', '.join(odd)}")
+        differing = sorted(set(event) ^ set(expected))
+        raise ValueError(f"missing or unknown fields: {', '.join(differing)}")
     for name, kind in expected.items():
         if not isinstance(event[name], kind) or isinstance(event[name], bool):
             raise ValueError(f"{name} is {str(event[name])[:40]!r}")
@@ -267,14 +280,14 @@ def _checked(number: int, line: bytes) -> dict[str, Any]:
 
 
 def _opened(event: dict[str, Any]) -> tuple[str, Any]:
-    """The root of the run, and its rules."""
+    """Return the root and the rules of the run from the first event of a file."""
     if event["event"] != "open":
         raise ValueError(f"the first line is {event['event']!r}, not 'open'")
     known = {protocol.format: protocol for protocol in PROTOCOLS}
     if event["format"] not in known:
         raise ValueError(f"format {event['format']}, known is {' and '.join(map(str, known))}")
     kind, given = known[event["format"]].rules, event["rules"]
-    rules = built(kind, {name: it for name, it in given.items() if name != "root" or hasattr(kind, name)}, LATER)
+    rules = built(kind, {name: value for name, value in given.items() if name != "root" or hasattr(kind, name)}, LATER)
     if not isinstance(given.get("root"), str):
         raise ValueError("its rules have no root")
     return given["root"], rules

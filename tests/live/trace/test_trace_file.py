@@ -224,3 +224,13 @@ def test_an_editor_may_change_the_end_of_a_trace(end, tmp_path):
     (tmp_path / "trace.jsonl").write_bytes(original.read_bytes().rstrip() + end)
     saved = read(tmp_path / "trace.jsonl")
     assert (saved.history, saved.cut) == (read(original).history, False)
+
+
+def test_blank_lines_are_ignored_anywhere_but_count_as_lines(tmp_path):
+    original, spaced = min(STORED.iterdir()), tmp_path / "trace.jsonl"
+    spaced.write_bytes(b"\n" + original.read_bytes().replace(b"\n", b"\n \r\n"))
+    assert read(spaced).history == read(original).history
+    assert read(spaced).lines == [2 * line for line in read(original).lines]
+    spaced.write_bytes(b"\n\n" + original.read_bytes().replace(b"\n", b"\n\nnonsense\n", 1))
+    with pytest.raises(UnusableError, match="line 5: no JSON"):
+        read(spaced)
