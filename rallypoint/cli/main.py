@@ -1,8 +1,6 @@
-"""The ``rallypoint`` command: its sub-commands are a file or a folder each, loaded when they are called.
+"""The ``rallypoint`` command: the table of its sub-commands, and how any failure becomes one line and an exit code.
 
-May live here: the table of sub-commands, and how any failure becomes one line and an exit code.
-Must not live here: what a sub-command does, or an import that only one of them needs; ``rallypoint doctor`` has to
-work where everything else is broken.
+Each sub-command is imported only when it is called, so that ``rallypoint doctor`` works where the others are broken.
 """
 
 from __future__ import annotations
@@ -14,6 +12,9 @@ import io
 import os
 import signal
 import sys
+import threading
+import time
+import traceback
 from collections.abc import Mapping, Sequence
 from types import FrameType
 from typing import NamedTuple
@@ -29,7 +30,9 @@ EXTRA_MODULES = {
 }
 UNUSABLE = 2
 INTERRUPTED = 128 + signal.SIGINT
-_ended_by: list[int] = []  # the signals that asked this process to end
+MAX_IMPORT_WAIT_S = 10.0
+IMPORT_POLL_S = 0.05
+_ended_by: list[int] = []  # The signals that have asked this process to end.
 
 
 class SubCommand(NamedTuple):
@@ -89,7 +92,8 @@ class LazyGroup(click.Group):
                 f"{type(error).__name__}: {error}",
                 "`rallypoint doctor` finds the cause",
             ) from error
-        if _ended_by:  # some libraries take whatever happens while they load
+        if _ended_by:  # The signal has waited for the import.
+            _import_wait.cancel()
             raise KeyboardInterrupt
         assert isinstance(command, click.Command)
         return command
@@ -144,11 +148,7 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
     try:
         if sys.flags.optimize:
             raise UnusableError("Python runs without assertions", "-O or PYTHONOPTIMIZE", "run it without")
-        code = command.main(arguments, prog_name=command.name, standalone_mode=False)
-        if sys.stdout is not None:
-            sys.stdout.flush()
-        if code and _ended_by:  # what failed in the clean-up has hidden the interruption
-            raise KeyboardInterrupt
+        code = _run(command, arguments)
     except UnusableError as error:
         return _say(str(error), UNUSABLE)
     except click.UsageError as error:
@@ -170,13 +170,64 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
     return code if isinstance(code, int) else 0
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
-    """End by an exception, so that every ``finally`` on the way ends the processes that it owns.
+def _run(command: click.Command, arguments: Sequence[str] | None) -> object:
+    """Run the command. Whatever fails after a signal, for example in the clean-up, counts as the interruption."""
+    try:
+        code = command.main(arguments, prog_name=command.name, standalone_mode=False)
+    except Exception as error:
+        if _ended_by:
+            raise KeyboardInterrupt from error
+        raise
+    finally:
+        _import_wait.cancel()
+    if sys.stdout is not None:
+        sys.stdout.flush()
+    if code and _ended_by:
+        raise KeyboardInterrupt
+    return code
 
-    As Ctrl-C does, because libraries let that one through (hypothesis takes a SystemExit for a failing example).
+
+def _leave(number: int, frame: FrameType | None) -> None:
+    """Raise KeyboardInterrupt for any signal, so that every ``finally`` on the way ends the processes that it owns.
+
+    Libraries let that exception pass, whereas hypothesis takes a SystemExit for a failing example.
     """
     _ended_by.append(number)
-    raise KeyboardInterrupt
+    if not _import_wait.defers(number, frame):
+        raise KeyboardInterrupt
+
+
+class _ImportWait:
+    """Holds a signal back until the running import has ended, for ``MAX_IMPORT_WAIT_S`` at most.
+
+    An exception in the middle of an import can abort the process inside torch's C++ code, or be swallowed.
+    """
+
+    def __init__(self) -> None:
+        self._deadline: float | None = None
+        self._timer: threading.Timer | None = None
+
+    def defers(self, number: int, frame: FrameType | None) -> bool:
+        """Return whether ``frame`` is inside an import. If so, the signal is sent again a moment later."""
+        files = (caller.f_code.co_filename for caller, _ in traceback.walk_stack(frame))
+        if self._deadline is None:
+            self._deadline = time.monotonic() + MAX_IMPORT_WAIT_S
+        if "<frozen importlib._bootstrap>" not in files or time.monotonic() > self._deadline:
+            self.cancel()
+            return False
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = threading.Timer(IMPORT_POLL_S, signal.pthread_kill, (threading.get_ident(), number))
+        self._timer.start()
+        return True
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._deadline = self._timer = None
+
+
+_import_wait = _ImportWait()
 
 
 def _drop_output() -> None:
