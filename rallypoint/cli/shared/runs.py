@@ -1,4 +1,4 @@
-"""What ``status``, ``gc`` and ``doctor`` ask of a protocol: its live runs on one server."""
+"""The interface through which ``status``, ``gc`` and ``doctor`` read one protocol's runs on a server."""
 
 from __future__ import annotations
 
@@ -19,16 +19,18 @@ from rallypoint.model.job.codec import decode
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.roster import Roster
 
-PATIENCE = 3.0  # seconds for one request
+PATIENCE = 3.0  # The timeout of one request, in seconds.
 KEPT, CAN_GO, REMOVED = "kept", "can go", "removed"
 
 
 class Server(NamedTuple):
-    """A kind of server. ``port``: its usual one. ``todo``: if it does not answer."""
+    """A kind of server."""
 
     name: str
     port: int
+    """Its default port."""
     todo: str
+    """What to do if it does not answer."""
 
 
 ETCD = Server("etcd", 2379, "check that it runs, and --endpoint; `rallypoint doctor --endpoint HOST:PORT` tells more")
@@ -36,7 +38,7 @@ TCPSTORE = Server("TCPStore", 29400, "check --endpoint, and that the job's agent
 
 
 class Found(NamedTuple):
-    """What ``gc`` makes of a run, and why."""
+    """One row of ``rallypoint gc``: a run, whether its keys are kept, and why."""
 
     run: str
     verdict: str
@@ -44,15 +46,18 @@ class Found(NamedTuple):
 
 
 class Runs(ABC):
-    """All calls raise UnusableError and Unavailable. Only ``collect`` ever writes.
+    """The runs of one protocol on one server. Every method may raise UnusableError or Unavailable.
 
-    ``ABSENT``: what to do about a server without this protocol, as its UnusableError says it. ``TIDY``: why runs leave
-    nothing behind, if that is so. ``place``: where they are on the server.
+    Only ``collect`` ever writes to the server.
     """
 
     SERVER: Server
-    ABSENT = TIDY = ""
+    ABSENT = ""
+    """The advice in the UnusableError that means that the server does not offer this protocol."""
+    TIDY = ""
+    """Why the runs of this protocol leave no keys behind. It is empty if they do."""
     place: str
+    """Where on the server the runs are, for messages."""
 
     @property
     @abstractmethod
@@ -63,15 +68,15 @@ class Runs(ABC):
 
     @abstractmethod
     def check(self, run_id: str | None) -> None:
-        """May we look at this run (None: at all of them)?"""
+        """Raise UnusableError unless this user may read this run. With None, check for all runs."""
 
     @abstractmethod
     def reports(self, *, leases: bool) -> Mapping[str, Report]:
-        """All runs by their ids. ``leases``: with what is left of them, where that takes more requests."""
+        """Return the reports of all runs by id. With ``leases``, also fetch remaining TTLs that take extra requests."""
 
     @abstractmethod
     def report(self, run_id: str) -> Report | None:
-        """None: there is no such run."""
+        """Return the report of one run, or None if there is no such run."""
 
     @abstractmethod
     def read_job_key(self, run_id: str, key: str) -> bytes | None:
@@ -87,16 +92,17 @@ class Runs(ABC):
         return report
 
     def collect(self, *, remove: bool) -> list[Found]:
-        """Whose keys nobody needs any more."""
+        """Say for each run whether its keys are still needed. With ``remove``, delete those that are not."""
         return [Found(name, KEPT, self.TIDY) for name in self.reports(leases=False)]
 
 
 class OnEtcd(Runs):
-    """``first``: what the key of each run begins with; its id follows."""
+    """The runs of a protocol that keeps them in etcd."""
 
     SERVER = ETCD
     http: Endpoints
     first: str
+    """The beginning of each run's key, which the run id follows."""
 
     @property
     def endpoint(self) -> str:
@@ -106,16 +112,16 @@ class OnEtcd(Runs):
         self.http.close()
 
     def deadline(self) -> float:
-        """For a request that may try each endpoint."""
+        """Return a deadline that leaves a request enough time to try every endpoint."""
         return time.monotonic() + PATIENCE * len(self.http.access.endpoints)
 
     def keys_of(self, run_id: str) -> list[str]:
-        """Where the run may be: PyTorch's workers write some ids as they are."""
+        """Return the keys at which the run may be. We escape a run id, and PyTorch's nodes use it as it is."""
         names = [key_segment(run_id), *([] if "/" in run_id else [run_id])]
         return [self.first + name for name in dict.fromkeys(names)]
 
     def id_of(self, key: str) -> str:
-        """What the run's user has typed."""
+        """Return the run id that belongs to a key, as the user has typed it."""
         segment = key.removeprefix(self.first)
         typed = unquote(segment)
         return typed if typed and key_segment(typed) == segment else segment

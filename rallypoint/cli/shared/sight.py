@@ -1,11 +1,10 @@
-"""The runs at one endpoint, of whichever protocol: which there are, and how each stands.
-
-May live here: which protocols are asked, and in which order. Must not live here: how a run is read, told or shown.
-"""
+"""Finds the runs at one endpoint, by asking each protocol that the server may serve. ``status`` and ``gc`` use it."""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 import click
@@ -13,7 +12,7 @@ import click
 from rallypoint.cli.protocols.registry import run_text
 from rallypoint.cli.shared.console import columns
 from rallypoint.cli.shared.options import Command, access_options
-from rallypoint.cli.shared.runs import Runs
+from rallypoint.cli.shared.runs import ETCD, PATIENCE, TCPSTORE, Runs
 from rallypoint.cli.status.report import Report
 from rallypoint.impl.etcd_options import OPTIONS, settings_of
 from rallypoint.impl.transport.connections import NotConnectedError
@@ -24,65 +23,97 @@ from rallypoint.model.text import printable
 from rallypoint.spec.protocols import PROTOCOLS
 
 Answer = TypeVar("Answer")
+LOCAL_ENDPOINTS = tuple(f"localhost:{server.port}" for server in (TCPSTORE, ETCD))
 
 
-def inspector_options(command: Command) -> Command:
-    """The arguments of ``RunInspector``."""
-    about, usual = "The job's --rdzv-endpoint: an etcd, or the node with the TCPStore.", OPTIONS["etcd_prefix"].default
-    endpoint = click.option("--endpoint", metavar="HOST:PORT[,...]", required=True, help=about)
-    prefix = click.option("--prefix", default=usual, show_default=True, help="The runs' etcd_prefix.")
+def inspector_options(command: Command, *, is_endpoint_required: bool = True) -> Command:
+    """Add the options that ``RunInspector`` takes to a command."""
+    about = "The job's --rdzv-endpoint: an etcd, or the node with the TCPStore."
+    if not is_endpoint_required:
+        about += f" By default, {' and '.join(LOCAL_ENDPOINTS)} are tried."
+    endpoint = click.option("--endpoint", metavar="HOST:PORT[,...]", required=is_endpoint_required, help=about)
+    default_prefix = OPTIONS["etcd_prefix"].default
+    prefix = click.option("--prefix", default=default_prefix, show_default=True, help="The runs' etcd_prefix.")
     return endpoint(prefix(access_options(command)))
 
 
-class RunInspector:
-    """Raises UnusableError for unusable options, and for each look at a server that cannot be used.
+def find_local_endpoint(run_id: str | None, **options: Any) -> str:
+    """Return the default endpoint on this machine that has a server. If both do, prefer one that has the run.
 
-    ``refused``: why a protocol could not be asked, though the server serves it.
+    Without a ``run_id``, any run counts. Raises UnusableError if neither has a server.
+    """
+    listening = [endpoint for endpoint in LOCAL_ENDPOINTS if _is_listening(endpoint)]
+    if not listening:
+        where = f"tried {' and '.join(LOCAL_ENDPOINTS)}"
+        raise UnusableError("no rendezvous on this machine", where, "give the job's --rdzv-endpoint as --endpoint")
+    for endpoint in listening[:-1]:
+        with suppress(UnusableError), closing(RunInspector(endpoint, **options)) as inspector:
+            if inspector.reports(leases=False) if run_id is None else inspector.report(run_id):
+                return endpoint
+    return listening[-1]
+
+
+def _is_listening(endpoint: str) -> bool:
+    host, _, port = endpoint.rpartition(":")
+    try:
+        socket.create_connection((host, int(port)), timeout=PATIENCE).close()
+    except OSError:
+        return False
+    return True
+
+
+class RunInspector:
+    """Reads the runs at one endpoint. Raises UnusableError for bad options, and whenever the server cannot be used.
+
+    After a read, ``refused`` says why the server has denied access to one of its protocols, if it has.
     """
 
     def __init__(self, endpoint: str, prefix: str | None, **options: Any) -> None:
         try:
             settings = settings_of({"etcd_prefix": prefix, **options})
             self.access = access_to(endpoint, settings["protocol"], settings)
-            self._all: list[Runs] = [one for it in PROTOCOLS for one in run_text(it).live(self.access, settings)]
+            self._all: list[Runs] = [
+                runs for protocol in PROTOCOLS for runs in run_text(protocol).live(self.access, settings)
+            ]
         except ValueError as error:
             raise UnusableError("unusable options", str(error), "see --help") from error
-        self._all.sort(key=lambda one: one.SERVER.port != self.access.endpoints[0][1])
+        _, port = self.access.endpoints[0]
+        self._all.sort(key=lambda runs: runs.SERVER.port != port)  # The kind of server that the port suggests is first.
         self.prefix: str = settings["etcd_prefix"]
         self.refused: UnusableError | None = None
 
     @property
     def first(self) -> Runs:
-        """A protocol of the server that has answered; until then, of the one that the port suggests."""
+        """A protocol of the server that has answered. Before the first read, the port decides."""
         return self._all[0]
 
     @property
     def unseen(self) -> str:
-        """To end a sentence with."""
+        """A clause to append to a message if the server has denied access to some runs."""
         return f"; not all could be seen: {self.refused}" if self.refused else ""
 
     def show(self, rows: Sequence[Sequence[str]], summary: str) -> None:
-        """A list of runs; the first row has the headings."""
+        """Print a list of runs and a summary. The first row has the headings."""
         lines = columns(rows) if len(rows) > 1 else ()
         click.echo("\n".join([f"runs in {printable(self.first.place)}", *lines, summary + printable(self.unseen)]))
 
     def close(self) -> None:
-        for one in self._all:
-            one.close()
+        for runs in self._all:
+            runs.close()
 
     def reports(self, *, leases: bool) -> Mapping[str, Report]:
-        """All runs by their ids."""
+        """Return the reports of all runs by id. With ``leases``, they include what takes further requests per run."""
 
         def read(runs: Runs) -> dict[str, Report]:
             reports = runs.reports(leases=leases)
             return {name: runs.with_job(name, report) if leases else report for name, report in reports.items()}
 
-        found = self.each(read).values()
-        names = sorted({name for some in found for name in some})
-        return {name: _liveliest(some[name] for some in found if name in some) for name in names}
+        by_protocol = self.each(read).values()
+        names = sorted({name for reports in by_protocol for name in reports})
+        return {name: _liveliest(reports[name] for reports in by_protocol if name in reports) for name in names}
 
     def report(self, run_id: str) -> Report | None:
-        """None: there is no such run."""
+        """Return the report of one run, or None if there is no such run."""
         try:
             key_segment(run_id)
         except ValueError as error:
@@ -96,35 +127,41 @@ class RunInspector:
         return _liveliest(found) if found else None
 
     def each(self, ask: Callable[[Runs], Answer], run_id: str | None = None) -> dict[Runs, Answer]:
-        """The answers of the protocols that let us look. The kinds of servers are tried until one has answered."""
-        silences = []
-        for server in dict.fromkeys(one.SERVER for one in self._all):
-            its = [one for one in self._all if server == one.SERVER]
+        """Call ``ask`` for each protocol that the server serves. The kinds of servers are tried until one answers."""
+        errors = []
+        for server in dict.fromkeys(runs.SERVER for runs in self._all):
+            protocols = [runs for runs in self._all if server == runs.SERVER]
             try:
-                return self._answers(its, ask, run_id)
+                return self._answers(protocols, ask, run_id)
             except Unavailable as error:
-                silences.append(UnusableError(f"no answer from {server.name}", str(error), server.todo))
-                if self._all == its or isinstance(error.__cause__, NotConnectedError):
+                errors.append(UnusableError(f"no answer from {server.name}", str(error), server.todo))
+                is_kind_known = self._all == protocols
+                if is_kind_known or isinstance(error.__cause__, NotConnectedError):
                     break
-        raise silences[0]
+        raise errors[0]
 
-    def _answers(self, its: list[Runs], ask: Callable[[Runs], Answer], run_id: str | None) -> dict[Runs, Answer]:
+    def _answers(self, protocols: list[Runs], ask: Callable[[Runs], Answer], run_id: str | None) -> dict[Runs, Answer]:
+        """Ask the protocols of one kind of server. Once it has answered, the other kinds are never tried again."""
         answers = {}
         refusals: list[UnusableError] = []
         absences: list[UnusableError] = []
-        for one in its:
+        for runs in protocols:
             try:
-                one.check(run_id)
-                self._all = its
-                answers[one] = ask(one)
+                runs.check(run_id)
+                self._all = protocols
+                answers[runs] = ask(runs)
             except UnusableError as error:
-                (absences if error.todo == one.ABSENT else refusals).append(error)
-        self._all, self.refused = its, next(iter(refusals), None)
+                if error.todo == runs.ABSENT:
+                    absences.append(error)
+                else:
+                    refusals.append(error)
+        self._all = protocols
+        self.refused = refusals[0] if refusals else None
         if not answers:
             raise self.refused or absences[0]
         return answers
 
 
 def _liveliest(reports: Iterable[Report]) -> Report:
-    """Of runs with one id: the keys of an old job must not hide one that runs on another backend."""
-    return max(reports, key=lambda report: any(one.alive for one in report.members))
+    """Choose among runs with the same id, so that the keys of an old job do not hide a live one on another backend."""
+    return max(reports, key=lambda report: any(member.alive for member in report.members))

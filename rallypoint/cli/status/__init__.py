@@ -1,1 +1,1 @@
-"""``rallypoint status``: how a run is read, judged and told."""
+"""``rallypoint status``: the report of a live run, as text, JSON or metrics."""

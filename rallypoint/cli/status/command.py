@@ -1,7 +1,6 @@
-"""``rallypoint status``: a live run, for its operator.
+"""``rallypoint status``: shows a live run to its operator, as text or as JSON.
 
-May live here: the command, how its report is laid out, and following a run. Must not live here: what the report says
-(``report.py``), or how a run is read.
+``cli/shared/sight.py`` reads the run, and ``report.py`` has what is said about it. This module lays that out.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ import difflib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NoReturn
@@ -22,20 +22,24 @@ from rich.text import Text
 
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import json_option, write_json
-from rallypoint.cli.shared.sight import RunInspector, inspector_options
+from rallypoint.cli.shared.sight import RunInspector, find_local_endpoint, inspector_options
 from rallypoint.cli.status.report import Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.forecast import PossibleStep
+from rallypoint.model.job.evidence import Failure
 from rallypoint.model.text import printable
 
-PERIOD = 0.5  # seconds between two looks
-ROWS = 40  # members that are listed; --json has all
+PERIOD = 0.5  # The seconds between two reads of --watch.
+ROWS = 40  # The most nodes that the text lists. --json has all of them.
+MAX_MISSING_ROWS = 10
+MAX_SUGGESTED_IDS = 10
+MAX_DOCUMENT_LENGTH = 400
 
 
 @click.command("status")
-@inspector_options
-@click.option("--run-id", help="The id of the run: torchrun's --rdzv-id.")
+@partial(inspector_options, is_endpoint_required=False)
+@click.option("--run-id", help="The id of the run: torchrun's --rdzv-id. It is not needed if there is only one run.")
 @click.option("--watch", is_flag=True, help="Follow the run until Ctrl-C. Nothing is written to it.")
 @click.option("--metrics", is_flag=True, help="Print metrics for Prometheus instead.")
 @click.option(
@@ -46,74 +50,112 @@ ROWS = 40  # members that are listed; --json has all
     "On c10d and etcd-v2, it counts only if it is above PyTorch's 15 s.",
 )
 @json_option
-def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: str) -> int:
-    """Show a run: its state, its missing nodes, and what happens next.
+def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: Any) -> int:
+    """Show a run: its state, its missing nodes, its first failure, and what happens next.
 
     The job's round is the "round N" of the log and the workers' RALLYPOINT_ROUND. The protocol below it has its own
     numbers and node ids.
 
-    Without --run-id, this lists all runs. The exit code is 0, or 1 if the run's document is invalid or in a state that
-    the protocol cannot reach. It is 2 with one line on stderr if the server cannot be used, or has no such run. With
-    --watch, it is 0 after Ctrl-C.
+    Without --run-id, this shows the only run, or lists the runs if there are several. The exit code is 0, or 1 if a
+    run's document is invalid or in a state that the protocol cannot reach. It is 2 with one line on stderr if the
+    server cannot be used, or has no such run. With --watch, it is 0 after Ctrl-C.
     """
-    if watch and (metrics or run_id is None):
-        raise UnusableError("nothing to follow", "--watch", "give --run-id, and leave out --metrics")
-    with closing(RunInspector(**options)) as sight:
-        if watch:
-            with suppress(KeyboardInterrupt), Live(console=wide_console(), auto_refresh=False) as live:
-                _follow(sight, str(run_id), json_file, live)
-            return 0
-        all_of_it = metrics or json_file is not None
-        reports = sight.reports(leases=all_of_it) if run_id is None else {run_id: _one_report(sight, run_id)}
-        if metrics:
-            from rallypoint.cli.status.metrics import exposition
-
-            click.echo(exposition(reports), nl=False)
-        elif run_id is None:
-            _show_all(reports, sight)
-        else:
-            wide_console().print(_shown(sight, run_id, reports[run_id]))
-        if json_file:
-            described = {name: _described(sight, name, report) for name, report in reports.items()}
-            write_json(json_file, {"runs": described} if run_id is None else described[run_id])
-        return 1 if any(report.doubts for report in reports.values()) else 0
+    if watch and metrics:
+        raise UnusableError("nothing to follow", "--watch", "leave out --metrics")
+    endpoint = options.pop("endpoint")
+    if endpoint is None:
+        endpoint = find_local_endpoint(run_id, **options)
+    with closing(RunInspector(endpoint, **options)) as inspector:
+        if not watch:
+            return _show_once(inspector, run_id, json_file, metrics=metrics)
+        followed_id = _only_run_id(inspector) if run_id is None else run_id
+        with suppress(KeyboardInterrupt), Live(console=wide_console(), auto_refresh=False) as live:
+            _follow(inspector, followed_id, json_file, live)
+        return 0
 
 
-def _one_report(sight: RunInspector, run_id: str) -> Report:
-    report = sight.report(run_id)
-    if report is None:
-        others = []
-        with suppress(UnusableError):
-            others = list(sight.reports(leases=False))
-        near = difflib.get_close_matches(run_id, others, n=10, cutoff=0) or others[:10]
-        quoted = ", ".join(f"'{other}'" for other in near)
-        there = f"the ids here are {quoted}{', ...' if len(others) > 10 else ''}" if others else "there is none"
-        todo = "check --run-id, and --prefix if the job has an etcd_prefix of its own"
-        where = f"{sight.first.place} on {sight.first.endpoint}: {there}{sight.unseen}"
-        raise UnusableError(f"no run '{run_id}'", where, todo)
-    return report
+def _show_once(inspector: RunInspector, run_id: str | None, json_file: Path | None, *, metrics: bool) -> int:
+    """Print one run or all of them, and return the exit code."""
+    if run_id is None:
+        reports = inspector.reports(leases=metrics or json_file is not None)
+    else:
+        reports = {run_id: _read_report(inspector, run_id)}
+    if metrics:
+        from rallypoint.cli.status.metrics import exposition
+
+        click.echo(exposition(reports), nl=False)
+    elif run_id is not None:
+        wide_console().print(_render_report(inspector, run_id, reports[run_id]))
+    elif len(reports) == 1 and not inspector.refused:
+        [(only_id, summary)] = reports.items()
+        wide_console().print(_render_report(inspector, only_id, _with_details(inspector, only_id, summary)))
+    else:
+        _show_all(reports, inspector)
+    if json_file:
+        runs = {name: _report_json(inspector, name, report) for name, report in reports.items()}
+        write_json(json_file, {"runs": runs} if run_id is None else runs[run_id])
+    return 1 if any(report.doubts for report in reports.values()) else 0
 
 
-def _show_all(reports: Mapping[str, Report], sight: RunInspector) -> None:
-    """What needs somebody first: broken, then with somebody missing, then the rest. A line each, also of thousands."""
+def _with_details(inspector: RunInspector, run_id: str, summary: Report) -> Report:
+    """Read a listed run again, with its leases and its job. If it cannot be read by its id, keep the summary."""
+    with suppress(UnusableError):
+        return inspector.report(run_id) or summary
+    return summary
+
+
+def _only_run_id(inspector: RunInspector) -> str:
+    """Return the id of the only run. Raises UnusableError if there is none, or more than one."""
+    run_ids = list(inspector.reports(leases=False))
+    if len(run_ids) != 1:
+        raise UnusableError("nothing to follow", _describe_runs(inspector, run_ids), "give --run-id")
+    return run_ids[0]
+
+
+def _read_report(inspector: RunInspector, run_id: str) -> Report:
+    """Return the report of a run. If there is no such run, raise an UnusableError that names similar ids."""
+    report = inspector.report(run_id)
+    if report is not None:
+        return report
+    run_ids = []
+    with suppress(UnusableError):
+        run_ids = list(inspector.reports(leases=False))
+    by_similarity = difflib.get_close_matches(run_id, run_ids, n=MAX_SUGGESTED_IDS + 1, cutoff=0)
+    todo = "check --run-id, and --prefix if the job has an etcd_prefix of its own"
+    raise UnusableError(f"no run '{run_id}'", _describe_runs(inspector, by_similarity), todo)
+
+
+def _describe_runs(inspector: RunInspector, run_ids: Sequence[str]) -> str:
+    """Say where the command has looked, and name the first few runs that are there."""
+    names = [f"'{run_id}'" for run_id in run_ids[:MAX_SUGGESTED_IDS]]
+    if len(run_ids) > MAX_SUGGESTED_IDS:
+        names.append("...")
+    found = f"the ids here are {', '.join(names)}" if names else "there is none"
+    return f"{inspector.first.place} on {inspector.first.endpoint}: {found}{inspector.unseen}"
+
+
+def _show_all(reports: Mapping[str, Report], inspector: RunInspector) -> None:
+    """Print one line per run. Runs that need attention come first: broken ones, then those with missing nodes."""
     rows = [("run", "state", "missing", "since")]
-    for name, one in sorted(reports.items(), key=lambda item: (not item[1].doubts, not item[1].missing)):
-        state = f"{one.state}: impossible state" if one.doubts and not one.broken else one.state
-        since = "" if one.since is None else clock(one.since)
-        rows.append((name, state, str(len(one.missing) or ""), since))
-    shows = "; --run-id shows one" if reports else ""
-    sight.show(rows, f"{len(reports)} run{'s' * (len(reports) != 1)}{shows}")
+    for run_id in sorted(reports, key=lambda run_id: (not reports[run_id].doubts, not reports[run_id].missing)):
+        report = reports[run_id]
+        state = f"{report.state}: impossible state" if report.doubts and not report.broken else report.state
+        missing = str(len(report.missing)) if report.missing else ""
+        rows.append((run_id, state, missing, _time_of_day(report.since)))
+    summary = "1 run" if len(reports) == 1 else f"{len(reports)} runs"
+    inspector.show(rows, f"{summary}; --run-id shows one" if reports else summary)
 
 
-# --- how it is shown --------------------------------------------------------------------------------------------------
+# --- text and JSON ----------------------------------------------------------------------------------------------------
 
 
-def _shown(sight: RunInspector, run_id: str, report: Report) -> Group:
-    parts: list[Table | Text] = [_facts(sight, run_id, report)]
+def _render_report(inspector: RunInspector, run_id: str, report: Report) -> Group:
+    """Return the full report of one run: its facts, its nodes, its next steps, and whether the model allows it."""
+    parts: list[Table | Text] = [_facts_table(inspector, run_id, report)]
     if report.members:
-        parts.append(_members(report))
+        parts.append(_members_table(report))
     if prospects := report.prospects():
-        parts.append(_table("what can happen next", ("who", "what", "when"), _next(report, prospects)))
+        parts.append(_table("what can happen next", ("who", "what", "when"), _forecast_rows(report, prospects)))
     if report.doubts:
         parts += [Text.assemble(("impossible state: ", "bold red"), printable(doubt)) for doubt in report.doubts]
         parts.append(Text(_advice(report), "bold"))
@@ -122,21 +164,18 @@ def _shown(sight: RunInspector, run_id: str, report: Report) -> Group:
     return Group(*parts)
 
 
-def _facts(sight: RunInspector, run_id: str, report: Report) -> Table:
+def _facts_table(inspector: RunInspector, run_id: str, report: Report) -> Table:
+    """Return the head of a report: one labelled row for each fact that is known."""
     facts = Table.grid(padding=(0, 2))
-    facts.add_row("run", printable(f"{run_id} ({report.directory} on {sight.first.endpoint})"))
+    facts.add_row("run", printable(f"{run_id} ({report.directory} on {inspector.first.endpoint})"))
     facts.add_row("state", Text(printable(report.state), "bold"))
-    if (record := report.record) is not None:
-        members, largest = report.roster.members, report.roster.largest_size
-        size = f"nodes: {len(members)} (largest {largest}); restarts: {record.restarts}"
-        facts.add_row("job", Text(printable(f"round {record.round} {record.phase}; {size}")))
-        ranks = ", ".join(f"{rank}: {member.label}" for rank, member in enumerate(members[:ROWS]))
-        facts.add_row("node ranks", Text(printable(ranks + ", ..." * (len(members) > ROWS))))
-        facts.add_row("history", Text("\n".join(printable(str(summary)) for summary in report.roster.history)))
+    for label, text in _job_rows(report):
+        facts.add_row(label, text)
     if report.missing:
-        more = len(report.missing) - 10
-        rest = f"\nand {more} more (--json FILE has all)" if more > 0 else ""
-        facts.add_row("missing", Text("\n".join(map(printable, report.missing[:10])) + rest, "bold red"))
+        lines = [printable(node) for node in report.missing[:MAX_MISSING_ROWS]]
+        if len(report.missing) > MAX_MISSING_ROWS:
+            lines.append(f"and {len(report.missing) - MAX_MISSING_ROWS} more (--json FILE has all)")
+        facts.add_row("missing", Text("\n".join(lines), "bold red"))
     if report.awaited:
         facts.add_row("waiting for", printable(report.awaited))
     if report.since is not None:
@@ -146,55 +185,88 @@ def _facts(sight: RunInspector, run_id: str, report: Report) -> Table:
     if report.directory_left is not None:
         expires = f"all its keys expire in {report.directory_left} s (defect L-A)"
         facts.add_row("directory", f"a node of PyTorch has created it, so {expires}")
-    text = report.document  # of a large run the beginning
-    facts.add_row("protocol", printable(text if len(text) < 400 else f"{text[:400]}..."))
+    document = report.document
+    if len(document) >= MAX_DOCUMENT_LENGTH:
+        document = f"{document[:MAX_DOCUMENT_LENGTH]}..."
+    facts.add_row("protocol", printable(document))
     if report.record is not None:
         facts.add_row("", Text("The protocol's numbers and ranks are internal: they differ from the job's.", "dim"))
     return facts
 
 
-def _members(report: Report) -> Table:
-    members = report.members
-    first = sorted(members, key=lambda one: one.alive)[:ROWS]  # the lost ones
+def _job_rows(report: Report) -> Iterator[tuple[str, Text]]:
+    """Yield the rows about the job above the protocol, if the run has one."""
+    record = report.record
+    roster = report.roster
+    if record is None:
+        return
+    size = f"nodes: {len(roster.members)} (largest {roster.largest_size}); restarts: {record.restarts}"
+    yield "job", Text(printable(f"round {record.round} {record.phase}; {size}"))
+    if record.first_failure is not None:
+        yield "first failure", Text(printable(_describe_failure(record.first_failure)), "bold red")
+    ranks = [f"{rank}: {member.label}" for rank, member in enumerate(roster.members[:ROWS])]
+    if len(roster.members) > ROWS:
+        ranks.append("...")
+    yield "node ranks", Text(printable(", ".join(ranks)))
+    yield "history", Text("\n".join(printable(str(summary)) for summary in roster.history))
+
+
+def _describe_failure(failure: Failure) -> str:
+    return f"in round {failure.round}, {failure}"
+
+
+def _time_of_day(seconds: int | None) -> str:
+    return "" if seconds is None else clock(seconds)
+
+
+def _members_table(report: Report) -> Table:
+    """Return the table of nodes. Lost ones come first, so that they are shown even if the table is cut short."""
+    shown = sorted(report.members, key=lambda member: member.alive)[:ROWS]
     rows = (
-        (report.name_of(one.who), one.who, one.role, _lease(one), "" if one.since is None else clock(one.since))
-        for one in first
+        (report.name_of(member.who), member.who, member.role, _describe_lease(member), _time_of_day(member.since))
+        for member in shown
     )
-    made = _table("nodes", ("node", "protocol id", "protocol role", "lease", "joined at"), rows)
-    if len(members) > ROWS:
-        made.caption = f"and {len(members) - ROWS} more (--json FILE has all)"
-    return made
+    nodes = _table("nodes", ("node", "protocol id", "protocol role", "lease", "joined at"), rows)
+    if len(report.members) > ROWS:
+        nodes.caption = f"and {len(report.members) - ROWS} more (--json FILE has all)"
+    return nodes
 
 
 def _table(title: str, heads: Sequence[str], rows: Iterator[Sequence[str]]) -> Table:
     return table(title, heads, (list(map(printable, row)) for row in rows), long_names=True)
 
 
-def _lease(one: Member) -> str:
-    if one.ttl_left is None:
-        return "none yet" if one.alive else "gone: it has left, or was lost"
-    ago = "" if one.renewed_ago is None else f"renewed about {one.renewed_ago:g} s ago, "
-    return f"{ago}{one.ttl_left} s left"
+def _describe_lease(member: Member) -> str:
+    if member.ttl_left is None:
+        return "none yet" if member.alive else "gone: it has left, or was lost"
+    ago = "" if member.renewed_ago is None else f"renewed about {member.renewed_ago:g} s ago, "
+    return f"{ago}{member.ttl_left} s left"
 
 
-def _next(report: Report, prospects: Sequence[PossibleStep]) -> Iterator[tuple[str, str, str]]:
-    """Who would do the same shares a row; of leases only the first to run out is told."""
-    told = set()
-    timed = [one for one in prospects if one.key is not None]
-    for what, same in groupby((one for one in prospects if one.key is None), key=lambda one: one.what):
-        yield _names([one.who for one in same]), what, ""
-    for one in sorted(timed, key=lambda one: report.left.get(one.key or "", 0)):
-        kind = one.what.rpartition(": ")[2]
-        if kind not in told:
-            told.add(kind)
-            yield one.who, one.what, f"in {report.left.get(one.key or '', 0)} s, unless it is renewed"
+def _forecast_rows(report: Report, steps: Sequence[PossibleStep]) -> Iterator[tuple[str, str, str]]:
+    """Yield the rows (who, what, when). Nodes with the same step share a row, as do expiries with the same effect."""
+
+    def seconds_left(step: PossibleStep) -> int:
+        return report.left.get(step.key or "", 0)
+
+    actions = [step for step in steps if step.key is None]
+    for what, alike in groupby(actions, key=lambda step: step.what):
+        yield _join_names([step.who for step in alike]), what, ""
+    expiries = [step for step in steps if step.key is not None]
+    effects = set()
+    for step in sorted(expiries, key=seconds_left):
+        effect = step.what.rpartition(": ")[2]
+        if effect not in effects:
+            effects.add(effect)
+            yield step.who, step.what, f"in {seconds_left(step)} s, unless it is renewed"
 
 
-def _names(names: list[str]) -> str:
+def _join_names(names: list[str]) -> str:
     return ", ".join(names) if len(names) < 4 else f"{names[0]}, {names[1]} and {len(names) - 2} more"
 
 
 def _advice(report: Report) -> str:
+    """Say what an impossible state means, and what to do about it."""
     if report.broken:
         return (
             "Nodes of this run get a RendezvousStateError. Another program has written to "
@@ -203,11 +275,12 @@ def _advice(report: Report) -> str:
     return "Another program has written here, keys were lost, or this is a defect of PyTorch's handler."
 
 
-def _described(sight: RunInspector, run_id: str, report: Report) -> dict[str, Any]:
+def _report_json(inspector: RunInspector, run_id: str, report: Report) -> dict[str, Any]:
+    """Return what ``--json`` writes for one run. Programs rely on these field names."""
     return {
         "run_id": run_id,
         "directory": report.directory,
-        "endpoint": sight.first.endpoint,
+        "endpoint": inspector.first.endpoint,
         "status": report.status,
         "state": report.state,
         "outcome": report.ended or None,
@@ -222,21 +295,23 @@ def _described(sight: RunInspector, run_id: str, report: Report) -> dict[str, An
         "etcd_index": report.at,
         "directory_ttl_left": report.directory_left,
         "versions": report.versions,
-        "members": [one._asdict() for one in report.members],
-        "next": [{**one._asdict(), "seconds": report.left.get(one.key or "")} for one in report.prospects()],
+        "members": [member._asdict() for member in report.members],
+        "next": [{**step._asdict(), "seconds": report.left.get(step.key or "")} for step in report.prospects()],
         "reachable": None if report.doubts is None else not report.doubts,
         "doubts": list(report.doubts or ()),
-        "job": _described_job(report),
+        "job": _job_json(report),
     }
 
 
-def _described_job(report: Report) -> dict[str, Any] | None:
+def _job_json(report: Report) -> dict[str, Any] | None:
     if report.record is None:
         return None
+    failure = report.record.first_failure
     return {
         "round": report.record.round,
         "phase": report.record.phase,
         "restarts": report.record.restarts,
+        "first_failure": None if failure is None else {**failure._asdict(), "text": _describe_failure(failure)},
         "nodes": [member.label for member in report.roster.members],
         "largest_size": report.roster.largest_size,
         "total_down_s": report.roster.total_down_s,
@@ -244,28 +319,32 @@ def _described_job(report: Report) -> dict[str, Any] | None:
     }
 
 
-# --- following it -----------------------------------------------------------------------------------------------------
+# --- --watch ----------------------------------------------------------------------------------------------------------
 
 
-def _follow(sight: RunInspector, run_id: str, json_file: Path | None, live: Live) -> NoReturn:
-    """On a terminal the picture is kept up to date, elsewhere each change is printed."""
-    console, last = live.console, object()
+def _follow(inspector: RunInspector, run_id: str, json_file: Path | None, live: Live) -> NoReturn:
+    """Follow a run until Ctrl-C. A terminal is updated in place, and any other output gets one report per change."""
+    console = live.console
+    previous = object()
     while True:
         started = time.monotonic()
         try:
-            report, said = sight.report(run_id), f"waiting for a run '{run_id}' in {sight.first.place}{sight.unseen}"
+            report = inspector.report(run_id)
+            message = f"waiting for a run '{run_id}' in {inspector.first.place}{inspector.unseen}"
         except UnusableError as error:
-            report, said = None, str(error)
-        now = said if report is None else report.changes
-        new, last = now != last, now
+            report = None
+            message = str(error)
+        current = message if report is None else report.changes
+        has_changed = current != previous
+        previous = current
         if report is not None:
-            if new and json_file:
-                write_json(json_file, _described(sight, run_id, report))
-            shown = Group(Text(time.strftime("%H:%M:%S"), "dim"), _shown(sight, run_id, report))
+            if has_changed and json_file:
+                write_json(json_file, _report_json(inspector, run_id, report))
+            shown = Group(Text(time.strftime("%H:%M:%S"), "dim"), _render_report(inspector, run_id, report))
             if console.is_terminal:
                 live.update(shown, refresh=True)
-            elif new:
+            elif has_changed:
                 console.print(shown)
-        elif new:
-            console.print(printable(f"{time.strftime('%H:%M:%S')} {said}"))
+        elif has_changed:
+            console.print(printable(f"{time.strftime('%H:%M:%S')} {message}"))
         time.sleep(max(0.0, started + PERIOD - time.monotonic()))

@@ -1,4 +1,4 @@
-"""Runs as Prometheus reads them, by the official client library: ``rallypoint status --metrics``."""
+"""``rallypoint status --metrics``: the state of all runs in the text format of Prometheus."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ STATUSES = (*docs.STATUSES, "absent", "broken")
 
 
 def exposition(reports: Mapping[str, Report]) -> str:
-    """The text format, for runs by their ids. Each metric has the label ``run_id``; times are in seconds.
+    """Return the metrics of these runs, which are given by id. Every metric has the label ``run_id``.
 
-    Of the characters that steer a terminal, the format can write the line end only.
+    Control characters in labels are escaped, except for line ends, which the format can represent.
     """
     registry = CollectorRegistry()
 
@@ -37,13 +37,13 @@ def exposition(reports: Mapping[str, Report]) -> str:
     restarts = gauge("job_restarts", "Restarts that worker failures have cost")
     round_nodes = gauge("round_nodes", "Nodes in each of the latest rounds", "round")
     round_down = gauge("round_down_seconds", "Time without workers before each of the latest rounds", "round")
-    for typed, report in reports.items():
-        run_id = printable(typed, "\n")
+    for raw_id, report in reports.items():
+        run_id = printable(raw_id, "\n")
         for name in STATUSES:
             status.labels(run_id, name).set(name == report.status.strip("()"))
-        living = [one for one in report.members if one.alive]
-        waiting.labels(run_id).set(sum(one.role == "waiting" for one in living))
-        members.labels(run_id).set(sum(one.role != "waiting" for one in living))
+        living = [member for member in report.members if member.alive]
+        waiting.labels(run_id).set(sum(member.role == "waiting" for member in living))
+        members.labels(run_id).set(sum(member.role != "waiting" for member in living))
         missing.labels(run_id).set(len(report.missing))
         if report.record is not None:
             job_round.labels(run_id).set(report.record.round)
@@ -59,7 +59,7 @@ def exposition(reports: Mapping[str, Report]) -> str:
             reachable.labels(run_id).set(not report.doubts)
         if report.since is not None:
             since.labels(run_id).set(report.since)
-        for one in living:
-            if one.renewed_ago is not None:
-                ages.labels(run_id, printable(one.who, "\n"), one.role).set(one.renewed_ago)
+        for member in living:
+            if member.renewed_ago is not None:
+                ages.labels(run_id, printable(member.who, "\n"), member.role).set(member.renewed_ago)
     return generate_latest(registry).decode()

@@ -1,7 +1,6 @@
-"""What an operator is told of a run: how it stands, who is missing, since when, and what happens next and when.
+"""What an operator is told about a run: its state, its missing nodes, and what happens next.
 
-May live here: sentences and times for people, of whichever protocol. Must not live here: how a run is read
-(``cli/protocols``), or how any of it is laid out (``command.py``).
+A report has the same form for every protocol. ``cli/protocols`` fills it in, and ``command.py`` lays it out.
 """
 
 from __future__ import annotations
@@ -20,85 +19,106 @@ from rallypoint.model.job.record import Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.text import count_nodes, describe_joined
 
-TIMEOUT = 900  # seconds that torchrun gives a rendezvous where its user says nothing
-LAST_CALL = 30  # seconds of a last call by default
-MOST = 100_000  # nodes of a run; a larger number is a stranger's
+TIMEOUT = 900  # torchrun's default timeout of a rendezvous, in seconds.
+LAST_CALL = 30  # The default length of a last call, in seconds.
+MOST = 100_000  # The most missing nodes that are listed. A larger count comes from a damaged document.
 WAITING = "waiting"
 
 
 class Member(NamedTuple):
-    """Somebody who takes part. ``since``: when it began, in seconds since 1970 by its own clock (None: not known).
-
-    ``ttl_left`` and ``renewed_ago``: seconds of its lease; None where it has none.
-    """
+    """A node that takes part in a run, or waits to."""
 
     who: str
+    """The node's id in the protocol."""
     role: str
+    """For example "member 0", "participant 1" or "waiting"."""
     alive: bool
+    """False if its lease is gone."""
     since: int | None
+    """The Unix time at which it began to join, by its own clock. It is None if unknown."""
     ttl_left: int | None
+    """The seconds that remain of its lease, or None if it has none."""
     renewed_ago: float | None
+    """How many seconds ago the lease was renewed, or None if that is unknown."""
 
 
 @dataclass(frozen=True)
 class Report:
-    """A run as one look has found it. ``status``: of the document, or "broken"; ``broken`` says why.
-
-    ``text``: the document, which stands at ``key`` (None: absent), ``document``: it in short, for who knows the
-    protocol. ``keys``: all that were there; ``left``: seconds until those with a TTL run out. ``written`` and ``at``:
-    etcd's index when the document was written, and now. ``directory_left``: seconds until all of the run goes.
-
-    ``lowest`` to ``highest`` workers may take part, ``confirmed`` have confirmed, ``waiting`` wait to be let in.
-    ``called``: when the owner of a last call began. ``met``: who met last, and in which version. ``outcome``: of the
-    job, once the run is closed. ``awaited``: for whom or what it waits. ``prospects``: what can happen next.
-    ``doubts``: why the model cannot be in this state; () if it can, None if nobody has judged that.
-    ``nameless``: how many are missing of whom the run keeps no name. ``own_then``: in the place of ``then``.
-    ``lowest`` is 0 where the run does not say. ``record`` and ``roster`` are the job's, if it has any.
-    """
+    """The state of one run at the moment at which it was read."""
 
     directory: str
+    """Where the run's keys are."""
     key: str
+    """The key of the document. If the run has a separate closed marker, it is the key of that."""
     status: str
+    """The status of the document, or ABSENT, or "broken"."""
     document: str
+    """A summary of the document, for readers who know the protocol."""
     text: str | None
+    """The text of the document, or None if there is none."""
     keys: tuple[str, ...] = ()
+    """All keys of the run."""
     at: int = 0
+    """etcd's index at the time of the read."""
     written: int = 0
+    """etcd's index when the document was last written."""
     left: Mapping[str, int] = field(default_factory=dict)
+    """For each key that has a TTL: the seconds until it expires."""
     directory_left: int | None = None
+    """The seconds until the run's whole directory expires, or None if it never does."""
     versions: int | None = None
+    """How many rounds the protocol has had, if that is known."""
     lowest: int = 1
+    """The minimum number of nodes, or 0 if the run does not state it."""
     highest: int = 1
+    """The maximum number of nodes."""
     version: int | None = None
+    """The protocol's number of the current round."""
     confirmed: int = 0
+    """How many nodes have confirmed the round."""
     waiting: int = 0
+    """How many nodes wait to be admitted."""
     called: int | None = None
+    """The Unix time at which the node that times the last call began to join."""
     members: tuple[Member, ...] = ()
+    """The participants, followed by the waiting nodes."""
     met: tuple[int, RoundMembers] | None = None
+    """The number and the members of the last round that was completed."""
     outcome: str = ""
+    """The job's outcome, if the run was closed with one."""
     awaited: str = ""
+    """For whom the run waits, in words."""
     prospects: Callable[[], Sequence[PossibleStep]] = tuple
+    """Computes what can happen next. That is slow for a large run, so it is done only on demand."""
     doubts: tuple[str, ...] | None = None
+    """Why the model cannot be in this state. It is empty if it can, and None if that was not checked."""
     broken: str = ""
+    """Why the document is invalid, or an empty text if it is valid."""
     nameless: int = 0
+    """How many nodes are missing whose names the run has not kept."""
     own_then: str = ""
+    """The protocol's own text for ``then``, where the common one does not fit."""
     record: Record | None = None
+    """The record of the job, if it has one."""
     roster: Roster = field(default_factory=Roster)
+    """The members of the job's latest round, and the job's history."""
 
     @property
     def changes(self) -> object:
-        """What has to change for the report to be worth repeating."""
+        """A value that changes whenever ``--watch`` should print the report again."""
         return self.text, self.keys, self.doubts, self.outcome, self.missing, self.record
 
     @property
-    def _inside(self) -> list[Member]:
-        return [one for one in self.members if one.role != WAITING]
+    def _participants(self) -> list[Member]:
+        return [member for member in self.members if member.role != WAITING]
 
     @cached_property
     def _labels(self) -> dict[str, str]:
-        """The log's names by node id, and by process: a node that joins again has a new id."""
-        named = [one for one in self.roster.members if one.label]
-        return {key: one.label for one in named for key in (one.rendezvous_id, process_of(one.rendezvous_id))}
+        """The nodes' names in the log, by node id and also by process, because a node that rejoins has a new id."""
+        labelled = [member for member in self.roster.members if member.label]
+        return {
+            key: member.label for member in labelled for key in (member.rendezvous_id, process_of(member.rendezvous_id))
+        }
 
     def name_of(self, node_id: str) -> str:
         """Return the name that the job's log has for a node. A node outside the job's latest round has its host's."""
@@ -106,61 +126,69 @@ class Report:
 
     @property
     def since(self) -> int | None:
-        """For how long the run stands as it does, in seconds since 1970 (None: not known)."""
-        if self.status == FINAL:
-            return self.met[1].at if self.met is not None and self.met[0] == self.version else None
-        if self.status == CLOSED:
+        """The Unix time since which the run has been in this state, or None if that is unknown."""
+        if self.status == FINAL and self.met is not None:
+            version, last_round = self.met
+            return last_round.at if version == self.version else None
+        if self.status in (FINAL, CLOSED):
             return None
-        return min((one.since for one in self._inside if one.since is not None), default=None)
+        return min((member.since for member in self._participants if member.since is not None), default=None)
 
     @cached_property
     def missing(self) -> tuple[str, ...]:
-        """Who takes part and has lost its lease; and who met last time and has not come back, host by host."""
+        """Describes each node whose lease is gone, and each member of the last round that has not come back."""
         if self.status == CLOSED or self.broken:
             return ()
-        lost = [one for one in self.members if not one.alive]
-        names = (self._labels.get(one.who, one.who) for one in lost)
         missing = [
-            f"{name} ({one.role}; its lease has run out, or it has left)" for name, one in zip(names, lost, strict=True)
+            f"{self._labels.get(member.who, member.who)} ({member.role}; its lease has run out, or it has left)"
+            for member in self.members
+            if not member.alive
         ]
         if self.met is not None and self.status != FINAL:
-            missing += _describe_missing_nodes(*self.met, [one.who for one in self.members], self.name_of)
-        return (*missing, *["a former node (it has left, or was lost)"] * min(self.nameless, MOST))
+            version, last_round = self.met
+            present = [member.who for member in self.members]
+            missing += _describe_missing_nodes(version, last_round, present, self.name_of)
+        missing += ["a former node (it has left, or was lost)"] * min(self.nameless, MOST)
+        return tuple(missing)
 
     @property
     def ended(self) -> str:
-        """How the job has ended; "" if nobody has said that."""
+        """The outcome of the job, or an empty text if none is recorded."""
         outcome = self.outcome or (self.record.phase if self.record and self.status == CLOSED else "")
         return outcome if outcome in (SUCCEEDED, FAILED) else ""
 
     @property
     def state(self) -> str:
-        """How it stands, in one sentence."""
+        """The state of the run in one sentence."""
         if self.broken:
             return f"broken: {self.broken}"
         if self.status == CLOSED:
-            return "closed: no node can join this run" + (f"; its job has {self.ended}" if self.ended else "")
-        size, lost = len(self._inside), sum(not one.alive for one in self._inside)
+            closed = "closed: no node can join this run"
+            return f"{closed}; its job has {self.ended}" if self.ended else closed
+        size = len(self._participants)
         nodes = count_nodes(size)
-        return {
+        state = {
             ABSENT: "no node is here",
             SETUP: "a round is being opened",
             JOINABLE: describe_joined(size, self.lowest, self.highest) if self.lowest else f"{nodes} joined",
             FROZEN: f"{nodes} joined, {self.confirmed} confirmed",
             FINAL: f"running on {nodes}",
-        }[self.status] + (f", {lost} of them lost" if lost else "")
+        }[self.status]
+        lost = [member for member in self._participants if not member.alive]
+        return f"{state}, {len(lost)} of them lost" if lost else state
 
     @property
     def then(self) -> str:
         """What happens next, and when."""
         if self.doubts or self.own_then:
             return self.own_then
-        inside, left = self._inside, self.left.get(self.key)
+        participants = self._participants
+        left = self.left.get(self.key)
         if self.status == ABSENT:
             return "the next node that joins opens a round"
         if self.status == SETUP:
             return f"another node opens the round if this one has not done so within {left} s"
-        if self.status == JOINABLE and len(inside) < self.lowest:
+        if self.status == JOINABLE and len(participants) < self.lowest:
             at = "" if self.since is None else f", the first at {clock(self.since + TIMEOUT)}"
             return f"waiting nodes time out after join_timeout (torchrun's default is {TIMEOUT} s{at})"
         if self.status == JOINABLE:
@@ -173,43 +201,52 @@ class Report:
             if left is None:
                 return "PyTorch's handler has closed the run, so its id cannot be used again"
             return f"the id is free again in {span(left)}, at {clock(int(time.time() + left))}"
-        if self.nameless or not all(one.alive for one in inside):
+        if self.nameless or not all(member.alive for member in participants):
             return "the other nodes start a new round if at least MIN remain, and otherwise wait for a replacement"
-        if self.waiting and len(inside) < self.highest:
+        if self.waiting and len(participants) < self.highest:
             return "the nodes restart their workers in a new round with the waiting ones"
         return "the round goes on until a node is lost or joins"
 
 
 def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -> Member:
-    """``left``: of its lease, which is granted for ``ttl`` seconds."""
-    return Member(name, role, alive, join_time_of(name), left, None if left is None or left > ttl else ttl - left)
+    """Describe a node whose lease is renewed for ``ttl`` seconds at a time, of which ``left`` remain."""
+    renewed_ago = None if left is None or left > ttl else ttl - left
+    return Member(name, role, alive, since=join_time_of(name), ttl_left=left, renewed_ago=renewed_ago)
 
 
 def _describe_missing_nodes(
-    version: int, met: RoundMembers, here: Sequence[str], name_of: Callable[[str], str] = host_of
+    version: int, last_round: RoundMembers, present: Sequence[str], name_of: Callable[[str], str] = host_of
 ) -> Iterator[str]:
-    """Who met in that version, and has nobody in its place among those who are here now."""
-    missing, now = dict(sorted(met.members.items())), list(here)
-    for part in (process_of, host_of):  # whose agent was started again has another process on the same host
+    """Describe each member of the last round for which none of the ``present`` nodes stands.
+
+    A node has a new id in each round. It is matched by its process first, and then by its host, in case it restarted.
+    """
+    missing = dict(sorted(last_round.members.items()))
+    unmatched = list(present)
+    for identity_of in (process_of, host_of):
         for rank, name in list(missing.items()):
-            if (same := next((one for one in now if part(one) == part(name)), None)) is not None:
-                now.remove(same)
+            match = next((node for node in unmatched if identity_of(node) == identity_of(name)), None)
+            if match is not None:
+                unmatched.remove(match)
                 del missing[rank]
     for rank, name in missing.items():
-        yield f"{name_of(name)} (had rank {rank} in protocol version {version}, at {clock(met.at)})"
+        yield f"{name_of(name)} (had rank {rank} in protocol version {version}, at {clock(last_round.at)})"
 
 
 def clock(seconds: int) -> str:
-    """A time for people; with the day if that is not today."""
-    then = time.localtime(seconds)
-    today = then[:3] == time.localtime()[:3]
-    return time.strftime("%H:%M:%S" if today else "%Y-%m-%d %H:%M:%S", then)
+    """Format a Unix time as a local time of day, with the date unless that is today."""
+    moment = time.localtime(seconds)
+    is_today = time.strftime("%Y-%m-%d", moment) == time.strftime("%Y-%m-%d")
+    return time.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M:%S", moment)
 
 
 def span(seconds: float) -> str:
-    """A time span in its two largest units."""
-    whole = max(0, int(seconds))
-    for size, large, small, part in ((86400, "d", "h", 3600), (3600, "h", "min", 60), (60, "min", "s", 1)):
-        if whole >= size:
-            return f"{whole // size} {large} {whole % size // part} {small}"
-    return f"{whole} s"
+    """Format a duration in its two largest units, such as "2 h 5 min"."""
+    minutes, secs = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h"
+    if hours:
+        return f"{hours} h {minutes} min"
+    return f"{minutes} min {secs} s" if minutes else f"{secs} s"

@@ -58,7 +58,7 @@ def test_each_id_comes_back_as_it_was_typed(
         handler.shutdown()
 
 
-def test_all_runs_cost_as_many_requests_as_one(
+def test_a_list_of_many_runs_costs_as_many_requests_as_one_of_two(
     etcd_server: EtcdServer, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []
@@ -78,8 +78,8 @@ def test_all_runs_cost_as_many_requests_as_one(
         asked.clear()
         main(["status", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix])
         counts.append(len(asked))
-    assert counts[0] > 0
-    assert counts == counts[:1] * len(counts)
+    assert counts[1] > 0
+    assert set(counts[1:]) == {counts[1]}  # A single run is not listed, but shown in full.
 
 
 def test_stores_that_are_too_large_for_one_answer(
