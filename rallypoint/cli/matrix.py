@@ -37,7 +37,7 @@ from rallypoint.npu.cann import DRIVER, release_of
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSIONS = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.13.0", "2.14.0", "2.16.0")
-DISK, MINUTES = 2.2, 12  # GB and minutes for one version, on two cores
+DISK, MINUTES = 2.2, 20  # GB and minutes for one version, on two cores
 LONGEST = 1800.0  # seconds for one step
 VERDICTS = {0: HOLDS, 1: VIOLATED}  # by exit code
 
@@ -175,6 +175,8 @@ def command(place: Path, versions: str, tests: Path | None, examples: int, repor
             for result in _checks(column, own_tests, examples):
                 found.append(result)
                 console.print(f"{version}: {result}")
+                if result.verdict != HOLDS and result.detail:
+                    console.print(result.detail)
             write_json(done, {"inputs": inputs, "results": [asdict(one) for one in found]})
         results += found
     title = "versions of torch and torch_npu"
