@@ -122,7 +122,8 @@ class Admission:
         if planning.is_place_reserved(record, self._rendezvous.node_id):
             limit = self._time_to_return(self._job.read_roster(record.round_id).members)
             return self._wait_for_change(record, self._doubt_timeout(), limit_if_all_live=limit)
-        if is_standby and planning.is_undecided(record):
+        # The members count only on a standby that they can see, so one without a lease has to get a new one at once.
+        if is_standby and planning.is_undecided(record) and self._rendezvous.node_id in self._rendezvous.living_nodes():
             return self._wait_for_change(record, self._doubt_timeout())
         return None
 
