@@ -129,7 +129,8 @@ def test_the_indentation_of_tla_is_part_of_its_meaning():
 @pytest.mark.ci
 def test_each_rule_of_the_dynamic_protocol_has_a_twin_and_a_clause():
     known = load_clauses()
-    rules = [found for name, found in definitions_in("model/dynamic/worker.py").items() if name.startswith("Rules.")]
+    rules = [found for name, found in definitions_in("model/dynamic/rules.py").items() if name.startswith("Rules.")]
+    assert len(rules) > 5
     for rule in (rule for rule in rules if not rule.name.endswith("__")):
         twin = impact.twin_of(rule)
         assert twin, rule.name
