@@ -221,7 +221,8 @@ def looking() -> list[list[str]]:
     """The commands in shell blocks that only look, each once."""
     texts = [block.text for block in BLOCKS if block.language == "sh" and not block.runs]
     found = [words[1:] for text in texts for words in commands(text) if words[0] == "rallypoint"]
-    names = [words for words in found if words and words[0] in LOOKS and words != LONG and "--serve" not in words]
+    found = [words for words in found if not {"--serve", "--since"} & set(words)]  # a server, and a branch's checks
+    names = [words for words in found if words and words[0] in LOOKS and words != LONG]
     return [list(words) for words in dict.fromkeys(map(tuple, names)) if "$(" not in " ".join(words)]
 
 
