@@ -1,6 +1,8 @@
-"""What must hold over etcd v2, and what must come to pass, under the names that TLA+, tests and reports use.
+"""The properties of the rendezvous on etcd v2, under the names that TLA+, the tests and the reports use.
 
-Each is judged on one state. ``INVARIANTS`` maps name -> predicate(config, state); the statement is its docstring.
+Each is a predicate of a configuration and one state. ``INVARIANTS`` must hold in every state, and their docstrings are
+the statements that reports show. ``LIVENESS`` has the conditions that must not last forever. Each check in ``NEVER``
+must be violated, which shows that the search reaches the states that the other properties are about.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.participant import READY, owned_keys, seen_text
+from rallypoint.model.etcd.participant import READY, NodeState, owned_keys, seen_document
 from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
@@ -31,9 +33,23 @@ from rallypoint.spec.members import (
     world_bounds,
 )
 
+WAITING: tuple[NodeState, ...] = ("announce_read", "announce", "queue", "monitor_read", "alive", "monitor", "destroy")
+"""The states of a node that waits behind a final round."""
+
+CLOSING: tuple[NodeState, ...] = ("close_read", "close", "close_create")
+
+
+def _final_document(config: Config, state: State) -> Document | None:
+    """Return the document if its round is final, and otherwise None."""
+    document = system.document(config.rules, state.store)
+    return document if document is not None and document.status == docs.FINAL else None
+
+
+# -------------------------------------------------------------------------------------------------------- invariants
+
 
 def type_ok(config: Config, state: State) -> bool:
-    """The document is one that the wire format allows, and every node is at a line of its table."""
+    """The document is valid, and every node is in a state that its table has."""
     try:
         system.document(config.rules, state.store)
     except BrokenDocumentError:
@@ -45,50 +61,45 @@ def type_ok(config: Config, state: State) -> bool:
 
 
 def final_all_confirmed(config: Config, state: State) -> bool:
-    """A final document means that every participant has confirmed, once; who leads has asked each of the others."""
-    document = system.document(config.rules, state.store)
-    if document is None or document.status != docs.FINAL:
+    """In a final round, every participant has confirmed exactly once, and the leader has waited for each of ours."""
+    document = _final_document(config, state)
+    if document is None:
         return True
-    asked = owned_keys(config.rules, document)[1:] if config.rules.led else ()
-    said = all((node := state.store.get(key)) is None or node.value == READY for key in asked)
-    return said and docs.is_fully_confirmed(document) and len(document.keep_alives or ()) == docs.size(document)
+    follower_keys = owned_keys(config.rules, document)[1:] if config.rules.led else ()
+    all_were_ready = all((node := state.store.get(key)) is None or node.value == READY for key in follower_keys)
+    none_repeated = len(document.keep_alives or ()) == docs.size(document)
+    return all_were_ready and docs.is_fully_confirmed(document) and none_repeated
 
 
 def version_never_reused(config: Config, state: State) -> bool:
-    """A published version number is higher than every one published before."""
+    """Every round gets a higher number than all rounds before it."""
     return not state.history.reused
 
 
 def closed_is_final(config: Config, state: State) -> bool:
-    """Once closed, always closed: the mark may run out, but no node replaces it or is about to delete it."""
+    """A closed run stays closed until its document expires: no node replaces that, or is about to delete it."""
     if state.history.closed and not _closed(config, state):
         return False
-    return not any(
-        worker.pc == "destroy" and docs.parse(seen_text(worker)).status == docs.CLOSED for worker in state.workers
-    )
+    return not any(worker.pc == "destroy" and seen_document(worker).status == docs.CLOSED for worker in state.workers)
 
 
 def count_matches_waiters(config: Config, state: State) -> bool:
-    """Each node that has announced itself counts, and no more than wait (the dead until their lease ran out)."""
-    rules = config.rules
-    document = system.document(rules, state.store)
-    if document is None or document.status != docs.FINAL:
+    """Members count every node that has announced itself, and no dead one after its lease has expired."""
+    document = _final_document(config, state)
+    if document is None:
         return True
     keys = system.keys_of(config, state, document.version)
     waiting = [worker for worker in state.workers if worker.pc in WAITING and worker.version == document.version]
-    announced = sum(worker.pc == "monitor" and worker.lease in (None, *keys) for worker in waiting)
-    unexpired = sum("/waiter_" in key for key in keys)
-    return announced <= machine.count_waiting(rules, document, keys) <= max(len(waiting), unexpired)
-
-
-WAITING = ("announce_read", "announce", "queue", "monitor_read", "alive", "monitor", "destroy")
-"""Where a node stands while it waits behind a running version."""
+    announced = [worker for worker in waiting if worker.pc == "monitor" and worker.lease in (None, *keys)]
+    waiter_keys = [key for key in keys if "/waiter_" in key]
+    count = machine.count_waiting(config.rules, document, keys)
+    return len(announced) <= count <= max(len(waiting), len(waiter_keys))
 
 
 def told_if_room(config: Config, state: State) -> bool:
-    """A member of ours that is told of waiting nodes has room for one, or its version is over anyway."""
-    document = system.document(config.rules, state.store)
-    if document is None or document.status != docs.FINAL:
+    """Our members do not restart for a waiting node while their round is full and intact."""
+    document = _final_document(config, state)
+    if document is None:
         return True
     if not set(document.keep_alives or ()) <= set(system.keys_of(config, state, document.version)):
         return True
@@ -110,7 +121,7 @@ def one_slot_each(config: Config, state: State) -> bool:
 
 
 def lease_kept(config: Config, state: State) -> bool:
-    """Unless a lease was lost early, or all keys, a member's keep-alive is there."""
+    """Every member's keep-alive exists, unless a lease has expired early or etcd has lost the run's keys."""
     if state.left.lost_leases < config.budget.lost_leases or state.left.lost_runs < config.budget.lost_runs:
         return True
     return all(
@@ -125,13 +136,15 @@ def no_fatal_race(config: Config, state: State) -> bool:
 
 
 def only_members_decide(config: Config, state: State) -> bool:
-    """A node that times out does not close the run, and neither does a member of a superseded version."""
+    """A node that times out does not close the run, and neither does a member of a superseded round."""
     if state.left.closes == config.budget.closes and _closed(config, state):
-        return False
-    deciding = [(worker, docs.parse(seen_text(worker))) for worker in state.workers if worker.pc == "close"]
-    return all(
-        seen.version == worker.version for worker, seen in deciding if worker.outcome and seen.status == docs.FINAL
-    )
+        return False  # The run is closed, although no node has chosen to close it.
+    for worker in state.workers:
+        if worker.pc == "close" and worker.outcome:
+            seen = seen_document(worker)
+            if seen.status == docs.FINAL and seen.version != worker.version:
+                return False
+    return True
 
 
 def failure_is_told(config: Config, state: State) -> bool:
@@ -161,26 +174,26 @@ INVARIANTS: dict[str, Check] = {
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
 }
-"""In the order of the design: types, safety of ranks and worlds, versions, closing, waiting, races, ends of a job."""
 
 
 # ---------------------------------------------------------------------------------------------------------- liveness
 
 
-CLOSING = ("close_read", "close", "close_create")
-
-
 def trying(worker: Worker) -> bool:
-    """The node is on its way into a version: neither member nor ended, nor about to leave or to close."""
+    """Return whether the node is on its way into a round, and has neither ended nor begun to withdraw or to close."""
     return worker.pc not in (*machine.ENDED, "withdraw", *CLOSING)
 
 
 def live(worker: Worker) -> bool:
+    """Return whether the node is a member or tries to become one."""
     return trying(worker) or worker.pc == machine.MEMBER
 
 
 def present(config: Config, state: State, worker: Worker) -> bool:
-    """It tries, or is a member that is not told to rejoin: the agent of one that is may ask nothing for long."""
+    """Return whether the node counts as available: it tries to join, or is a member of an intact round.
+
+    A member that has been told to join again does not count, because its agent may not ask for a long time.
+    """
     return trying(worker) or (worker.pc == machine.MEMBER and not system.told(config, state, worker))
 
 
@@ -190,7 +203,7 @@ def _closed(config: Config, state: State) -> bool:
 
 
 def enough_try(config: Config, state: State) -> bool:
-    """Somebody tries to join, and enough are present."""
+    """Some node is trying to join an open run, and at least the minimum number of nodes is available."""
     return (
         not _closed(config, state)
         and any(map(trying, state.workers))
@@ -199,72 +212,79 @@ def enough_try(config: Config, state: State) -> bool:
 
 
 def min_are_members(config: Config, state: State) -> bool:
-    """Min nodes or more are members of the version that the document names."""
-    document = system.document(config.rules, state.store)
-    if document is None or document.status != docs.FINAL:
+    """The current round has at least the minimum number of members."""
+    document = _final_document(config, state)
+    if document is None:
         return False
     members = members_of(state)
     return len([worker for worker in members if worker.version == document.version]) >= config.rules.min_workers
 
 
 def somebody_untold(config: Config, state: State) -> bool:
-    """A member whose version is over, or lacks a member, is not told."""
+    """Some member's round is superseded or has lost a member, and it is not told to join again."""
+    if _closed(config, state):
+        return False
     document = system.document(config.rules, state.store)
-    now = None if document is None else document.version
+    current_version = None if document is None else document.version
     members = members_of(state)
-    inside = Counter(worker.version for worker in members)
-    return not _closed(config, state) and any(
-        ((worker.version or 0) < state.history.published and worker.version != now)
-        or inside[worker.version] < (worker.world or 0)
-        for worker in members
-        if not system.told(config, state, worker)
-    )
+    round_sizes = Counter(worker.version for worker in members)
+    for worker in members:
+        is_superseded = (worker.version or 0) < state.history.published and worker.version != current_version
+        has_lost_member = round_sizes[worker.version] < (worker.world or 0)
+        if (is_superseded or has_lost_member) and not system.told(config, state, worker):
+            return True
+    return False
+
+
+def _has_dead_participant(document: Document, alive: list[Worker]) -> bool:
+    """Return whether a rank belongs to none of these nodes. Ours are found by id, and PyTorch's by their rank."""
+    owners = dict(document.owners or ())
+    ids = {worker.id for worker in alive}
+    ranks = {worker.rank for worker in alive if worker.version == document.version}
+    return any(owners[rank] not in ids if rank in owners else rank not in ranks for rank in document.participants or ())
 
 
 def dead_entry(config: Config, state: State) -> bool:
-    """Somebody is present, and a participant, a waiter that members count, or a leased key belongs to nobody."""
+    """Some node is available, and a leased key, a rank or a place in the queue belongs to no living node."""
     if _closed(config, state) or not any(present(config, state, worker) for worker in state.workers):
         return False
-    rules = config.rules
-    held = system.held_keys(config, state.workers)
-    if any(
-        node.ttl and key != machine.active_version_key(rules) and key not in held for key, node in state.store.nodes
-    ):
+    renewed = {machine.active_version_key(config.rules), *system.held_keys(config, state.workers)}
+    if any(node.ttl and key not in renewed for key, node in state.store.nodes):
         return True
-    document = system.document(rules, state.store)
+    document = system.document(config.rules, state.store)
     if document is None or document.status == docs.SETUP:
         return False
     alive = [worker for worker in state.workers if live(worker)]
-    owners, ids = dict(document.owners or ()), {worker.id for worker in alive}
-    ranks = {worker.rank for worker in alive if worker.version == document.version}
-    if any(owners[rank] not in ids if rank in owners else rank not in ranks for rank in document.participants or ()):
+    if _has_dead_participant(document, alive):
         return True
     if document.status != docs.FINAL:
         return False
     keys = system.keys_of(config, state, document.version)
-    waiting = sum(trying(worker) and worker.version == document.version and worker.rank is None for worker in alive)
-    return machine.count_waiting(rules, document, keys) > waiting
+    waiting = [node for node in alive if trying(node) and node.version == document.version and node.rank is None]
+    return machine.count_waiting(config.rules, document, keys) > len(waiting)
 
 
 EVENTUALLY_FINAL = Liveness("EventuallyFinal", enough_try, min_are_members)
-"""Min nodes that keep trying become members, also while the members of another version ask nothing."""
+"""If the minimum number of nodes keeps trying, they become members, even if those of an old round never ask."""
 
 EVENTUALLY_TOLD = Liveness("EventuallyTold", somebody_untold)
-"""A member learns that its version is over, or has lost a member."""
+"""A member eventually learns that its round is over, or has lost a member."""
 
 EVENTUALLY_FREE = Liveness("EventuallyFree", dead_entry)
-"""No dead entry stays forever, while anybody is present."""
+"""While any node is available, the entries of dead nodes are eventually removed."""
 
 CLOSED_ENDS = Liveness("ClosedEnds", _closed)
-"""A closed run can be used again one day."""
+"""The id of a closed run can eventually be used again."""
 
-LIVENESS = {it.name: it for it in (EVENTUALLY_FINAL, EVENTUALLY_TOLD, EVENTUALLY_FREE, CLOSED_ENDS)}
+LIVENESS = {liveness.name: liveness for liveness in (EVENTUALLY_FINAL, EVENTUALLY_TOLD, EVENTUALLY_FREE, CLOSED_ENDS)}
 
 
 # ------------------------------------------------------------------------------------------------- must be violated
 
 
 def _never_document(reached: Callable[[Config, State, Document], bool]) -> Check:
+    """Return the check that ``reached`` holds for no document."""
+
     def holds(config: Config, state: State) -> bool:
         document = system.document(config.rules, state.store)
         return document is None or not reached(config, state, document)
@@ -273,26 +293,31 @@ def _never_document(reached: Callable[[Config, State, Document], bool]) -> Check
 
 
 def _counted(config: Config, state: State, document: Document) -> bool:
+    """A node is counted as waiting."""
     keys = system.keys_of(config, state, document.version)
     return document.status == docs.FINAL and machine.count_waiting(config.rules, document, keys) > 0
 
 
 def _found_own_slot(config: Config, state: State, document: Document) -> bool:
+    """A node is about to repeat the write that has opened its round, because the reply was lost."""
     opening = [worker for worker in state.workers if worker.pc == "publish"]
     return any(docs.rank_of(document, worker.id) is not None for worker in opening)
 
 
 def _reopened(config: Config, state: State, document: Document) -> bool:
+    """A round is open in a run that was closed before."""
     over = state.left.closes < config.budget.closes and all(worker.pc not in CLOSING for worker in state.workers)
     return over and not state.history.closed and document.status == docs.JOINABLE
 
 
 def _never_overtaken(config: Config, state: State) -> bool:
+    """No node is about to open a round while another one has taken a later number."""
     count = state.store.value(machine.version_counter_key(config.rules))
     return all(worker.pc != "publish" or count == str(worker.version) for worker in state.workers)
 
 
 def _never_addressed(config: Config, state: State) -> bool:
+    """Rank 0 never publishes its address under a key of its own."""
     return not any(key.endswith("/address") for key, _ in state.store.nodes)
 
 
@@ -312,4 +337,4 @@ NEVER: dict[str, Check] = {
     "NeverAddressed": _never_addressed,
     "NeverOverruled": never_at("overruled"),
 }
-"""States that the checks above are about: where one is never reached, they say nothing."""
+"""Each must be violated. If its state were never reached, a property above would hold without showing anything."""

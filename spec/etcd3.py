@@ -1,18 +1,20 @@
-"""What must hold of the rendezvous on etcd v3, what must come to pass, and what must be violated, under the names that
-TLA+, tests and reports use for all protocols.
+"""The properties of the rendezvous on etcd v3, under the names that TLA+, the tests and the reports use.
 
-Each is judged on one state; the statement is its docstring.
+Each is a predicate of a configuration and one state. ``INVARIANTS`` must hold in every state, and their docstrings are
+the statements that reports show. ``LIVENESS`` has the conditions that must not last forever. Each check in ``NEVER``
+must be violated, which shows that the search reaches the states that the other properties are about.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import system
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.store import Node
+from rallypoint.model.etcd3.participant import StoredDocument
 from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
@@ -31,8 +33,17 @@ from rallypoint.spec.members import (
 )
 
 
-def _document(config: Config, state: State) -> tuple[Node, Document] | None:
+def _document(config: Config, state: State) -> StoredDocument | None:
     return machine.find_document(config.rules, state.store.keys.nodes)
+
+
+def _current_members(config: Config, state: State) -> list[Worker]:
+    """Return the members of the round that the document describes."""
+    found = _document(config, state)
+    if found is None:
+        return []
+    version = machine.round_number(config.rules, found.entry)
+    return [worker for worker in members_of(state) if worker.version == version]
 
 
 def _closed(config: Config, state: State) -> bool:
@@ -43,7 +54,7 @@ def _closed(config: Config, state: State) -> bool:
 
 
 def type_ok(config: Config, state: State) -> bool:
-    """The document is one that a leader writes, and every node is at a line of its table."""
+    """The document is valid, and every node is in a state that its table has."""
     try:
         _document(config, state)
     except BrokenDocumentError:
@@ -52,79 +63,84 @@ def type_ok(config: Config, state: State) -> bool:
 
 
 def final_all_confirmed(config: Config, state: State) -> bool:
-    """A version becomes final only when every member that is still there has confirmed this very list of members (under
-    the lease that it has: after an early loss, perhaps under the one before)."""
+    """A round becomes final only when every member that is still registered has confirmed its list of members.
+
+    This is not required once a lease has expired early, because a node may then have confirmed under its previous
+    lease.
+    """
     return not state.history.unconfirmed or state.left.lost_leases < config.budget.lost_leases
 
 
 def version_never_reused(config: Config, state: State) -> bool:
-    """A final version's number is higher than that of every one before."""
+    """Every final round has a higher number than all final rounds before it."""
     return not state.history.reused
 
 
 def closed_is_final(config: Config, state: State) -> bool:
-    """While the run is closed, no version becomes final."""
+    """No round becomes final while the run is closed."""
     return not state.history.reopened
 
 
 def only_members_decide(config: Config, state: State) -> bool:
-    """A node that times out does not close the run, and neither does a member of a superseded version."""
+    """A node that times out does not close the run, and neither does a member of a superseded round."""
     if state.left.closes == config.budget.closes and _closed(config, state):
-        return False
-    deciding = [worker for worker in state.workers if worker.pc == "close" and worker.outcome]
-    seen = [(worker, machine.find_document(config.rules, worker.seen or ())) for worker in deciding]
-    return all(
-        worker.version == machine.round_number(config.rules, found[0])
-        for worker, found in seen
-        if found and found[1].status == docs.FINAL
-    )
+        return False  # The run is closed, although no node has chosen to close it.
+    for worker in state.workers:
+        if worker.pc != "close" or not worker.outcome:
+            continue
+        seen = machine.find_document(config.rules, worker.seen or ())
+        if (
+            seen
+            and seen.document.status == docs.FINAL
+            and worker.version != machine.round_number(config.rules, seen.entry)
+        ):
+            return False
+    return True
 
 
 def failure_is_told(config: Config, state: State) -> bool:
-    """No node keeps working for a job that has failed, as long as the run is closed."""
-    reopened = state.left.expiries < config.budget.expiries or state.left.lost_runs < config.budget.lost_runs
+    """While the run is closed, no node keeps working for a job that has failed."""
+    may_have_reopened = state.left.expiries < config.budget.expiries or state.left.lost_runs < config.budget.lost_runs
     ended = [worker for worker in state.workers if worker.pc == "closed"]
-    if reopened or not _closed(config, state) or all(worker.outcome != FAILED for worker in ended):
+    if may_have_reopened or not _closed(config, state) or all(worker.outcome != FAILED for worker in ended):
         return True
     at_work = [*members_of(state), *(worker for worker in ended if worker.version)]
     return all(system.told(config, state, worker) for worker in at_work)
 
 
 def count_matches_waiters(config: Config, state: State) -> bool:
-    """Once rank 0 has nothing more to tell, members are told of as many waiting nodes as there are, if there is room
-    (who is about to leave, or is dead, counts until its lease ends)."""
+    """Once rank 0 has nothing left to write, the document counts the waiting nodes, or none if the round is full.
+
+    A node that is dead or about to leave may count until its lease ends.
+    """
     found = _document(config, state)
-    if found is None or found[1].status != docs.FINAL or _closed(config, state):
+    if found is None or found.document.status != docs.FINAL or _closed(config, state):
         return True
-    leader = next((worker for worker in members_of(state) if worker.id == found[1].leader), None)
+    entry, document = found
+    leader = next((worker for worker in members_of(state) if worker.id == document.leader), None)
     if leader is None or machine.upkeep(config.rules, leader, state.store.keys.nodes) is not None:
         return True
-    leases = {lease for lease in state.store.keys.leases if not lease.endswith(machine.CLOSING_LEASE_SUFFIX)}
-    version = machine.round_number(config.rules, found[0])
-    waiting = {worker.lease for worker in state.workers if worker.pc == "wait" and worker.version == version} & leases
-    members = {worker.lease for worker in state.workers if worker.id in found[1].members}
-    full = len(found[1].members) >= config.rules.max_workers
-    return found[1].waiting == 0 if full else len(waiting - members) <= found[1].waiting <= len(leases - members)
+    if len(document.members) >= config.rules.max_workers:
+        return document.waiting == 0
+    version = machine.round_number(config.rules, entry)
+    member_leases = {worker.lease for worker in state.workers if worker.id in document.members}
+    node_leases = {lease for lease in state.store.keys.leases if not lease.endswith(machine.CLOSING_LEASE_SUFFIX)}
+    other_leases = node_leases - member_leases
+    waiting_leases = {worker.lease for worker in state.workers if worker.pc == "wait" and worker.version == version}
+    return len(other_leases & waiting_leases) <= document.waiting <= len(other_leases)
 
 
 def lease_kept(config: Config, state: State) -> bool:
-    """Unless a lease was lost early, or all keys, the key of each member is there as long as its version is."""
+    """Every member of the current round is registered, unless a lease has expired early or etcd has lost its keys."""
     if state.left.lost_leases < config.budget.lost_leases or state.left.lost_runs < config.budget.lost_runs:
         return True
-    found = _document(config, state)
-    now = None if found is None else machine.round_number(config.rules, found[0])
-    inside = [worker for worker in members_of(state) if worker.version == now]
-    return all(state.store.keys.get(machine.worker_key(config.rules, worker.id)) for worker in inside)
+    return all(_registered(config, state, worker) for worker in _current_members(config, state))
 
 
 def final_stays(config: Config, state: State) -> bool:
-    """A version that has members is final, until it is over."""
+    """A round that has members stays final until it is deleted."""
     found = _document(config, state)
-    return (
-        found is None
-        or found[1].status == docs.FINAL
-        or all(worker.version != machine.round_number(config.rules, found[0]) for worker in members_of(state))
-    )
+    return found is None or found.document.status == docs.FINAL or not _current_members(config, state)
 
 
 INVARIANTS: dict[str, Check] = {
@@ -143,13 +159,12 @@ INVARIANTS: dict[str, Check] = {
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
 }
-"""In the order of the design: types, safety of ranks and worlds, versions, closing, waiting, ends of a job."""
 
 # --------------------------------------------------------------------------------------------------------- liveness
 
 
 def _trying(worker: Worker) -> bool:
-    """On the way into a version; who leaves one for the next is, too."""
+    """Return whether the node is on its way into a round. One that leaves its round for the next one is, too."""
     return worker.pc not in machine.ENDED and (worker.pc not in machine.BETWEEN or worker.then == "grant")
 
 
@@ -158,12 +173,15 @@ def _live(worker: Worker) -> bool:
 
 
 def _present(config: Config, state: State, worker: Worker) -> bool:
-    """It tries, or is a member that is not told to rejoin: the agent of one that is may ask nothing for long."""
+    """Return whether the node counts as available: it tries to join, or is a member of an intact round.
+
+    A member that has been told to join again does not count, because its agent may not ask for a long time.
+    """
     return _trying(worker) or (worker.pc == machine.MEMBER and not system.told(config, state, worker))
 
 
 def enough_try(config: Config, state: State) -> bool:
-    """Somebody tries to join, and enough are present."""
+    """Some node is trying to join an open run, and at least the minimum number of nodes is available."""
     return (
         not _closed(config, state)
         and any(map(_trying, state.workers))
@@ -172,63 +190,64 @@ def enough_try(config: Config, state: State) -> bool:
 
 
 def min_are_members(config: Config, state: State) -> bool:
-    """Min nodes or more are members of the version that is there."""
-    found = _document(config, state)
-    if found is None:
-        return False
-    now = machine.round_number(config.rules, found[0])
-    return len([worker for worker in members_of(state) if worker.version == now]) >= config.rules.min_workers
+    """The current round has at least the minimum number of members."""
+    return len(_current_members(config, state)) >= config.rules.min_workers
 
 
 def somebody_untold(config: Config, state: State) -> bool:
-    """A member whose version has lost one of its own is not told."""
+    """Some member's round has lost a member, and it is not told to join again."""
+    members = members_of(state)
+    round_sizes = Counter(worker.version for worker in members)
     return not _closed(config, state) and any(
-        not system.told(config, state, worker)
-        and sum(other.version == worker.version for other in members_of(state)) < (worker.world or 0)
-        for worker in members_of(state)
+        round_sizes[worker.version] < (worker.world or 0) and not system.told(config, state, worker)
+        for worker in members
     )
 
 
 def dead_entry(config: Config, state: State) -> bool:
-    """A lease, and what it holds, belongs to nobody, or the document names somebody whom nobody is."""
+    """A lease belongs to no living node, or the document names a node that is no longer alive."""
     if _closed(config, state):
         return False
     if set(state.store.keys.leases) - system.held_keys(config, state.workers):
         return True
-    found, alive = _document(config, state), {worker.id for worker in state.workers if _live(worker)}
-    return found is not None and not {found[1].leader, *found[1].members} <= alive
+    found = _document(config, state)
+    alive = {worker.id for worker in state.workers if _live(worker)}
+    return found is not None and not {found.document.leader, *found.document.members} <= alive
 
 
 LIVENESS = {
-    it.name: it
-    for it in (
+    liveness.name: liveness
+    for liveness in (
         Liveness("EventuallyFinal", enough_try, min_are_members),
         Liveness("EventuallyTold", somebody_untold),
         Liveness("EventuallyFree", dead_entry),
         Liveness("ClosedEnds", _closed),
     )
 }
-"""Min nodes that keep trying become members; a member of a version that is over learns it; no dead entry stays for
-ever, whether anybody is alive or not; a closed run can be used again one day."""
+"""These mean the same as in ``spec/etcd.py``, except that dead entries go even if no node is alive."""
 
 
 # ------------------------------------------------------------------------------------------------- must be violated
 
 
 def _never_document(reached: Callable[[Document], bool]) -> Check:
+    """Return the check that ``reached`` holds for no document."""
+
     def holds(config: Config, state: State) -> bool:
         found = _document(config, state)
-        return found is None or not reached(found[1])
+        return found is None or not reached(found.document)
 
     return holds
 
 
 def _behind(config: Config, state: State, worker: Worker) -> bool:
+    """The node waits behind a final round."""
     found = machine.find_document(config.rules, worker.seen or ())
-    return found is not None and found[1].status == docs.FINAL
+    return found is not None and found.document.status == docs.FINAL
 
 
 def _before_all_are_in(config: Config, state: State, worker: Worker) -> bool:
+    """The leader has fewer candidates than its maximum."""
     rules = system.rules_of(config, worker)
     return len(machine.candidates(rules, worker.seen or (), worker.id)) < rules.max_workers
 
@@ -238,7 +257,7 @@ def _registered(config: Config, state: State, worker: Worker) -> bool:
 
 
 def _alone(config: Config, state: State, worker: Worker) -> bool:
-    """It goes on in a closed run whose leader has left."""
+    """The node finishes its work in a closed run whose leader has left."""
     return worker.version is not None and _closed(config, state) and _document(config, state) is None
 
 
@@ -255,4 +274,4 @@ NEVER: dict[str, Check] = {
     "NeverOverruled": never_at("overruled"),
     "NeverFinishing": never_at("closed", _alone),
 }
-"""States that the checks above are about: where one is never reached, they say nothing."""
+"""Each must be violated. If its state were never reached, a property above would hold without showing anything."""

@@ -1,8 +1,8 @@
-"""Can this state be reached? What of it can be judged from one look at the keys of a run, by an outsider.
+"""Checks from outside whether the keys of a run on etcd v2 could be a state of the model, for ``rallypoint status``.
 
-Every rule is one that all reachable states of the model keep, under our rules and in groups with PyTorch's workers; a
-test holds them against the explorer. So a doubt means that somebody else has written, that a defect of PyTorch's class
-has struck, or that keys were lost.
+Every rule here holds in all reachable states, also in rounds with PyTorch's nodes; a test checks that with the
+explorer. So a violation means that another program has written the keys, that a defect of PyTorch's handler has struck,
+or that keys were lost.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from rallypoint.model.text import is_number
 
 
 def doubts(rules: Rules, store: Store) -> tuple[str, ...]:
-    """Why the model cannot be in this state; () if nothing speaks against it.
+    """Return the reasons why the model cannot be in this state. There are none if it can, as far as the keys show.
 
-    ``rules`` need the right root and numbers of workers. A text that is no document is one doubt.
+    ``rules`` must have the run's root, minimum and maximum.
     """
     text = store.value(machine.active_version_key(rules))
     node = store.get(machine.active_version_key(rules))
@@ -31,22 +31,24 @@ def doubts(rules: Rules, store: Store) -> tuple[str, ...]:
         document = None if text is None else docs.parse(text)
     except BrokenDocumentError as error:
         return (str(error),)
-    found = list(_of_leases(rules, store))
+    found = list(_check_leases(rules, store))
     if document is not None:
-        found += _of_version(rules, store, document)
-        found += _of_ttl(rules, document, expires=node is not None and node.ttl)
-        found += _of_workers(rules, document)
+        found += _check_round_number(rules, store, document)
+        found += _check_document_ttl(rules, document, expires=node is not None and node.ttl)
+        found += _check_participants(rules, document)
     return tuple(found)
 
 
-def _of_leases(rules: Rules, store: Store) -> Iterator[str]:
+def _check_leases(rules: Rules, store: Store) -> Iterator[str]:
+    """Every keep-alive must have a TTL."""
     for key, node in store.nodes:
         name = key.rpartition("/")[2]
         if name.startswith(("alive_", "waiter_", "rank_")) and not node.ttl and not node.is_dir:
             yield f"the lease {name} has no TTL: it never runs out"
 
 
-def _of_version(rules: Rules, store: Store, document: Document) -> Iterator[str]:
+def _check_round_number(rules: Rules, store: Store, document: Document) -> Iterator[str]:
+    """The version counter must have reached the round's number, and the round must have a directory."""
     if document.version is None:
         return
     count = store.value(machine.version_counter_key(rules))
@@ -58,18 +60,22 @@ def _of_version(rules: Rules, store: Store, document: Document) -> Iterator[str]
         yield f"the directory of version {document.version} is missing"
 
 
-def _of_ttl(rules: Rules, document: Document, *, expires: bool) -> Iterator[str]:
-    full = docs.size(document) >= rules.min_workers
+def _check_document_ttl(rules: Rules, document: Document, *, expires: bool) -> Iterator[str]:
+    """The document must have a TTL exactly while the round depends on particular nodes."""
+    has_minimum = docs.size(document) >= rules.min_workers
     if document.status in (SETUP, FROZEN) and not expires:
         yield f"{document.status} without a TTL: it stays if its nodes are lost"
     if document.status == FINAL and expires:
         yield "final with a TTL: it runs out under its members"
-    if document.status == JOINABLE and expires != full:
-        yield f"joinable {'without' if full else 'with'} a TTL, {docs.size(document)} of {rules.min_workers} are in"
+    if document.status == JOINABLE and expires != has_minimum:
+        fault = "without" if has_minimum else "with"
+        yield f"joinable {fault} a TTL, {docs.size(document)} of {rules.min_workers} are in"
 
 
-def _of_workers(rules: Rules, document: Document) -> Iterator[str]:
-    size, confirmed = docs.size(document), document.keep_alives or ()
+def _check_participants(rules: Rules, document: Document) -> Iterator[str]:
+    """The participants, their confirmations and the waiting nodes must fit the status and each other."""
+    size = docs.size(document)
+    confirmed = document.keep_alives or ()
     if document.status in (FROZEN, FINAL) and not rules.min_workers <= size <= rules.max_workers:
         yield f"{size} nodes, and not {rules.min_workers} to {rules.max_workers} (WorldBounds)"
     if document.status == JOINABLE and size >= rules.max_workers:
@@ -80,9 +86,9 @@ def _of_workers(rules: Rules, document: Document) -> Iterator[str]:
         yield "frozen although everybody has confirmed"
     if document.status == FINAL and (not docs.is_fully_confirmed(document) or len(confirmed) != size):
         yield f"final although {len(set(confirmed))} of {size} have confirmed (FinalAllConfirmed, L-K)"
-    base = machine.version_directory(rules, document.version) + "/"
-    if strange := [key for key in confirmed if not key.startswith(base)]:
-        yield f"a keep-alive of another version is listed: {strange[0]}"
+    directory = machine.version_directory(rules, document.version) + "/"
+    if foreign_keys := [key for key in confirmed if not key.startswith(directory)]:
+        yield f"a keep-alive of another version is listed: {foreign_keys[0]}"
     owners = document.owners or ()
     if len({owner for _, owner in owners}) < len(owners):
         yield "one node owns two slots (OneSlotEach, L-J)"
@@ -90,6 +96,7 @@ def _of_workers(rules: Rules, document: Document) -> Iterator[str]:
         yield "a slot has an owner, and is not taken"
     if document.status not in (FINAL, CLOSED) and (document.waiters or document.num_workers_waiting):
         yield f"{document.status}, and somebody waits to be let in"
-    listed, counted = len(document.waiters or ()), document.num_workers_waiting or 0
+    listed = len(document.waiters or ())
+    counted = document.num_workers_waiting or 0
     if listed > counted:
         yield f"{listed} waiting nodes are listed, {counted} are counted"

@@ -1,4 +1,4 @@
-"""What must hold of the members of a version, in the same words on both of etcd's APIs."""
+"""The properties of members that both etcd protocols share."""
 
 from __future__ import annotations
 
@@ -11,42 +11,44 @@ from rallypoint.model.relation import relation
 
 
 def members_of(state: Any) -> list[Any]:
+    """Return the nodes whose rendezvous has returned."""
     return [worker for worker in state.workers if worker.pc == "member"]
 
 
 def rank_unique(config: Any, state: Any) -> bool:
-    """No two members of one version share a rank."""
-    held = [(worker.version, worker.rank) for worker in members_of(state)]
-    return len(held) == len(set(held))
+    """No two members of one round have the same rank."""
+    places = [(worker.version, worker.rank) for worker in members_of(state)]
+    return len(places) == len(set(places))
 
 
 def ranks_dense(config: Any, state: Any) -> bool:
-    """Ranks are 0 .. world size - 1."""
+    """Every member's rank is between 0 and its world size minus 1."""
     return all(worker.rank in range(worker.world or 0) for worker in members_of(state))
 
 
 def world_agree(config: Any, state: Any) -> bool:
-    """All members of a version report the same world size."""
+    """All members of one round have the same world size."""
     return all(a.world == b.world for a, b in combinations(members_of(state), 2) if a.version == b.version)
 
 
 def world_bounds(config: Any, state: Any) -> bool:
-    """min <= world size <= max."""
+    """Every member's world size is between its minimum and its maximum."""
     sizes = ((relation(config).rules_of(config, worker), worker.world or 0) for worker in members_of(state))
     return all(rules.min_workers <= world <= rules.max_workers for rules, world in sizes)
 
 
 def one_live_version(config: Any, state: Any) -> bool:
-    """At most one version has members that believe in it; a member of any other is told when it asks."""
+    """Only the members of the latest round go on working. A member of any earlier round is told to join again."""
     members = members_of(state)
     newest = max((worker.version or 0 for worker in members), default=0)
     return all(worker.version == newest or relation(config).told(config, state, worker) for worker in members)
 
 
 def never_two_versions(config: Any, state: Any) -> bool:
+    """No two members belong to different rounds."""
     return len({worker.version for worker in members_of(state)}) < 2
 
 
 def never_at(pc: str, reached: Callable[[Any, Any, Any], bool] = lambda *_: True) -> Check:
-    """No node stands at this line, with ``reached(config, state, node)``."""
+    """Return the check that no node is in the state ``pc`` while ``reached(config, state, node)`` holds."""
     return lambda config, state: not any(worker.pc == pc and reached(config, state, worker) for worker in state.workers)
