@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Callable
 from copy import copy
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from hypothesis.strategies import SearchStrategy
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
     from rallypoint.impl.transport.etcd_http import Access
+    from rallypoint.live.jobs.player import Setting
+    from rallypoint.live.jobs.schedule import Schedule
+    from rallypoint.testing.real_campaign import Result
 
 Progressing = Callable[[str], None]
 
@@ -80,3 +85,40 @@ def without_fsync(binary: str) -> list[str]:
     """Return the arguments that switch off fsync, if this etcd has them."""
     usage = subprocess.run([binary, "--help"], capture_output=True, text=True, timeout=30, check=False)
     return [flag for flag in ["--unsafe-no-fsync"] if flag in usage.stdout + usage.stderr]
+
+
+def search_jobs(examples: int, seed: int, setting: Setting, backend: str, invariant: str = "") -> Result:
+    from rallypoint.testing.real_campaign import Target, search
+
+    target = Target(backend, "", setting.device, {**os.environ, **setting.environment}, None, setting.release)
+    result = search([target], examples, seed)[backend]
+    result.findings = {name: finding for name, finding in result.findings.items() if invariant in ("", name)}
+    return result
+
+
+def search_all_backends(examples: int, seed: int) -> dict[str, Result]:
+    from rallypoint.testing.real_campaign import Target, search
+    from rallypoint.testing.simulation import BACKENDS
+
+    return search([Target(backend) for backend in BACKENDS], examples, seed)
+
+
+def play_jobs_profile(examples: int, seed: int, tell: Callable[[str], object]) -> str:
+    from rallypoint.testing.real_campaign import summarize
+
+    return summarize(search_all_backends(examples, seed), tell)
+
+
+def schedules(backend: str) -> SearchStrategy[Schedule]:
+    from hypothesis import strategies as st
+
+    from rallypoint.live.jobs import schedule
+
+    steps, faults = st.sampled_from(list(schedule.STEPS)), st.sampled_from(list(schedule.FAULTS))
+    traps = st.none() | st.builds(schedule.Trap, steps, faults)
+    node = st.builds(schedule.NodeSpec, st.integers(1, schedule.MAX_WORKERS), trap=traps)
+    event = st.builds(schedule.Event, st.sampled_from(schedule.EVENTS), st.integers(0, 2))
+    nodes = st.lists(node, min_size=2, max_size=schedule.MAX_NODES).map(tuple)
+    events = st.lists(event, max_size=schedule.MAX_EVENTS).map(tuple)
+    sizes = st.integers(1, 2), st.integers(2, 3)
+    return st.builds(schedule.Schedule, st.just(backend), *sizes, nodes, events, st.booleans())

@@ -1,7 +1,7 @@
 """A small torchrun backend for one machine. It keeps the state of PyTorch's dynamic rendezvous in SQLite.
 
 pip install -e examples/sqlite_backend
-torchrun --rdzv-backend=sqlite --rdzv-endpoint=FOLDER --rdzv-id=job --nnodes=1:2 train.py
+torchrun --rdzv-backend=sqlite --rdzv-conf=folder=/tmp --rdzv-id=job --nnodes=1:2 train.py
 """
 
 import sqlite3
@@ -49,7 +49,7 @@ class SqliteBackend(RendezvousBackend):
 
 
 def create_sqlite_handler(parameters):
-    folder, run_id = parameters.endpoint, parameters.run_id
+    folder, run_id = parameters.get("folder", "."), parameters.run_id
     backend = SqliteBackend(f"{folder}/runs.db", run_id)
     return create_handler(FileStore(f"{folder}/{run_id}.store"), backend, parameters)
 

@@ -8,15 +8,16 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import click
 
+from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.options import file_option
-from rallypoint.live.jobs import search
-from rallypoint.live.machine import find
+from rallypoint.cli.shared.options import file_option, number_option
+from rallypoint.live.machine import find, run
 from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.registry import backends
 from rallypoint.live.machine.script import KINDS, UPSTREAM
@@ -29,21 +30,79 @@ from rallypoint.live.processes import network
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.testing.real_campaign import Target, search, summarize
+from rallypoint.testing.simulation import BACKENDS
+
+Tell: TypeAlias = Callable[[str], object]
+JOB_OPTIONS = ("--backend", "--endpoint", "--examples", "--device")
+
+
+class Choices(NamedTuple):
+    """What the user has chosen beside the parts and the profile."""
+
+    seed: int
+    backends: tuple[str, ...] = ()
+    endpoint: str = ""
+    examples: int | None = None
+    devices: Devices | None = None
+
+    @property
+    def options(self) -> set[str]:
+        """The options that were given, of those that not every part takes."""
+        values = self.backends, self.endpoint, self.examples, self.devices
+        return {option for option, value in zip(JOB_OPTIONS, values, strict=True) if value}
 
 
 class Part(NamedTuple):
-    """``sizes``: by profile, for ``play(size, seed, table, tell)``, which gives a verdict; a profile without is without
-    this part. ``listens``: it needs a network of its own."""
+    """One kind of live test."""
 
     about: str
     sizes: Mapping[str, Any]
-    play: Callable[[Any, int, Coverage, Callable[[str], object]], str]
+    """By profile. A profile without a size does not have this part."""
+    play: Callable[[Any, Choices, Coverage, Tell], str]
+    """Takes a size, and returns a verdict."""
     listens: bool = False
+    """Whether it needs a network of its own."""
+    options: tuple[str, ...] = ()
+    """Those of ``JOB_OPTIONS`` that it takes."""
 
 
 def _drawn(about: str, sizes: Mapping[str, Any], jobs: JobSpace) -> Part:
-    play = find.play_upstream if jobs.kinds == (UPSTREAM,) else find.play_profile
-    return Part(f"{jobs.backend}: {about}", sizes, functools.partial(play, jobs), jobs.on.listens)
+    about = f"{jobs.backend}: {about}"
+    if jobs.kinds == (UPSTREAM,):
+        return Part(about, sizes, _with_seed(functools.partial(find.play_upstream, jobs)), jobs.on.listens)
+    options = ["--examples"]
+    if UPSTREAM not in jobs.kinds:
+        options.append("--device")
+        if "etcd" in jobs.backend and jobs.members == 1:
+            options.append("--endpoint")
+    return Part(about, sizes, functools.partial(_play_handlers, jobs), jobs.on.listens, tuple(options))
+
+
+def _with_seed(play: Callable[[Any, int, Coverage, Tell], str]) -> Callable[[Any, Choices, Coverage, Tell], str]:
+    return lambda size, choices, coverage, tell: play(size, choices.seed, coverage, tell)
+
+
+def _play_handlers(jobs: JobSpace, profile: str, choices: Choices, coverage: Coverage, tell: Tell) -> str:
+    """A profile's minimum counts apply only to that profile as it is."""
+    if not choices.options:
+        return find.play_profile(jobs, profile, choices.seed, coverage, tell)
+    devices = choices.devices or find_devices("cpu", None)
+    size = run.PROFILES[profile]
+    size = replace(size, examples=choices.examples or size.examples, floors={"processes": 1})
+    jobs = jobs._replace(endpoint=choices.endpoint, most=devices.members)
+    result = run.run_machine(size, jobs, choices.seed, devices.kind, devices.environment, tell)
+    tell("\n".join(filter(None, [result.size(), result.failure])))
+    return result.verdict
+
+
+def _play_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
+    """Jobs whose workers import torch are slower, so by default they are fewer and run on one backend."""
+    device, environment = (choices.devices.kind, choices.devices.environment) if choices.devices else ("", None)
+    names = choices.backends or (("rallypoint-etcd3",) if choices.endpoint or device else BACKENDS)
+    targets = [Target(name, choices.endpoint, device, environment) for name in dict.fromkeys(names)]
+    results = search(targets, choices.examples or (examples // 4 if device else examples), choices.seed, tell)
+    return summarize(results, tell)
 
 
 PROFILES = ("ci", "nightly", "deep")
@@ -57,17 +116,18 @@ PARTS: Mapping[str, Part] = {
     "ours": _drawn(EVERY_FAULT, OWN, JobSpace()),
     **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, JobSpace(name)) for name in list(backends())[1:]},
     "jobs": Part(
-        "whole torchrun jobs on all backends, with faults at every step of the agent",
+        "whole torchrun jobs of real agents, with random faults",
         {"ci": 12, "nightly": 300, "deep": 2000},
-        lambda examples, seed, _, tell: search.play_profile(examples, seed, tell),
+        _play_whole_jobs,
         listens=True,
+        options=JOB_OPTIONS,
     ),
     "mixed": _drawn(MIXED, OWN, JobSpace(kinds=KINDS)),
     "mixed-dynamic": _drawn(MIXED, SMALLER, JobSpace("rallypoint-c10d", KINDS)),
     "cluster": _drawn("on an etcd of three members, whose leader is killed", SMALLER, JobSpace(members=3)),
     "upstream": _drawn(ALONE, HUNT, JobSpace(kinds=(UPSTREAM,))),
     "upstream-dynamic": _drawn(ALONE, HUNT, JobSpace("rallypoint-etcd-v2", (UPSTREAM,))),
-    "walks": Part("the model's own runs, step by step", OWN, walks.play_profile),
+    "walks": Part("the model's own runs, step by step", OWN, _with_seed(walks.play_profile)),
     "mutants": Part(
         "mutants: the checks must catch each",
         dict.fromkeys(("nightly", "deep"), tuple(FAULTS)),
@@ -81,14 +141,45 @@ PARTS: Mapping[str, Part] = {
 @click.option("--profile", type=click.Choice(PROFILES), default="ci", show_default=True, help="How many jobs to run.")
 @click.option("--seed", default=1, show_default=True, help="The same seed gives the same jobs and walks.")
 @file_option("--coverage", "coverage", "Add the model coverage of this run to the table in this file.", read=True)
-def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | None) -> int:
+@click.option("--backend", "backend_names", multiple=True, help="Any backend of torchrun, or ft_launcher. Repeatable.")
+@click.option(
+    "--endpoint",
+    default="",
+    metavar="HOST:PORT",
+    help="Use this running store. On etcd the jobs have a prefix of their own, and no fault touches the server.",
+)
+@number_option("--examples", 1, None, "Number of jobs for each backend, in place of the profile's.")
+@click.option("--device", type=click.Choice(["cpu", "npu"]), help="Workers communicate by gloo, or by hccl.")
+@number_option("--nproc", 1, 64, "Number of NPUs. No job has more workers.  [default: all]")
+def command(
+    parts: tuple[str, ...],
+    profile: str,
+    seed: int,
+    coverage: Path | None,
+    backend_names: tuple[str, ...] = (),
+    endpoint: str = "",
+    examples: int | None = None,
+    device: str | None = None,
+    nproc: int | None = None,
+) -> int:
     """Run jobs on a real etcd or TCPStore with real processes, inject faults, and check the invariants.
 
     A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, upstream, upstream-dynamic, walks or
-    mutants. The default is all parts of the profile. Each reports what it did, and fails if that was too little.
+    mutants. The default is all parts of the profile, or jobs alone with --backend, --endpoint, --examples or --device.
+    Each part reports what it did, and fails if that was too little.
     The exit code is 0 if all parts hold, else 1. docs/verification/tests.md says how to reproduce a failure.
     """
     started = time.monotonic()
+    devices = find_devices(device or "cpu", nproc)
+    choices = Choices(seed, backend_names, endpoint, examples, devices if device else None)
+    if choices.options and not parts:
+        parts = ("jobs",)
+    for name in parts:
+        if refused := choices.options.difference(PARTS[name].options):
+            able = ", ".join(other for other, part in PARTS.items() if min(refused) in part.options)
+            raise click.UsageError(f"the part {name} does not take {min(refused)}; these do: {able}")
+    if device:
+        click.echo(devices.text)
     seen = Coverage() if coverage is None else Coverage.load(coverage)
     rows, verdicts = [], []
     for name, part in PARTS.items():
@@ -99,7 +190,7 @@ def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | No
                 rows.append((name, part.about, 0, NOT_CHECKED))
                 continue
             begun = time.monotonic()
-            verdicts.append(_played(part, profile, seed, seen))
+            verdicts.append(_played(part, profile, choices, seen))
             rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
             if coverage is not None:
                 seen.save(coverage)
@@ -110,11 +201,11 @@ def command(parts: tuple[str, ...], profile: str, seed: int, coverage: Path | No
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 
-def _played(part: Part, profile: str, seed: int, seen: Coverage) -> str:
+def _played(part: Part, profile: str, choices: Choices, seen: Coverage) -> str:
     """The verdict. A part that the profile lacks is played in its smallest size."""
     size = part.sizes.get(profile, next(iter(part.sizes.values())))
     try:
-        return part.play(size, seed, seen, lambda text: click.echo("  " + printable(text, "\n")))
+        return part.play(size, choices, seen, lambda text: click.echo("  " + printable(text, "\n")))
     except UnusableError as error:
         click.echo(f"  {printable(str(error))}")
         return NOT_CHECKED

@@ -56,6 +56,7 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them."),
     "live": SubCommand(".live", "Run random jobs with real processes and injected faults."),
     "simulate": SubCommand(".simulate", "Run thousands of random jobs on a simulated clock and network."),
+    "compare": SubCommand(".compare", "Run the same real jobs on several backends, and compare their properties."),
     "replay": SubCommand(".replay", "Run a job again, from the schedule that a failure printed or saved."),
     "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
     "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing."),

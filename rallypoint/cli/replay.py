@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import time
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,7 @@ from rallypoint.live.mutants.faults import FAULTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.testing.cluster import ClusterError
+from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule, is_schedule, load_schedule
@@ -39,8 +41,13 @@ SIZES = {
 
 @click.command("replay")
 @click.argument("file", type=FILE)
+@click.option("--launcher", default="", help="For a whole job of real agents: a command in place of torchrun.")
+@click.option("--endpoint", default="", help="For such a job: a store that is already running.")
+@click.option("--device", type=click.Choice(["cpu", "npu"]), help="For such a job: workers use gloo, or hccl.")
 @json_option
-def command(file: Path, json_file: Path | None) -> int:
+def command(
+    file: Path, json_file: Path | None, launcher: str = "", endpoint: str = "", device: str | None = None
+) -> int:
     """Run the schedule in FILE again, and check the invariants.
 
     FILE is a schedule that a failed test has saved, the message of a failure with its line "schedule:", or a path that
@@ -50,8 +57,12 @@ def command(file: Path, json_file: Path | None) -> int:
     The exit code is 0 if they hold, 1 if one is violated, and 2 if FILE is not a schedule or cannot be run here.
     """
     written, schedule = read(file)
-    if isinstance(schedule, Schedule):
-        size, result = _whole_job(schedule)
+    if isinstance(schedule, Schedule) and not schedule.is_simulated:
+        size, result = _whole_job(schedule, lambda job: RealCluster(job, shlex.split(launcher), endpoint, device or ""))
+    elif launcher or endpoint or device:
+        raise click.UsageError("--launcher, --endpoint and --device are only for a whole job of real agents")
+    elif isinstance(schedule, Schedule):
+        size, result = _whole_job(schedule, SimulatedCluster)
     else:
         size, result = _job(schedule) if isinstance(schedule, Script) else _walk(schedule)
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
@@ -61,10 +72,10 @@ def command(file: Path, json_file: Path | None) -> int:
     return int(result["verdict"] != HOLDS)
 
 
-def _whole_job(schedule: Schedule) -> tuple[str, dict[str, Any]]:
+def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster]) -> tuple[str, dict[str, Any]]:
     started = time.monotonic()
     try:
-        run, violation = replay(schedule, (SimulatedCluster if schedule.is_simulated else RealCluster)(schedule.job))
+        run, violation = replay(schedule, create_cluster(schedule.job))
     except (ClusterError, ValueError) as error:
         raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
     click.echo(printable(run.cluster.timeline(), "\n"))

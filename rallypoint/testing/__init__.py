@@ -1,6 +1,6 @@
-"""Property tests for any rendezvous: derive a class from one of these, and run pytest.
+"""Property tests for any rendezvous: derive a class from ``BackendTests`` or ``JobMachine``, and run pytest.
 
-Most names are imported when they are first used, because ``BackendTests`` needs pytest and the commands do not.
+Some names are imported when they are first used, because ``BackendTests`` needs pytest and the commands do not.
 """
 
 from __future__ import annotations
@@ -9,15 +9,35 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from rallypoint.testing.cluster import Cluster, ClusterError, Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.cluster import Cluster, ClusterError, Fault, FaultKind, JobSpec, NodeSpec, Outcome, Worker
+from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 
 if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
     from rallypoint.testing.machine import JobMachine
+    from rallypoint.testing.real import RealCluster
+    from rallypoint.testing.run import Violation
 
-__all__ = ["BackendTests", "Cluster", "ClusterError", "Fault", "FaultKind", "JobMachine", "JobSpec", "NodeSpec"]
+__all__ = [
+    "BackendTests",
+    "Cluster",
+    "ClusterError",
+    "Fault",
+    "FaultKind",
+    "Finish",
+    "JobMachine",
+    "JobSpec",
+    "NodeSpec",
+    "Outcome",
+    "RealCluster",
+    "Settle",
+    "Start",
+    "Violation",
+    "Wait",
+    "Worker",
+]
 
-_MODULES = {"JobMachine": "machine", "BackendTests": "backends"}
+_MODULES = {"BackendTests": "backends", "JobMachine": "machine", "RealCluster": "real", "Violation": "run"}
 
 
 def __getattr__(name: str) -> object:

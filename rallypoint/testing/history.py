@@ -84,6 +84,8 @@ class History:
     finishing_since: float = math.inf
     calm_at: float = 0.0
     """The last time at which no fault was active and the job trained with all nodes that it had room for."""
+    must_grow: bool = True
+    """Whether a job that trains has to admit further nodes. A rendezvous may also keep them as spares."""
     crashes: Sequence[str] = ()
     groups: list[Group] = field(default_factory=list)
     """By their token."""
@@ -166,8 +168,8 @@ class History:
         if any(incident.end > self.cluster.now for incident in self.incidents):
             return False
         members, healthy = self.cluster.training_nodes(), self.healthy_nodes()
-        is_full = len(members) == min(len(healthy), self.cluster.job.max_nodes) > 0
-        return is_full and set(members) <= set(healthy) and self.has_enough_nodes()
+        is_full = len(members) == min(len(healthy), self.cluster.job.max_nodes) or not self.must_grow
+        return bool(members) and is_full and set(members) <= set(healthy) and self.has_enough_nodes()
 
     def count_failures(self) -> int:
         """Return how many restarts the job may have used up."""

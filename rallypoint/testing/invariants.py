@@ -66,7 +66,19 @@ def success_is_complete(history: History) -> Iterator[str]:
 
 
 def job_recovers(history: History) -> Iterator[str]:
-    """Once the faults have ended, a job with enough nodes trains with all that it has room for, or it ends."""
+    """Once the faults have ended, a job with enough nodes trains on healthy nodes, or it ends.
+
+    Without a fault, it must not end before it has trained.
+    """
+    if history.has_ended and not history.groups and not history.incidents:
+        yield f"no fault has struck, and the job has ended without a group: {dict(history.cluster.exit_codes())}"
+    members = set(history.cluster.training_nodes())
+    if not members or not members <= set(history.healthy_nodes()):
+        yield from overdue_recovery(history)
+
+
+def overdue_recovery(history: History) -> Iterator[str]:
+    """Yield the evidence if the job should be calm by now, and is not."""
     waited_s = history.cluster.now - history.quiet_since
     is_overdue = waited_s > history.recovery_limit_s and history.has_enough_nodes()
     if is_overdue and not (history.has_ended or history.is_finishing or history.is_calm()):

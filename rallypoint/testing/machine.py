@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -163,7 +164,9 @@ class JobMachine(RuleBasedStateMachine):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(f"{violation.schedule.dumps()}\n")
         note(self.cluster.timeline())
-        note(f"To repeat this job: rallypoint replay {file}")
+        options = {"--launcher": shlex.join(self.launcher), "--endpoint": self.endpoint, "--device": self.device}
+        given = [f"{option}={value}" for option, value in options.items() if value]
+        note(f"To repeat this job: rallypoint replay {shlex.join([str(file), *given])}")
         raise violation
 
     @initialize(data=st.data())

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, ROUND, Group, History
-from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.invariants import Invariant, overdue_recovery
 from rallypoint.testing.timing import TIMING_POLICIES
 
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
@@ -17,6 +17,12 @@ PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INB
 UNREACHABLE_ADDRESS_S = 20
 REGISTRATION_S = 3
 """A node that has just started may be unknown to the others for this long."""
+
+
+def job_grows(history: History) -> Iterator[str]:
+    """Once the faults have ended, a job that trains admits all healthy nodes that it has room for."""
+    if history.cluster.training_nodes():
+        yield from overdue_recovery(history)
 
 
 def round_agrees(history: History) -> Iterator[str]:
@@ -190,6 +196,7 @@ def nothing_crashes(history: History) -> Iterator[str]:
 
 POLICIES: Mapping[str, Invariant] = {
     "NoCrash": nothing_crashes,
+    "JobGrows": job_grows,
     "RoundAgrees": round_agrees,
     "RoleRanksDense": role_ranks_are_dense,
     "RoundsStayApart": rounds_stay_apart,

@@ -64,12 +64,15 @@ class RealCluster(Cluster):
             job, launcher = replace(job, backend="c10d"), launcher or FT_LAUNCHER
         _check_installed(job.backend, launcher)
         self._logs: list[LogLine] = []
+        self._workers_per_node: list[int] = []
+        self._npus = 0
         with ExitStack() as resources:
             if device == "npu":
                 from rallypoint.npu.cann import find_cann
 
                 environment = environment or find_cann().environment
-                environment = resources.enter_context(pool.lease_devices(environment, pool.pool_size(environment)))
+                self._npus = pool.pool_size(environment)
+                environment = resources.enter_context(pool.lease_devices(environment, self._npus))
                 self.slack_s += pool.start_timeout(environment)
             self._started_at = time.monotonic()
             variables = dict(environment or os.environ)
@@ -96,6 +99,10 @@ class RealCluster(Cluster):
         return time.monotonic() - self._started_at
 
     def start_node(self, name: str, spec: NodeSpec = NodeSpec()) -> None:  # noqa: B008
+        self._workers_per_node.append(spec.workers)
+        if (needed := sum(sorted(self._workers_per_node)[-self.job.max_nodes :])) > self._npus > 0:
+            todo = "lower max_nodes or max_workers: each worker needs a device of its own"
+            raise UnusableError(f"{self._npus} NPUs where {needed} may be needed", f"node {name}", todo)
         self._call("start_node", name, spec)
         self._refresh()
 

@@ -21,8 +21,12 @@ from rallypoint.live.processes import tree
 from rallypoint.live.processes.remote import Remote
 from rallypoint.live.processes.shared_etcd import SharedEtcd
 from rallypoint.live.proxies import proxy
+from rallypoint.npu.pool import start_allowance
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome, Worker
 
+COLLECTIVE_TIMEOUT_S = 30
+"""After this time, the peers of a worker that hangs fail."""
+TORCH_START_S = 60
 PROCESS_FAULTS = frozenset(
     {
         FaultKind.FAIL_WORKER,
@@ -141,10 +145,12 @@ class Host:
         self._rig.launch(name, options, partial(self._prepare_agent, spec))
 
     def _prepare_agent(self, spec: NodeSpec) -> None:
+        torch_start_s = TORCH_START_S if self._options.device else 0  # torch has one timeout, also for connecting.
         variables = {
             "JOB_START_S": spec.start_s,
             "JOB_STOP_S": spec.stop_s,
             "JOB_FINISH_S": spec.finish_s,
+            "JOB_COLLECTIVE_TIMEOUT_S": COLLECTIVE_TIMEOUT_S + start_allowance(self._options.device) + torch_start_s,
             "JOB_COLLECTIVES_HANG": self._options.job.collectives_hang,
         }
         os.environ.update({name: str(value) for name, value in variables.items() if value})

@@ -38,7 +38,7 @@ class JobRun:
 
     def __init__(self, cluster: Cluster, *, policies: bool = True, only: Collection[str] = ()) -> None:
         self.cluster = cluster
-        self.history = History(cluster)
+        self.history = History(cluster, must_grow=policies)
         self._policies = policies
         self._only = tuple(only)
         if unknown := set(only) - INVARIANTS.keys() - (POLICIES.keys() if policies else set()):

@@ -1,13 +1,16 @@
-"""Random whole jobs hold, every invariant can fail, and the search finds the faults of release 1e64590."""
+"""Random whole jobs hold, every invariant can fail, and scripted jobs show the faults of release 1e64590."""
 
 import pytest
+from hypothesis.stateful import run_state_machine_as_test
+from real_settings import real_settings
 
 from rallypoint.cli.main import main
 from rallypoint.live.jobs.cluster import BACKENDS, C10D, WorkerEvent
 from rallypoint.live.jobs.invariants import RESTARTS, find_violations
 from rallypoint.live.jobs.player import Setting
 from rallypoint.live.jobs.schedule import STEPS, Event, NodeSpec, Schedule, Trap, load_schedule
-from rallypoint.live.jobs.search import replay_job, search_jobs
+from rallypoint.live.jobs.search import replay_job
+from rallypoint.testing import JobMachine
 
 TWO = (NodeSpec(), NodeSpec())
 KILLED = Schedule(C10D, 1, 2, TWO, (Event("kill"),))
@@ -19,11 +22,11 @@ OLD_FAULTS = {
 
 
 @pytest.mark.ci
+@pytest.mark.timeout(0)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_random_jobs_hold(backend):
-    result = search_jobs(6, 1, Setting(), backend)
-    assert result.verdict == "holds", result.failure
-    assert result.counts["rounds"] > result.counts["jobs"]
+    machine = type("RealJobs", (JobMachine,), {"backend": backend, "real": True})
+    run_state_machine_as_test(machine, settings=real_settings(examples=3, steps=5))
 
 
 @pytest.mark.parametrize("backend", [pytest.param(name, marks=pytest.mark.slow) for name in BACKENDS[1:]])
@@ -47,18 +50,6 @@ def test_the_last_release_is_caught_where_today_holds(invariant, unpack_release,
     assert old.verdict == "violated"
     (tmp_path / "schedule").write_text(old.failure.splitlines()[1].removeprefix("schedule: "))
     assert main(["replay", str(tmp_path / "schedule")]) == 0
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    ("backend", "invariant"),
-    [("rallypoint-etcd3", "JobRecovers"), (C10D, "WorkerRanksUnique"), (C10D, "HealthyNodesGoOn")],
-)
-def test_the_search_finds_the_faults_of_the_last_release_by_itself(backend, invariant, unpack_release):
-    result = search_jobs(300, 1, Setting(release=unpack_release("1e64590"), patience_s=12), backend, invariant)
-    assert result.failure.startswith(invariant)
-    print(result.size, result.failure)
 
 
 def worker(node, rank, **changed):

@@ -40,7 +40,7 @@ def run_pytest(folder, *options):
 def test_the_example_passes_with_the_users_profile_and_fails_without_its_transaction(tmp_path):
     folder = shutil.copytree(EXAMPLE, tmp_path / "example")
     (folder / "conftest.py").write_text("import hypothesis\nhypothesis.settings.register_profile('m', max_examples=17)")
-    options = ["-k", "TestSqlite and not Jobs", "--hypothesis-profile=m", "--hypothesis-show-statistics"]
+    options = ["test_sqlite_backend.py", "--hypothesis-profile=m", "--hypothesis-show-statistics"]
     passed = run_pytest(folder, *options)
     assert passed.returncode == 0, passed.stdout
     assert "17 passing" in passed.stdout

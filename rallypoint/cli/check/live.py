@@ -9,15 +9,15 @@ from functools import partial
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.rows import Checked, Row, Seen, checking
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.jobs.player import Setting
-from rallypoint.live.jobs.search import search_jobs
 from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.live.processes import network
 from rallypoint.live.processes.torchrun_job import run_job
 from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
+from rallypoint.testing.real_campaign import Target, search
 
+WHOLE_JOBS_AT_ONCE = 2  # on each backend
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
 
 
@@ -62,8 +62,8 @@ def check_live(name: str, examples: int, whole_jobs: int, seed: int, devices: De
     """Play whole torchrun jobs and random jobs on one backend. Both need torch, which one process imports once."""
     rows = []
     if whole_jobs:
-        setting = Setting("npu", devices.environment) if devices.kind == "npu" else Setting()
-        jobs = search_jobs(whole_jobs, seed, setting, name)
+        target = Target(name, device="npu", environment=devices.environment) if devices.kind == "npu" else Target(name)
+        jobs = search([target], whole_jobs, seed, at_once=WHOLE_JOBS_AT_ONCE)[name]
         what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
         rows.append(Row("live", what, jobs.size, jobs.verdict, jobs.seconds, jobs.failure, JOB.title))
     space = JobSpace(name, most=devices.members)

@@ -1,1 +1,1 @@
-"""Property tests of whole jobs: real torchrun agents, judged by their exit codes and their workers' environment."""
+"""The rig for real torchrun agents, and scripted jobs that are judged by exit codes and the workers' environment."""

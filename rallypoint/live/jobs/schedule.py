@@ -1,12 +1,10 @@
-"""What happens to one job, as data: drawn by hypothesis, printed with a failure, and read by ``rallypoint replay``."""
+"""A job whose faults can hit a real agent at a named step. This is also the first format of stored schedules."""
 
 from __future__ import annotations
 
 import json
 import signal
 from typing import NamedTuple
-
-from hypothesis import strategies as st
 
 from rallypoint.live.jobs.cluster import BACKENDS
 from rallypoint.model.job.codec import decode
@@ -101,13 +99,3 @@ def load_schedule(text: str) -> Schedule:
     if not (is_small and 1 <= it.min_nodes <= it.max_nodes and all(0 < n.workers <= MAX_WORKERS for n in it.nodes)):
         raise ValueError(f"a job has 1 to {MAX_NODES} nodes of 1 to {MAX_WORKERS} workers, and {MAX_EVENTS} events")
     return it
-
-
-@st.composite
-def schedules(draw: st.DrawFn, backend: str) -> Schedule:
-    """Draw a job on this backend."""
-    traps = st.builds(Trap, st.sampled_from(list(STEPS)), st.sampled_from(list(FAULTS)), st.sampled_from([0, 0, 1]))
-    node = st.builds(NodeSpec, st.integers(1, MAX_WORKERS), st.sampled_from(["trainer", "server"]), st.none() | traps)
-    events = draw(st.lists(st.builds(Event, st.sampled_from(EVENTS), st.integers(0, 2)), max_size=MAX_EVENTS))
-    nodes, high = draw(st.lists(node, min_size=2, max_size=MAX_NODES)), draw(st.integers(2, 3))
-    return Schedule(backend, draw(st.integers(1, high)), high, tuple(nodes), tuple(events), draw(st.booleans()))

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from typing import NoReturn
 
 STEP_S = 0.05
@@ -29,12 +30,18 @@ def record(event: str, file_name: str = "events") -> None:
         file.write(json.dumps([event, time.monotonic(), os.getpid(), environment]) + "\n")
 
 
+def collective_timeout_s() -> float | None:
+    return float(os.environ.get("JOB_COLLECTIVE_TIMEOUT_S", "0")) or None
+
+
 def socket_group(rank: int, world: int) -> Callable[[int], int]:
     """Connect all ranks to rank 0, and return a collective that gives everyone the number of rank 0."""
     address = f"group-{os.environ['MASTER_ADDR']}-{os.environ['MASTER_PORT']}"
     with open(f"{address}.lock", "w") as lock:
         is_root = rank == 0 and _try_lock(lock.fileno())  # A second rank 0 joins the group, where a test can see it.
         peers = _accept(address, world - 1) if is_root else [_connect(address)]
+    for peer in peers:
+        peer.settimeout(collective_timeout_s())
 
     def broadcast(number: int) -> int:
         for peer in peers:
@@ -80,7 +87,8 @@ def torch_group(rank: int, device: str) -> Callable[[int], int]:
         from rallypoint.npu.worker import select_device
 
         select_device(rank)
-    dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device])
+    timeout = timedelta(seconds=seconds) if (seconds := collective_timeout_s()) else None
+    dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device], timeout=timeout)
 
     def broadcast(number: int) -> int:
         total = torch.tensor([float(number if rank == 0 else 0)], device=device)

@@ -190,12 +190,18 @@ def _result(work: Callable[[Session], object], session: Session) -> MachineResul
 
 
 def run_machine(
-    profile: Profile, jobs: JobSpace, seed: int = 0, device: str = "cpu", environment: Mapping[str, str] | None = None
+    profile: Profile,
+    jobs: JobSpace,
+    seed: int = 0,
+    device: str = "cpu",
+    environment: Mapping[str, str] | None = None,
+    tell: Callable[[str], object] = str,
 ) -> MachineResult:
     """Play the profile's examples; the same seed draws the same scripts. What went wrong is in the result."""
     floors = profile.floors_for(jobs)
 
     def draw(session: Session) -> None:
+        session.on_job = lambda number: tell(f"job {number} of {max(number, profile.examples)}")
         session.explore(seed, profile.steps, lambda: has_played_enough(session.counts, profile.examples, floors))
 
     try:
@@ -221,17 +227,9 @@ def run_property(jobs: JobSpace, settings: hypothesis.settings) -> MachineResult
     return apply_floors(result, {"examples": 1})
 
 
-def run_shares(
-    profile: Profile,
-    jobs: JobSpace,
-    seed: int,
-    tell: Callable[[str], object],
-    device: str = "cpu",
-    environment: Mapping[str, str] | None = None,
-) -> MachineResult:
+def run_shares(profile: Profile, jobs: JobSpace, seed: int, tell: Callable[[str], object]) -> MachineResult:
     """As ``run_machine``, in several processes at once."""
-    one_share = replace(profile, examples=min(SHARE, profile.examples), floors={})
-    share = functools.partial(run_machine, one_share, jobs, device=device, environment=environment)
+    share = functools.partial(run_machine, replace(profile, examples=min(SHARE, profile.examples), floors={}), jobs)
     floors = profile.floors_for(jobs)
     whole, begun = MachineResult(HOLDS), 0
     while whole.verdict == HOLDS and not has_played_enough(whole.counts, profile.examples, floors):

@@ -47,7 +47,7 @@ class Session:
 
     ``known``: defects that end a job without being a failure of it. ``shrinking``: seconds for making a failing script
     smaller. ``failures``: by script, what ``play`` gave; the first ``failed_at`` that time, as the ``failed_example``.
-    ``unjudged``: runs that TLC has not seen yet.
+    ``unjudged``: runs that TLC has not seen yet. ``on_job`` is told the number of each job that begins.
     """
 
     server: Any
@@ -62,10 +62,12 @@ class Session:
     failed_at: float = 0.0
     failed_example: int = 0
     unjudged: list[tuple[Script, Timeline]] = field(default_factory=list)
+    on_job: Callable[[int], object] = str
 
     def play(self, script: Script) -> tuple[Finding | None, Script]:
         """To its end, or to the first finding that counts: that, and the script of the steps that did something."""
         self.counts["examples"] += 1
+        self.on_job(self.counts["examples"])
         against = OURS if OURS in self.jobs.kinds else UPSTREAM
         run_id = f"{self.server.run_name}-{self.counts['examples']}"
         backend = self.jobs.on(self.server, run_id, script, self.server.prefix)

@@ -1,0 +1,14 @@
+"""Whole jobs of real torchrun agents. torchrun must know the backend: pip install -e examples/sqlite_backend"""
+
+from hypothesis import settings
+
+from rallypoint.testing import FaultKind, JobMachine
+
+
+class SqliteJobs(JobMachine):
+    backend = "sqlite"
+    faults = (FaultKind.FAIL_WORKER, FaultKind.TERMINATE)
+
+
+TestSqliteJobs = SqliteJobs.TestCase
+TestSqliteJobs.settings = settings(TestSqliteJobs.settings, max_examples=5)

@@ -1,0 +1,122 @@
+"""Runs the same jobs on several backends, and makes a table of the properties that each of them keeps."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from importlib.metadata import PackageNotFoundError, version
+
+from rallypoint.model.verdicts import VIOLATED
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
+from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.real_campaign import Result, Target, search
+from rallypoint.testing.schedule import Schedule, Settle, Start, Step, Wait
+from rallypoint.testing.simulation import BACKENDS
+
+DEFAULT_BACKENDS = ("c10d", "etcd", "etcd-v2", "ft_launcher", *BACKENDS)
+COMPARED_POLICIES = (
+    "JobGrows",
+    "RoundAgrees",
+    "RoleRanksDense",
+    "RanksStable",
+    "OneRoundAtATime",
+    "OnlyFailuresCost",
+    "HealthyNodesGoOn",
+    "WorkersEndWithAgent",
+    "JobEnds",
+)
+"""The other policies need the simulation, or variables that only rallypoint gives to the workers."""
+SECTIONS = {
+    "What every rendezvous must do": INVARIANTS,
+    "What rallypoint promises beyond that": {name: POLICIES[name] for name in COMPARED_POLICIES},
+}
+
+
+def scenarios(target: Target) -> Iterator[Schedule]:
+    """Yield the everyday events of a job, one in each schedule."""
+
+    def job(min_nodes: int, max_restarts: int, *steps: Step) -> Schedule:
+        spec = JobSpec(target.backend, min_nodes, 2, max_restarts, {"last_call_timeout": "1", "outage_timeout": "20"})
+        return Schedule(spec, (Start("N1"), *steps), is_simulated=False)
+
+    second = (Start("N2"), Settle())
+    yield job(2, 0, *second, Start("N3"), Wait(5))
+    yield job(1, 0, Settle(), Start("N2"))
+    yield job(2, 1, *second, Fault(FaultKind.FAIL_WORKER, "N2"))
+    yield job(1, 0, *second, Fault(FaultKind.KILL, "N2"))
+    yield job(2, 3, *second, Fault(FaultKind.KILL, "N2"))
+    yield job(1, 3, *second, Fault(FaultKind.TERMINATE, "N2"))
+    yield job(1, 3, *second, Fault(FaultKind.KILL_AGENT, "N2"))
+
+
+def compare(backends: Sequence[str], examples: int, seed: int, tell: Callable[[str], object]) -> dict[str, Result]:
+    """Play the scenarios and so many random jobs on each backend."""
+    return search([Target(backend, policies=True) for backend in backends], examples, seed, tell, scenarios)
+
+
+def schedule_files(results: Mapping[str, Result]) -> dict[str, str]:
+    """Return the name and the text of one file for each violation in the table. It checks only that property."""
+    return {
+        _file_name(backend, name): replace(result.findings[name].violation.schedule, only=(name,)).dumps() + "\n"
+        for backend, result in results.items()
+        for properties in SECTIONS.values()
+        for name in properties
+        if name in result.findings
+    }
+
+
+def as_markdown(results: Mapping[str, Result], command: str) -> str:
+    """Return a page whose links lead to the ``schedule_files`` beside it."""
+    lines = [
+        "# Backends compared",
+        "",
+        f"`{command}` wrote this page, with {_versions()}.",
+        "Each backend ran seven fixed jobs and some random ones on real agents, with a last call of 1 s.",
+        "The workers talk over plain sockets, and fail when a peer dies.",
+        '"holds" means that none of these jobs violated the property, which is no proof. Each "violated" links to the',
+        "smallest schedule that was found. `rallypoint replay FILE` runs it again; real timing may need several tries.",
+        "The other backends do not make the promises of the second table, so there a violation is only a difference.",
+    ]
+    for title, properties in SECTIONS.items():
+        lines += ["", f"## {title}", "", _row("property", *(f"`{name}`" for name in results))]
+        lines.append("|---" * (len(results) + 1) + "|")
+        lines += [_row(name, *(_cell(backend, results[backend], name) for backend in results)) for name in properties]
+        lines.append("")
+        lines += [f"* **{name}**: {_summary(check)}" for name, check in properties.items()]
+    lines += ["", "## What was run", "", _row("backend", "jobs"), "|---|---|"]
+    for backend, result in results.items():
+        without_verdict = f"; {len(result.errors)} more gave no verdict" if result.errors else ""
+        lines.append(_row(f"`{backend}`", result.unusable or result.size + without_verdict))
+    lines += ["", "## The violations", "", _row("backend", "property", "what was seen"), "|---|---|---|"]
+    for backend, result in results.items():
+        names = [name for properties in SECTIONS.values() for name in properties if name in result.findings]
+        lines += [_row(f"`{backend}`", name, result.findings[name].violation.evidence) for name in names]
+    return "\n".join([*lines, ""])
+
+
+def _file_name(backend: str, invariant: str) -> str:
+    return f"{backend}-{invariant}.json"
+
+
+def _cell(backend: str, result: Result, invariant: str) -> str:
+    verdict = result.verdict_of(invariant)
+    return f"[**{verdict}**]({_file_name(backend, invariant)})" if verdict == VIOLATED else verdict
+
+
+def _row(*cells: str) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def _summary(invariant: object) -> str:
+    return (inspect.getdoc(invariant) or "").partition("\n")[0].replace("``", "`")
+
+
+def _versions() -> str:
+    found = []
+    for package in ("torch", "nvidia-resiliency-ext"):
+        with suppress(PackageNotFoundError):
+            found.append(f"{package} {version(package)}")
+    return " and ".join(found)
