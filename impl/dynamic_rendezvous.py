@@ -20,7 +20,7 @@ from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.options import NO_ID, Options, parse_options
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import rendezvous_errors
-from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, wait_for_store
+from rallypoint.impl.core.retry import retry_while_unavailable, wait_for_store
 from rallypoint.impl.dynamic.client import StateClient, StoreLocation, job_key
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.kv import JobKeys
@@ -73,7 +73,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
                 reserve_open_files(params.max_nodes, USUAL_WORKERS_PER_NODE, hosts_store=True)
             retry_while_unavailable(store.check_endpoint, time.monotonic() + min(timeout, options.timeout))
             if not store.serves() and store.holds_closed_run():
-                _wait_for_previous_job(store, params.run_id, options.timeout)
+                store.wait_for_previous_job(min(_host_exit_timeout(store, params.run_id), options.timeout))
         port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (
@@ -85,16 +85,14 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
         return _handler(params, options, place._replace(first_node_number=FIRST_FOLLOWER_ID), LeaderClient, agent_store)
 
 
-def _wait_for_previous_job(store: TcpStoreBackend, run_id: str, timeout: float) -> None:
-    """Wait while the store holds a closed run. That is the previous job, whose host exits once its workers have."""
+def _host_exit_timeout(store: TcpStoreBackend, run_id: str) -> float:
+    """Return for how many seconds the host of a closed run may live. It exits once its workers have stopped."""
     job = JobStore(JobKeys(job_key(run_id), store.rounds))
     members: tuple[Member, ...] = ()
     with suppress(RendezvousError):
         members = job.read_roster(job.read_record().round_id).members
     stop_timeout = max((member.stop_timeout for member in members), default=TORCHRUN_STOP_TIMEOUT_S)
-    deadline = time.monotonic() + min(stop_timeout + 2 * STORE_LINGER_S, timeout)
-    while time.monotonic() < deadline and store.holds_closed_run():
-        time.sleep(RETRY_PAUSE_S)
+    return stop_timeout + 2 * STORE_LINGER_S
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
 
@@ -10,6 +11,7 @@ from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-de
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 from rallypoint.impl.core.addresses import is_this_host
+from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
@@ -76,6 +78,12 @@ class TcpStoreBackend:
             found = self.get_state()
             return found is not None and SharedState(found[0]).document.closed
         return False
+
+    def wait_for_previous_job(self, seconds: float) -> None:
+        """Wait while the store holds a closed run. That is the previous job, whose host is about to exit."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline and self.holds_closed_run():
+            time.sleep(RETRY_PAUSE_S)
 
     def serve_if_host(self) -> None:
         """Start the store if this node is the endpoint, and the port is free by now."""
