@@ -34,7 +34,7 @@ HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS = (
     3,
     3,
 )  # a node is lost after so many intervals, in seconds, without a heartbeat
-TORCHRUN_STOP_TIMEOUT_S = 30  # For the workers of a job that has left no roster.
+HOST_SHUTDOWN_TIMEOUT_S = 30 + 2 * STORE_LINGER_S  # For a job without a roster, with torchrun's default time to stop.
 USUAL_WORKERS_PER_NODE = 8  # A handler is not told their number. Our agent reserves more files if it has more.
 PYTORCH_HEARTBEAT_TTL_S = 12  # seconds: PyTorch's handler sends one every 5 s
 
@@ -91,8 +91,7 @@ def _host_exit_timeout(store: TcpStoreBackend, run_id: str) -> float:
     members: tuple[Member, ...] = ()
     with suppress(RendezvousError):
         members = job.read_roster(job.read_record().round_id).members
-    stop_timeout = max((member.stop_timeout for member in members), default=TORCHRUN_STOP_TIMEOUT_S)
-    return stop_timeout + 2 * STORE_LINGER_S
+    return max((member.stop_timeout + 2 * STORE_LINGER_S for member in members), default=HOST_SHUTDOWN_TIMEOUT_S)
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:
