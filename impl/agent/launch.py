@@ -4,31 +4,87 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from datetime import datetime, timedelta, timezone
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import AnyHandler
-from rallypoint.model.job.identity import Launch, is_later_slurm_launch
+from rallypoint.model.job.identity import Launch, find_differing_words, is_later_slurm_launch
+
+LAUNCH_TIME_MINUTES = 15  # A launch script may take this long from ``$(date)`` to the agent's start.
+MAX_SHOWN_WORDS = 3
+MAX_SHOWN_LENGTH = 100
+
+_SEPARATOR = r"[-_.:/T\x20]"
+_SECRET = re.compile("key|token|secret|passw|credential|auth|://.*@", re.IGNORECASE)
 
 
 def describe_launch(role: str, entrypoint: object, args: Iterable[object]) -> Launch:
     """Describe a launch by short digests, because a command line may hold secrets."""
-    words = (repr(word).encode(errors="replace") for word in _split_command(entrypoint, list(args)))
-    return Launch(role, tuple(hashlib.blake2b(word, digest_size=4).hexdigest() for word in words), _slurm_launch())
+    words = [repr(word) for word in _split_command(entrypoint, list(args))]
+    undated = remove_launch_time(words, datetime.now().astimezone())
+    return Launch(role, _digests(words), _slurm_launch(), _digests(undated) if undated != words else ())
+
+
+def remove_launch_time(words: Sequence[str], now: datetime) -> list[str]:
+    """Replace what ``$(date)`` has written in the last minutes, in the usual formats.
+
+    Other dates and times stay, because they name something, such as the data of one day or a checkpoint.
+    """
+    minutes = [now - timedelta(minutes=age) for age in range(LAUNCH_TIME_MINUTES + 1)]
+    minutes += [minute.astimezone(timezone.utc) for minute in minutes]
+
+    def any_of(*formats: str) -> str:
+        texts = {minute.strftime(form) for minute in minutes for form in formats}
+        return f"(?:{'|'.join(sorted(texts))})".replace(" ", f"{_SEPARATOR}*")
+
+    seconds = r"[0-5]\d(?:[._]?\d{3,9})?"
+    date = any_of("%Y %m %d", "%y %m %d", "%d %m %Y", "%m %d %Y")
+    day = any_of("%m %d", "%d %m", "%b %d", "%a %b %d")
+    date_and_time = f"(?:{date}|{day}){_SEPARATOR}*{any_of('%H %M')}(?:{_SEPARATOR}?{seconds})?"
+    time_alone = f"{any_of(f'%H{_SEPARATOR}%M{_SEPARATOR}')}{seconds}|{any_of('%H:%M')}"
+    hundreds = {str(int(minute.timestamp()) // 100) for minute in minutes}
+    unix_time = rf"(?:{'|'.join(sorted(hundreds))})\d\d(?:[._]?\d{{3,9}})?"
+    pattern = rf"(?<!\d)(?:{date_and_time}|{date}|{time_alone}|{unix_time})(?!\d)"
+    return [re.sub(pattern, "<time>", word) if re.search(r"\d\d", word) else word for word in words]
+
+
+def describe_difference(mine: Launch, launches: Iterable[Launch], entrypoint: object, args: Iterable[object]) -> str:
+    """Say in which words this node's command differs from the job's. Of that one, only digests are known."""
+    words = [str(word) for word in _split_command(entrypoint, list(args))]
+    parts: list[str] = []
+    for index in find_differing_words(mine, launches)[:MAX_SHOWN_WORDS]:
+        if index >= len(words):
+            return ", ".join([*parts, "arguments that it lacks"])
+        is_secret = index > 1 and _SECRET.search(" ".join(words[max(2, index - 1) : index + 1]))
+        name = ("its program", "its program's folder")[index] if index < 2 else f"argument {index - 1}"
+        parts.append(name if is_secret else f"{name} ({words[index][:MAX_SHOWN_LENGTH]})")
+    return ", ".join(parts)
+
+
+def read_launches(handler: AnyHandler) -> tuple[Launch, ...]:
+    """Return how the nodes of the run's latest round were launched, or nothing if the store cannot be reached."""
+    with suppress(RendezvousConnectionError):
+        job = JobStore(handler.rendezvous.job_store())
+        return job.read_roster(job.read_record().round_id).launches
+    return ()
 
 
 def successor_run_id(handler: AnyHandler) -> str:
     """Return a new run id if an earlier step or attempt of this Slurm job has closed the handler's run, or else ""."""
     slurm = _slurm_launch()
     with suppress(RendezvousConnectionError):
-        if slurm and handler.rendezvous.is_closed():
-            job = JobStore(handler.rendezvous.job_store())
-            if is_later_slurm_launch(slurm, job.read_roster(job.read_record().round_id).launches):
-                return f"{handler.run_id}-restart{slurm[1]}-step{slurm[2]}"
+        if slurm and handler.rendezvous.is_closed() and is_later_slurm_launch(slurm, read_launches(handler)):
+            return f"{handler.run_id}-restart{slurm[1]}-step{slurm[2]}"
     return ""
+
+
+def _digests(words: Iterable[str]) -> tuple[str, ...]:
+    return tuple(hashlib.blake2b(word.encode(errors="replace"), digest_size=4).hexdigest() for word in words)
 
 
 def _split_command(entrypoint: object, args: list[object]) -> list[object]:

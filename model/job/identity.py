@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import zip_longest
 from typing import NamedTuple
 
 from rallypoint.model.job.record import RollCall
@@ -13,12 +14,14 @@ ANY = "*"
 class Launch(NamedTuple):
     """How a node was started: its role, its command, and its Slurm job, restart and step.
 
-    ``command`` holds digests: of the program's name, of its folder, and of each argument.
+    ``command`` holds digests: of the program's name, of its folder, and of each argument. If any of these words
+    contains the time of the launch, ``undated`` holds the digests of all words without that time.
     """
 
     role: str
     command: tuple[str, ...]
     slurm: tuple[str, ...] = ()
+    undated: tuple[str, ...] = ()
 
 
 def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
@@ -27,7 +30,9 @@ def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
     for launch in launches:
         kind = launch.role, len(launch.command), len(launch.slurm)
         other = merged.get(kind, launch)
-        merged[kind] = Launch(launch.role, _merge(launch.command, other.command), _merge(launch.slurm, other.slurm))
+        undated = _merge(launch.undated, other.undated) if launch.undated and other.undated else ()
+        command, slurm = _merge(launch.command, other.command), _merge(launch.slurm, other.slurm)
+        merged[kind] = Launch(launch.role, command, slurm, undated)
     return tuple(merged.values())
 
 
@@ -47,6 +52,8 @@ def why_another_job(
         return "this process has run it before"
     if not known:
         return "it left no record of its command" if came_late else ""
+    if not came_late:  # After the job, another time in the command is what tells the next job from a late node.
+        known = tuple(launch._replace(command=_expected_command(launch, mine)) for launch in known)
     alike = [launch for launch in known if _matches(launch.command, mine.command)]
     if not alike:
         return "it ran another command"
@@ -59,11 +66,25 @@ def runs_other_command(mine: Launch, launches: Iterable[Launch], *, is_relaunch:
     """Is a newcomer part of another job than the running one with these ``launches``?
 
     It needs the program of its role, and may have its own arguments. But a relaunch on the host of a member that is
-    gone needs the same arguments, too: a script has otherwise gone on to its next command.
+    gone needs the same arguments, too: a script has otherwise gone on to its next command. Only the time of the launch
+    may differ in them, as it does when a pod is created again.
     """
-    commands = [launch.command for launch in launches if launch.role == mine.role]
+    commands = [_expected_command(launch, mine) for launch in launches if launch.role == mine.role]
     words = None if is_relaunch else 1
     return bool(commands) and not any(_matches(command[:words], mine.command[:words]) for command in commands)
+
+
+def find_differing_words(mine: Launch, launches: Iterable[Launch]) -> tuple[int, ...]:
+    """Return the positions at which this command differs from the most similar one of its role.
+
+    A position beyond the end of this command means that the other one is longer.
+    """
+    differences = []
+    for launch in launches:
+        if launch.role == mine.role:
+            pairs = enumerate(zip_longest(_expected_command(launch, mine), mine.command))
+            differences.append(tuple(index for index, (word, own) in pairs if own is None or word not in (own, ANY)))
+    return min(differences, key=len, default=())
 
 
 def host_of(label: str) -> str:
@@ -81,6 +102,14 @@ def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> 
     """Is this another step, or a requeue, of the Slurm job in which these launches ran?"""
     same_job = [launch.slurm for launch in launches if mine and launch.slurm[:1] == mine[:1]]
     return bool(same_job) and not any(_matches(slurm, mine) for slurm in same_job)
+
+
+def _expected_command(launch: Launch, mine: Launch) -> tuple[str, ...]:
+    """Return the command of ``launch``, with ANY for each word that differs from ``mine`` only in its time."""
+    undated = {
+        index for index, (word, own) in enumerate(zip(launch.undated, mine.undated, strict=False)) if word == own
+    }
+    return tuple(ANY if index in undated else word for index, word in enumerate(launch.command))
 
 
 def _merge(first: tuple[str, ...], second: tuple[str, ...]) -> tuple[str, ...]:
