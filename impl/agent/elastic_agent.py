@@ -31,6 +31,7 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousConnectionError,
     RendezvousError,
     RendezvousInfo,
+    RendezvousStateError,
     RendezvousStoreInfo,
 )
 from torch.distributed.elastic.utils.api import macros
@@ -41,13 +42,12 @@ from rallypoint.impl.agent import story
 from rallypoint.impl.agent.failures import with_root_cause
 from rallypoint.impl.agent.hangs import HangDetector
 from rallypoint.impl.agent.health import UnhealthyNodeError
-from rallypoint.impl.agent.hooks import startup_path
-from rallypoint.impl.agent.launch import describe_launch
+from rallypoint.impl.agent.hooks import HookedFunction, startup_path
+from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.log_folders import LogFolders
 from rallypoint.impl.agent.processes import WorkerProcesses
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.spares import Command, Spares
-from rallypoint.impl.agent.startup.rallypoint_hook import HookedFunction
 from rallypoint.impl.agent.supervisor import NodeSpec, Supervisor
 from rallypoint.impl.agent.workers import LocalWorkers, Stop
 from rallypoint.impl.core.handler import AnyHandler, Handler
@@ -116,6 +116,7 @@ class RallypointAgent(_AgentSelector):
         backend, run_id = self._handler.get_backend(), self._handler.run_id
         story.tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
         self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_STOP_TIMEOUT_S)
+        self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
         self._log_folders = LogFolders()
         self._spares = Spares(self._handler.options.preload, self._spare_commands(spec))
         self._supervisor = Supervisor(self._handler, self._describe_node(spec))
@@ -137,7 +138,7 @@ class RallypointAgent(_AgentSelector):
 
     def _describe_node(self, spec: WorkerSpec) -> NodeSpec:
         return NodeSpec(
-            launch=describe_launch(spec.role, spec.entrypoint, spec.args),
+            launch=self._launch,
             workers=spec.local_world_size,
             max_restarts=spec.max_restarts,
             barrier_timeout=self._exit_barrier_timeout,
@@ -164,12 +165,17 @@ class RallypointAgent(_AgentSelector):
                 story.tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
             self._supervisor.announce_departure(error.sigval)
             raise
+        except RendezvousStateError as error:
+            if str(error) == story.OTHER_COMMAND:
+                spec, launches = self.get_worker_group().spec, read_launches(self._handler)
+                if difference := describe_difference(self._launch, launches, spec.entrypoint, spec.args):
+                    raise RendezvousStateError(f"{error}. This node's command differs in {difference}") from None
+            raise
 
     def _run_rounds(self) -> RunResult:
         group = self.get_worker_group()
         try:
             self._supervisor.ending.check_program()
-            self._spares.refill()
             self._initialize_workers(group)
             while self._run_round() == RESTART:
                 self._restart_workers(group)
@@ -199,6 +205,7 @@ class RallypointAgent(_AgentSelector):
 
     def _join(self) -> RendezvousInfo:
         self._signals.check()
+        self._spares.refill()
         self._round = self._supervisor.join()
         self._remaining_restarts = self.get_worker_group().spec.max_restarts - self._round.failures
         ranks, address = self._round.ranks, RendezvousStoreInfo(*self._round.address)
@@ -291,7 +298,7 @@ class RallypointAgent(_AgentSelector):
                 self._exit_barrier()
             else:
                 self._action = self._supervisor.step(workers)
-                self._spares.refill()
+                self._spares.refill_when_due()
         return self._action
 
     def _poll_interval(self) -> float:
@@ -340,7 +347,7 @@ class RallypointAgent(_AgentSelector):
         if self._workers is None or self._workers.is_stopped:
             return
         supervisor, signals = self._supervisor, self._signals
-        forwarded = len(signals.received) if received else 0
+        forwarded = min(1, len(signals.received)) if received else 0
         number = received or signal.SIGTERM
         if not received and supervisor.stop_signal in signals.handled:
             number = signal.Signals(supervisor.stop_signal)

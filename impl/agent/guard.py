@@ -17,7 +17,7 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
 GUARD_VARIABLE = "RALLYPOINT_GUARD"
@@ -87,6 +87,12 @@ class ProcessFamily:
         with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as environment:
             return f"{GUARD_VARIABLE}={self._token}".encode() in environment.read().split(b"\0")
         return False
+
+
+def mark_by_environment(pid: int, environment: Mapping[str, str]) -> None:
+    """Mark a worker that gets this environment only after its start, so that ``/proc`` does not show it."""
+    if token := environment.get(GUARD_VARIABLE):
+        ProcessFamily(int(token), guard_pid=0).mark(pid)
 
 
 def send_signal(pid: int, number: int) -> None:

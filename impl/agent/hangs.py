@@ -16,6 +16,7 @@ logger = logging.getLogger(__name__)
 
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 PATIENCE_WITHOUT_WAITER = 10  # While nobody waits, all workers may be compiling or saving. It multiplies the timeout.
+HOOK_TIMEOUT_S = 60.0
 LONG_PHASE_KEY = "rallypoint/long_phase"
 STORE_TIMEOUT = timedelta(seconds=1)
 
@@ -32,7 +33,7 @@ class HangDetector:
         self._timeout = timeout
         self._store = TcpStore(host, port, STORE_TIMEOUT)
         self._counts: dict[tuple[int, str], int] = {}
-        self._advanced_at = time.monotonic()
+        self._started_at = self._advanced_at = time.monotonic()
         self._counter: int | None = None
         self._counter_due = 0.0
         self._has_warned = False
@@ -67,9 +68,14 @@ class HangDetector:
 
     def _is_training(self, workers: Mapping[int, WorkerStatus]) -> bool:
         """Have the workers finished their start-up, and not yet destroyed their process groups?"""
-        if not self._has_warned and any(status.collectives is None for status in workers.values()):
+        problem = ""
+        if any(status.collectives is None for status in workers.values()):
+            problem = "the workers' process groups do not tell their sequence numbers"
+        elif not workers and time.monotonic() > self._started_at + HOOK_TIMEOUT_S:
+            problem = "no worker has started Python with the PYTHONPATH that it was given"
+        if problem and not self._has_warned:
             self._has_warned = True
-            logger.warning("hang_timeout has no effect: the workers' process groups do not tell their sequence numbers")
+            logger.warning("hang_timeout has no effect: %s", problem)
         totals = [sum((status.collectives or {}).values()) for status in workers.values()]
         return bool(totals) and min(totals) > 0 and max(totals) > STARTUP_COLLECTIVES
 

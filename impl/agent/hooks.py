@@ -16,7 +16,8 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from rallypoint.impl.agent import startup
-from rallypoint.impl.agent.startup.rallypoint_hook import HOOK_VARIABLE, STACKS_SIGNAL
+from rallypoint.impl.agent.guard import mark_by_environment
+from rallypoint.impl.agent.startup.rallypoint_hook import HOOK_VARIABLE, STACKS_SIGNAL, start
 
 ANSWER_TIMEOUT_S = 0.1
 STACKS_TIMEOUT_S = 0.5
@@ -45,6 +46,19 @@ class WorkerStatus(NamedTuple):
 def startup_path() -> str:
     """Return the PYTHONPATH with which Python runs the code of ``startup`` before a script."""
     return os.pathsep.join(filter(None, [os.path.dirname(startup.__file__), os.environ.get("PYTHONPATH")]))
+
+
+class HookedFunction:
+    """A worker's function, which starts the hook first. Such a worker gets its environment only once it runs."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._function = function
+        self.__qualname__ = getattr(function, "__qualname__", repr(function))
+
+    def __call__(self, *args: object) -> object:
+        mark_by_environment(os.getpid(), os.environ)
+        start()
+        return self._function(*args)
 
 
 class _Connection:

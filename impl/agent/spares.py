@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from rallypoint.impl.agent import story
-from rallypoint.impl.agent.guard import KILL_TIMEOUT_S
+from rallypoint.impl.agent.guard import KILL_TIMEOUT_S, mark_by_environment
 from rallypoint.impl.agent.hooks import startup_path
 from rallypoint.impl.agent.startup.rallypoint_spare import SPARE_VARIABLE
 
@@ -46,6 +46,8 @@ class _Spare:
         changes = {
             name: environment.get(name) for name in names if environment.get(name) != self._environment.get(name)
         }
+        if self.process.poll() is None:
+            mark_by_environment(self.process.pid, environment)
         with self._socket:
             socket.send_fds(self._socket, [marshal.dumps((dict(environment), changes))], outputs)
 
@@ -63,23 +65,25 @@ class Spares:
         self._modules = modules
         self._commands = commands
         self._spares: dict[int, _Spare] = {}
-        self._refill_at = 0.0
+        self._refill_at = math.inf
 
     @property
     def is_enabled(self) -> bool:
         return bool(self._commands)
 
+    def refill_when_due(self) -> None:
+        if time.monotonic() >= self._refill_at:
+            self.refill()
+
     def refill(self) -> None:
-        """Start the spares that are missing, unless workers have only just started."""
-        if time.monotonic() < self._refill_at:
-            return
+        """Start the spares that are missing."""
         self._refill_at = math.inf
         for local_rank, command in enumerate(self._commands):
             if local_rank not in self._spares:
                 try:
                     self._spares[local_rank] = _Spare(command, self._modules)
                 except OSError as error:
-                    story.tell(f"cannot start a spare for local rank {local_rank}: {error}", logging.WARNING)
+                    story.tell(f"cannot preload for local rank {local_rank}: {error}", logging.WARNING)
 
     def take(
         self, local_rank: int, words: Sequence[str], environment: Mapping[str, str], outputs: Sequence[int]
@@ -88,15 +92,15 @@ class Spares:
         self._refill_at = time.monotonic() + REFILL_DELAY_S
         spare = self._spares.pop(local_rank, None)
         if spare is None:
-            problem = "the last round has ended before its spare was started"
+            problem = "it has no warm interpreter"
         elif spare.words != tuple(words):
-            problem = "its command is not that of its spare"
+            problem = "its command is not that of its warm interpreter"
         else:
             try:
                 spare.wake(environment, outputs)
                 return spare.process
             except OSError as error:
-                problem = f"its spare is gone (exit code {spare.process.poll()}; {error})"
+                problem = f"its warm interpreter is gone (exit code {spare.process.poll()}; {error})"
         if spare is not None:
             spare.close()
         story.tell(f"rank {environment.get('RANK')} starts cold: {problem}", logging.WARNING)

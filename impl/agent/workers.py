@@ -16,13 +16,14 @@ from rallypoint.impl.agent.failures import classify_failure, errors_in_traceback
 from rallypoint.impl.agent.hangs import HangDetector
 from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.impl.agent.processes import WorkerProcesses
-from rallypoint.model.job.evidence import HUNG, OWN, WAITED, Evidence, Failure, Progress
+from rallypoint.model.job.evidence import HUNG, OWN, PEER, WAITED, Evidence, Failure, Progress
 
 STOP_POLL_INTERVAL_S = 0.05
 CLEAN_UP_SHARE = 0.9  # A worker that has raised gets its signal after this share of the stop's timeout.
 STUCK_TIMEOUT_S = 3.0  # A collective that lasts this long after a peer has gone will not complete.
 HUNG_TIMEOUT_S = 0.3  # A hung worker has this long to react to its signal.
 SLOW_STOP_S = 2.0
+HANDLING_TIME_S = 0.1
 
 
 class Stop(NamedTuple):
@@ -88,12 +89,7 @@ class LocalWorkers:
         self.processes.wait(0)
         workers = self.processes.read_status()
         failures = [self._describe_exit(local_rank, workers) for local_rank in self._failed_exits()]
-        for local_rank, status in workers.items():
-            if status.errors and local_rank in self.processes.running:
-                failure = classify_failure(self._first_rank + local_rank, None, status.errors)
-                # While a worker is still in its groups, an error that it handles cannot have disturbed its peers.
-                if failure.kind != OWN or status.is_uncaught or not status.collectives:
-                    failures.append(failure)
+        failures += self._failures_in_progress(workers)
         if self._hang is not None:
             failures.append(self._hang)
         collectives = tuple(
@@ -150,6 +146,22 @@ class LocalWorkers:
         status = workers.get(local_rank, WorkerStatus())
         errors = status.errors if status.is_uncaught else errors_in_traceback(self.processes.read_traceback(local_rank))
         return classify_failure(self._first_rank + local_rank, self.processes.exit_codes[local_rank], errors)
+
+    def _failures_in_progress(self, workers: Mapping[int, WorkerStatus]) -> list[Failure]:
+        """Return the failures of the workers that have raised, and have not ended yet."""
+        failures, doubtful = [], {}
+        for local_rank, status in workers.items():
+            if status.errors and local_rank in self.processes.running:
+                failure = classify_failure(self._first_rank + local_rank, None, status.errors)
+                if status.is_uncaught or failure.kind in (PEER, WAITED):
+                    failures.append(failure)
+                elif failure.kind == OWN and status.collectives == {}:  # It may have destroyed its groups.
+                    doubtful[local_rank] = failure
+        if doubtful:  # A healthy program handles exceptions, too, but only for a moment.
+            time.sleep(HANDLING_TIME_S)
+            later = self.processes.read_status()
+            failures += [failure for rank, failure in doubtful.items() if later[rank].errors == workers[rank].errors]
+        return failures
 
     def _log_failures(self) -> None:
         """Log a failure before the others learn of it: a scheduler may cancel this node when the first one exits."""

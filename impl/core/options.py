@@ -196,7 +196,7 @@ OPTION_TABLE = {
         ("health_timeout", parse_duration, "s", "how long the health command may take"),
         ("outage_timeout", parse_duration, "s", "how long workers go on while their node cannot reach the store"),
         ("hang_timeout", parse_duration, "s", "restarts the workers if no collective advances for this long"),
-        ("preload", _parse_modules, "true, or A+B", "keeps a spare interpreter for each worker, with modules imported"),
+        ("preload", _parse_modules, "true, or A+B", "keeps a warm interpreter for each worker, with modules imported"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
     ),
     **_rows(

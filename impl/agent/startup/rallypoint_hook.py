@@ -16,12 +16,12 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from types import FrameType
     from typing import Any
 
 HOOK_VARIABLE = "RALLYPOINT_HOOK"
 STACKS_SIGNAL = 57  # A real-time signal, far from those that libraries take at either end of the range.
+FINISH_TIMEOUT_S = 5
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
 
@@ -37,12 +37,13 @@ class Hook:
     def __init__(self, address: str, local_rank: str) -> None:
         self._pid = os.getpid()
         self._thread_id = _thread.get_ident()
+        self._lock = _thread.allocate_lock()
         self._socket = _socket.socket(_socket.AF_UNIX)
         self._socket.connect(f"\0{address}")
         self._socket.sendall(f"{local_rank}\n".encode())
         faulthandler.register(STACKS_SIGNAL, self._socket.fileno())
         os.register_at_fork(after_in_child=self._socket.close)
-        atexit.register(self._answer, is_exiting=True)  # It is registered first, so it runs last.
+        atexit.register(self._finish)  # It is registered first, so it runs last.
         _thread.start_new_thread(self._serve, ())
 
     def _serve(self) -> None:
@@ -50,13 +51,17 @@ class Hook:
         signals.pthread_sigmask(signals.SIG_BLOCK, signals.valid_signals())  # They must interrupt the main thread.
         try:
             while self._socket.recv(1):
-                self._answer()
+                with self._lock:
+                    self._answer(is_exiting=False)
         except OSError:
             pass
 
-    def _answer(self, is_exiting: bool = False) -> None:
-        if os.getpid() != self._pid:
-            return
+    def _finish(self) -> None:
+        """Keep the lock for good: a thread that is inside torch while Python shuts down aborts the process."""
+        if os.getpid() == self._pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
+            self._answer(is_exiting=True)
+
+    def _answer(self, *, is_exiting: bool) -> None:
         try:
             uncaught = getattr(sys, "last_value", None)
             frame = sys._current_frames().get(self._thread_id)
@@ -78,18 +83,6 @@ class Hook:
         handled: Any = sys._current_exceptions().get(self._thread_id)
         error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled
         return None if isinstance(error, StopIteration | GeneratorExit) else error
-
-
-class HookedFunction:
-    """A worker's function, which starts the hook first. Such a worker gets its environment too late for PYTHONPATH."""
-
-    def __init__(self, function: "Callable[..., object]") -> None:
-        self._function = function
-        self.__qualname__ = getattr(function, "__qualname__", repr(function))
-
-    def __call__(self, *args: object) -> object:
-        start()
-        return self._function(*args)
 
 
 def start() -> None:

@@ -74,6 +74,7 @@ def test_the_next_command_of_a_script_does_not_join_the_running_job(backend):
     job.start("B2")
     job.ends(B2=1)
     job.says("B2", "a job with another command is running under this id")
+    job.says("B2", "(--evaluate)")
     job.start("C")  # On a host of its own, a node may have its own arguments.
     job.trains("AC").finishes("AC")
 

@@ -1,0 +1,53 @@
+"""Telling a cause from its victims, and the summary's root cause."""
+
+import pytest
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+
+from rallypoint.impl.agent.failures import classify_failure, errors_in_traceback, with_root_cause
+from rallypoint.impl.agent.log_folders import LogFolders
+from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED
+
+CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "errors", "kind"),
+    [
+        (-9, [], OWN),
+        (137, [], OWN),
+        (1, ["ValueError: sample 4711 is damaged"], OWN),
+        (1, ["TimeoutError: the data server has timed out"], OWN),
+        (1, [CLOSED], PEER),
+        (-6, [CLOSED], PEER),
+        (1, ["KeyError: 'loss'", CLOSED], PEER),
+        (1, ["RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 3000ms for recv"], WAITED),
+        (1, ["DistBackendError: NCCL error: unhandled system error"], UNKNOWN),
+        (-6, [], UNKNOWN),
+        (3, [], UNKNOWN),
+    ],
+)
+def test_only_a_worker_with_a_fault_of_its_own_is_a_cause(exit_code, errors, kind):
+    assert classify_failure(0, exit_code, errors).kind == kind
+
+
+def test_the_exceptions_of_a_traceback_are_found():
+    frames = 'Traceback (most recent call last):\n  File "train.py", line 3, in main\n    step()\n'
+    text = f"{frames}{CLOSED}\nmore\n\nDuring handling of it, another exception occurred:\n\n{frames}KeyError\n"
+    assert errors_in_traceback(text) == ("KeyError", CLOSED)
+
+
+def test_the_root_cause_does_not_depend_on_times():
+    victim, killed = ProcessFailure(0, 100, 1, ""), ProcessFailure(1, 101, -9, "")
+    victim.timestamp -= 1
+    error = ChildFailedError("train", with_root_cause({4: victim, 5: killed}, 5, "a note"))
+    assert error.get_first_failure() == (5, killed)
+    assert "a note" in str(error).partition("Root Cause")[2]
+
+
+def test_a_repeated_attempt_keeps_the_earlier_logs(tmp_path):
+    folders = LogFolders()
+    for round_number in 1, 2, 3:
+        folders.make_room(0)
+        (tmp_path / "attempt_0/0").mkdir(parents=True)
+        folders.remember(0, round_number, str(tmp_path / "attempt_0/0/error.json"))
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["attempt_0", "attempt_0_round_1", "attempt_0_round_2"]

@@ -1,0 +1,62 @@
+"""What ``hang_timeout`` takes for a hang, and what it does not."""
+
+import os
+import signal
+
+import pytest
+from scripts import ScriptJob
+from warm_and_hung import check_warm_workers_and_a_hang
+
+from rallypoint.impl.agent import hangs
+from rallypoint.impl.agent.hooks import WorkerStatus
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+
+WAITS = WorkerStatus(collectives={"0": 50}, is_waiting=True)
+
+
+@pytest.mark.parametrize(
+    ("status", "is_ending", "noticed_after_s"),
+    [
+        (WAITS, False, 11),
+        (WAITS._replace(is_waiting=False), False, 101),
+        (WAITS._replace(collectives={"0": 3}), False, None),
+        (WAITS._replace(collectives={}), False, None),
+        (WAITS._replace(collectives=None), False, None),
+        (WAITS._replace(in_long_phase=True), False, None),
+        (WAITS, True, None),
+    ],
+    ids=["a rank waits", "nobody waits", "start-up", "groups destroyed", "unknown torch", "long phase", "end"],
+)
+def test_when_workers_that_stand_still_count_as_hung(monkeypatch, status, is_ending, noticed_after_s):
+    clock = [0]
+    monkeypatch.setattr(hangs, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
+    monkeypatch.setattr(hangs.TcpStore, "add", lambda *_: 0)
+    detector = hangs.HangDetector(10, "localhost", 1)
+    while clock[0] < 1000 and detector.find_hang({0: status}, is_ending=is_ending) is None:
+        clock[0] += 1
+    assert clock[0] == (noticed_after_s or 1000)
+
+
+@pytest.mark.ci
+@isolated(300)
+def test_warm_workers_train_on_gloo_and_a_hung_rank_is_named():
+    check_warm_workers_and_a_hang(lambda: os.environ.update(DEVICE="cpu"))
+
+
+@pytest.mark.ci
+@isolated(300)
+def test_a_worker_that_is_stuck_in_a_collective_with_a_lost_node_is_not_waited_for():
+    script = """
+        if ROUND > 1:
+            say("restarted"), sys.exit()
+        import torch.distributed as dist
+        dist.init_process_group("gloo")
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        say("trains")
+        wait_for("finish") if RANK else dist.barrier()
+    """
+    job = ScriptJob(C10D, "1:2", "--shutdown-timeout=600", conf="keep_alive_interval=1,outage_timeout=20")
+    job.runs(script, "AB").hears("trains", 2)
+    job.send_signal("B", signal.SIGSTOP)
+    job.says("A", "sent SIGKILL to rank 0")

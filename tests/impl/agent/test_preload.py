@@ -1,0 +1,117 @@
+"""A warm worker behaves like a cold one, and starts cold in any doubt."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from scripts import ScriptJob
+from test_processes import is_alive
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+
+pytestmark = pytest.mark.ci
+
+# A torch.py beside the script hides the real one, and takes no time to import.
+TORCH = """
+import os, random
+print("torch is imported")
+VERSION, NUMBER = 1, random.random()
+os.environ.get("SETTING")
+os.environ["SET_BY_IMPORT"] = "1"
+with open("imports", "a") as file:
+    print(os.getpid(), file=file)
+"""
+SCRIPT = """
+    is_warm = "torch" in sys.modules
+    os.environ["SETTING"] = "1"
+    import torch
+    seen = dict(argv=sys.argv, path=sys.path, name=__name__, variables=sorted(os.environ), version=torch.VERSION,
+        descriptors=len(os.listdir("/proc/self/fd")), leads_session=os.getsid(0) == os.getpid())
+    say("started", is_warm=is_warm, number=torch.NUMBER, seen=seen)
+    print("the script runs")
+    wait_for("finish")
+"""
+
+
+def job_with(*options, conf="preload=torch", torch=TORCH):
+    job = ScriptJob(C10D, "1", "--max-restarts=1", *options, conf=conf)
+    job.write("torch.py", torch)
+    job.touch("imports")
+    return job
+
+
+def imports_of(job):
+    return [int(pid) for pid in (job.path / "imports").read_text().split()]
+
+
+@pytest.mark.parametrize("program", [["train.py"], ["-m", "train"]], ids=["script", "module"])
+@isolated(120)
+def test_a_warm_worker_behaves_like_a_cold_one(program):
+    results = []
+    for conf in "preload=false", "preload=torch":
+        job = job_with("--nproc-per-node=2", "--log-dir=logs", "--redirects=1", conf=conf).runs(SCRIPT, "")
+        job.command = [sys.executable, "-u", *program, "--rank=${local_rank}"]
+        job.start("A")
+        workers = job.hears("started", 2)
+        job.touch("finish")
+        job.ends(A=0)
+        assert [worker["is_warm"] for worker in workers] == [conf == "preload=torch"] * 2
+        assert workers[0]["number"] != workers[1]["number"]
+        assert not any(map(is_alive, imports_of(job)))
+        outputs = [file.read_text() for file in job.path.glob("logs/**/stdout.log")]
+        results.append(repr([outputs, *(worker["seen"] for worker in workers)]).replace(str(job.path), "."))
+    assert results[0] == results[1]
+    assert "have read SETTING before the script set it" in job.log("A")
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [("script", ""), ("module", "torch.py has changed"), ("hiding", "random is new"), ("death", "interpreter is gone")],
+)
+@isolated(120)
+def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
+    job = job_with().runs(SCRIPT, "A")
+    (first,) = job.hears("started", is_warm=True)
+    job.until(lambda: len(imports_of(job)) == 2)
+    spare = imports_of(job)[1]
+    job.until(lambda: Path(f"/proc/{spare}/stat").read_text().rpartition(") ")[2][0] == "S")
+    job.runs(SCRIPT.replace("started", "edited"), "")
+    if change == "module":
+        job.write("torch.py", TORCH.replace("= 1,", "= 22,"))
+    elif change == "hiding":
+        job.write("random.py", "def random(): return 7")
+    elif change == "death":
+        os.kill(spare, signal.SIGKILL)
+    os.kill(first["pid"], signal.SIGKILL)
+    (second,) = job.hears("edited", round=2, is_warm=not reason)
+    assert (second["seen"]["version"] == 22, second["number"] == 7) == (change == "module", change == "hiding")
+    assert reason in job.log("A")
+
+
+@pytest.mark.parametrize(
+    ("conf", "torch", "reason"),
+    [
+        ("preload=missing", TORCH, "an import has failed: ModuleNotFoundError"),
+        ("preload=torch", f"{TORCH}os.getenv('RANK')", "an import has read RANK"),
+        ("preload=torch", f"{TORCH}class cuda: is_initialized = lambda: True", "an import has initialized a device"),
+    ],
+    ids=["missing", "rank", "device"],
+)
+@isolated(120)
+def test_a_doubtful_import_makes_the_worker_start_cold(conf, torch, reason):
+    job = job_with(conf=conf, torch=torch).runs(SCRIPT, "A")
+    job.hears("started", is_warm=False)
+    assert f"rank 0 starts cold: {reason}" in job.log("A")
+
+
+@isolated(120)
+def test_a_spare_does_not_outlive_its_agent():
+    job = ScriptJob(C10D, "2", conf="preload=torch")
+    job.write("torch.py", TORCH)
+    job.touch("imports")
+    job.runs(SCRIPT, "A").until(lambda: imports_of(job))
+    job.kill("A")
+    job.until(lambda: not is_alive(imports_of(job)[0]))

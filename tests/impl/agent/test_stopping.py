@@ -1,0 +1,222 @@
+"""Checkpoints, logs and the real error survive when workers stop."""
+
+import logging
+import os
+import re
+import signal
+import sys
+import time
+
+import pytest
+from scripts import ScriptJob
+from test_processes import is_alive
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import wait_until
+
+pytestmark = pytest.mark.ci
+WAITS = (
+    "say('started', restarts=os.environ['TORCHELASTIC_RESTART_COUNT'], failures=os.environ['RALLYPOINT_FAILURE_COUNT'])"
+)
+WAITS += "\nprint('round', ROUND)\nwait_for('finish')"
+
+
+@isolated(120)
+def test_a_lost_node_counts_as_a_restart_and_deletes_no_log():
+    job = ScriptJob(C10D, "1:2", "--log-dir=logs", "--redirects=3").runs(WAITS, "AB")
+    job.hears("started", 2, restarts="0", failures="0")
+    job.until(lambda: [file.read_text() for file in job.path.glob("logs/**/stdout.log")] == ["round 1\n"] * 2)
+    job.kill("B")
+    job.hears("started", restarts="1", failures="0")
+    job.touch("finish")
+    job.ends(A=0)
+    logs = sorted(file.read_text() for file in job.path.glob("logs/**/stdout.log"))
+    assert logs == ["round 1\n", "round 1\n", "round 2\n"]
+
+
+@isolated(120)
+def test_the_others_keep_their_workers_while_a_leaving_node_saves_and_then_get_its_signal():
+    script = """
+        signal.signal(signal.SIGUSR1, lambda *_: (say("signalled"), wait_for("saved"), sys.exit()))
+        say("started")
+        wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1:2", "--signals-to-handle=SIGTERM,SIGUSR1").runs(script, "AB")
+    workers = job.hears("started", 2)
+    job.send_signal("B", signal.SIGUSR1)
+    job.says("B", "waiting up to 30 s for rank 1 to end")
+    assert all(is_alive(worker["pid"]) for worker in workers)
+    assert [line["rank"] for line in job.said("signalled")] == [1]
+    job.touch("saved")
+    job.ends(B=1)
+    job.hears("signalled", rank=0)
+    job.hears("started", round=2)
+
+
+@isolated(120)
+def test_a_restart_obeys_the_shutdown_timeout():
+    script = """
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        say("started")
+        wait_for("fail" if (RANK, ROUND) == (1, 1) else "finish")
+        sys.exit(3)
+    """
+    job = ScriptJob(C10D, "1", "--nproc-per-node=2", "--max-restarts=1", "--shutdown-timeout=1").runs(script, "A")
+    first = job.hears("started", 2)
+    job.touch("fail")
+    job.hears("started", 2, round=2)
+    assert "have not ended within --shutdown-timeout=1" in job.log("A")
+    assert not is_alive(first[0]["pid"])
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+@isolated(120)
+def test_a_worker_that_has_raised_finishes_its_finally_block(restarts):
+    script = """
+        try:
+            wait_for("finish" if ROUND > 1 else "fail" if RANK else "said")
+            raise ConnectionResetError() if RANK else ValueError("sample 4711 is damaged")
+        finally:
+            if not RANK:
+                say("flushing"), wait_for("flushed"), say("flushed")
+    """
+    job = ScriptJob(C10D, "2", f"--max-restarts={restarts}").runs(script, "AB")
+    job.hears("flushing")
+    job.touch("fail")
+    job.says("A", "waiting up to 30 s for rank 0 to finish handling an exception")
+    job.touch("flushed")
+    job.hears("flushed")
+    job.says("A", "rank 0 has failed with exit code 1: ValueError: sample 4711 is damaged")
+
+
+@isolated(120)
+def test_a_program_that_outlives_its_wrapper_finishes_its_checkpoint():
+    script = """
+        signal.signal(signal.SIGUSR1, lambda *_: (wait_for("saved"), say("saved"), sys.exit()))
+        say("started")
+        wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1", "--signals-to-handle=SIGUSR1").runs(script, "")
+    job.command = ["sh", "-c", f"{sys.executable} train.py; echo done"]
+    job.start("A")
+    job.hears("started")
+    job.send_signal("A", signal.SIGUSR1)
+    job.says("A", "the processes that the workers have left behind")
+    job.touch("saved")
+    job.ends(A=1)
+    assert job.said("saved")
+
+
+@isolated(120)
+def test_the_error_is_logged_before_a_scheduler_can_cancel_the_node():
+    script = """
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        say("started")
+        wait_for("fail" if RANK == 1 else "finish")
+        raise ValueError("sample %d is damaged" % 4711)
+    """
+    job = ScriptJob(C10D, "1", "--nproc-per-node=2", "--redirects=3").runs(script, "A")
+    job.hears("started", 2)
+    job.touch("fail")
+    job.says("A", "sent SIGTERM to rank 0")
+    assert "rank 1 has failed with exit code 1: ValueError: sample 4711" in job.log("A")
+    job.send_signal("A", signal.SIGTERM)
+    job.touch("finish")
+    job.ends(A=1)
+    assert re.search(r"(?s)Root Cause.*rank +: 1 .*sample 4711", job.log("A"))
+
+
+@isolated(120)
+def test_the_root_cause_is_the_killed_worker_even_if_its_victim_ends_first():
+    script = """
+        say("started")
+        wait_for("finish" if RANK else "fail")
+        raise ConnectionResetError()
+    """
+    job = ScriptJob(C10D, "1", "--nproc-per-node=2").runs(script, "A")
+    victim, killed = job.hears("started", 2)
+    job.send_signal("A", signal.SIGSTOP)
+    job.touch("fail")
+    job.until(lambda: not is_alive(victim["pid"]))
+    os.kill(killed["pid"], signal.SIGKILL)
+    job.until(lambda: not is_alive(killed["pid"]))
+    job.send_signal("A", signal.SIGCONT)
+    job.ends(A=1)
+    assert re.search(r"(?s)Root Cause.*rank +: 1 .*exitcode +: -9", job.log("A"))
+
+
+@pytest.mark.parametrize("line", ["round 1: ", "is a standby"], ids=["member", "standby"])
+@isolated(120)
+def test_a_signal_that_logging_swallows_is_not_lost(line):
+    def signal_while_logging():
+        format_time, lines = logging.Formatter.formatTime, [line]
+
+        def interrupted(formatter, record, *rest):
+            if lines and line in record.getMessage():
+                lines.clear()
+                signal.raise_signal(signal.SIGTERM)
+            return format_time(formatter, record, *rest)
+
+        logging.Formatter.formatTime = interrupted
+
+    job = ScriptJob(C10D, "2").runs(WAITS, "A")
+    if "standby" in line:
+        job.start("B")
+        job.hears("started", 2)
+    job.start("C", prepare=signal_while_logging)
+    job.ends(C=1)
+    assert "Logging error" in job.log("C")
+
+
+@isolated(120)
+def test_the_child_of_a_killed_worker_is_gone_before_the_next_round():
+    script = """
+        import subprocess
+        child = subprocess.Popen(["sleep", "100"], env={}, start_new_session=True)
+        say("started", child=child.pid)
+        wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    (first,) = job.hears("started")
+    os.kill(first["pid"], signal.SIGKILL)
+    (second,) = job.hears("started", round=2)
+    assert not is_alive(first["child"])
+    job.touch("finish")
+    job.ends(A=0)
+    assert not is_alive(second["child"])
+
+
+@isolated(120)
+def test_the_users_own_sitecustomize_and_pythonpath_stay():
+    job = ScriptJob(C10D, "1")
+    job.write("sitecustomize.py", "MARK = 1")
+    script = "say('seen', mark=sys.modules['sitecustomize'].MARK, variable=os.environ['PYTHONPATH'], path=sys.path)"
+    job.runs(script, "A", prepare=lambda: os.environ.update(PYTHONPATH=str(job.path)))
+    (seen,) = job.hears("seen", mark=1, variable=str(job.path))
+    assert not any("startup" in folder for folder in seen["path"])
+
+
+def fail_or_clean_up(folder):
+    try:
+        if os.environ["RANK"] == "0":
+            raise ConnectionResetError
+        wait_until((folder / "cleaning").exists, 60)
+        raise ValueError("sample 4711 is damaged")
+    except ConnectionResetError:
+        (folder / "cleaning").touch()
+        time.sleep(3)
+        (folder / "cleaned").touch()
+        raise
+
+
+@isolated(120)
+def test_a_function_is_stopped_with_the_same_care(tmp_path):
+    config = LaunchConfig(1, 1, 2, rdzv_backend=C10D, max_restarts=0, start_method="fork")
+    with pytest.raises(ChildFailedError) as raised:
+        elastic_launch(config, fail_or_clean_up)(tmp_path)
+    rank, failure = raised.value.get_first_failure()
+    assert (rank, failure.message["message"]) == (1, "ValueError: sample 4711 is damaged")
+    assert (tmp_path / "cleaned").exists()

@@ -1,0 +1,15 @@
+"""Warm workers and hang detection with torch_npu and hccl."""
+
+import os
+
+import pytest
+from warm_and_hung import check_warm_workers_and_a_hang
+
+from rallypoint.live.processes.network import isolated
+
+
+@pytest.mark.ci
+@isolated(400)
+def test_warm_workers_train_on_hccl_and_a_hung_rank_is_named(cann):
+    variables = {**cann.environment, "DEVICE": "npu", "TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}
+    check_warm_workers_and_a_hang(lambda: os.environ.update(variables))
