@@ -7,8 +7,9 @@ from itertools import combinations
 from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.planning import RESUME
-from rallypoint.model.job.record import ENDED, INTERRUPTED, WITHDRAWN, WORKER_FAILURE
-from rallypoint.model.job.system import ALIVE, Config, State, Worker, role_of, worker_count
+from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, RUNNING, SUSPECTED, WITHDRAWN, WORKER_FAILURE
+from rallypoint.model.job.state import ALIVE, State, Worker
+from rallypoint.model.job.system import Config, role_of, worker_count
 from rallypoint.spec.liveness import Liveness
 
 
@@ -21,11 +22,21 @@ def _peers(state: State) -> list[tuple[Worker, Worker]]:
 
 
 def _is_calm(config: Config, state: State) -> bool:
-    return all(getattr(state.left, it) == getattr(config.budget, it) for it in ("crashes", "expiries", "signals"))
+    faults = ("crashes", "expiries", "signals", "blocks", "lost_replies", "stalls", "bad_addresses")
+    return all(getattr(state.left, fault) == getattr(config.budget, fault) for fault in faults)
 
 
 def _ranks(node: Worker, first: int) -> set[int]:
     return set(range(first, first + worker_count(node.id)))
+
+
+def type_ok(config: Config, state: State) -> bool:
+    """Every node is in a known state, and the store names only nodes and ports that exist."""
+    names, store = {node.id for node in state.workers}, state.store
+    states = (*ALIVE, "blocked", "hosting", "departed", "exited", "not needed", "crashed")
+    named = {*_members(state), *store.living, *store.intact, *store.confirmed, *store.unpublished}
+    has_all_ports = sorted((*store.free_ports, *store.busy_ports)) == list(range(1, config.ports + 1))
+    return all(node.pc in states for node in state.workers) and named <= names and has_all_ports
 
 
 def worker_ranks_unique(config: Config, state: State) -> bool:
@@ -93,16 +104,19 @@ def ranks_stable(config: Config, state: State) -> bool:
 def members_keep_places(config: Config, state: State) -> bool:
     """When a job of fixed size restarts, a standby displaces no member but one that keeps failing."""
     before = state.history.record
-    staying = {member.node for member in state.history.members} - {before.suspect * before.replace_suspect}
+    staying = {member.node for member in state.history.members}
+    if before.replace_suspect:
+        staying.discard(before.suspect)
     is_due = _is_calm(config, state) and config.rules.min_nodes == config.rules.max_nodes
     return not is_due or state.left.timeouts < config.budget.timeouts or staying <= set(_members(state))
 
 
 def failing_node_yields(config: Config, state: State) -> bool:
-    """A node whose workers fail first in two rounds in a row gives its place to a waiting standby."""
+    """A node whose workers fail by themselves in two rounds in a row gives its place to a waiting standby."""
     before = state.history.record
     had_standby = before.expected + before.replace_suspect > config.rules.max_nodes
-    return not (_is_calm(config, state) and before.streak >= 2 and had_standby and before.suspect in _members(state))
+    is_due = _is_calm(config, state) and state.left.hangs == config.budget.hangs and had_standby
+    return not (is_due and before.streak >= 2 and before.suspect in _members(state))
 
 
 def finished_may_leave(config: Config, state: State) -> bool:
@@ -113,8 +127,9 @@ def finished_may_leave(config: Config, state: State) -> bool:
 
 
 def host_stays_or_ends(config: Config, state: State) -> bool:
-    """The node that hosts the store exits only when the job has ended for all."""
-    return state.store.record.phase in ENDED or all(state.workers[slot].pc in ALIVE for slot in config.host)
+    """The node that hosts the store exits only before the first round, or when the job has ended for all."""
+    is_there = all(state.workers[slot].pc in (*ALIVE, "hosting") for slot in config.host)
+    return is_there or state.store.record.phase in ENDED or not state.store.record.round
 
 
 def success_is_complete(config: Config, state: State) -> bool:
@@ -136,7 +151,42 @@ def no_foreign_node(config: Config, state: State) -> bool:
     return not ran or all((int(name) in config.others) in ran for name in newcomers)
 
 
+def one_round_at_a_time(config: Config, state: State) -> bool:
+    """No two rounds ever have all their workers running at the same time."""
+    running = {node.id: node.given for node in state.workers if node.workers == RUNNING}
+    whole = {
+        given.round
+        for given in running.values()
+        if all(name in running and running[name].round == given.round for name in given.members)
+    }
+    return len(whole) <= 1
+
+
+def no_stale_worker_joins(config: Config, state: State) -> bool:
+    """A worker never enters the process group of another round: running workers of two rounds never share a port."""
+    running = [node.given for node in state.workers if node.workers == RUNNING]
+    return all(a.round == b.round for a, b in combinations(running, 2) if a.port == b.port)
+
+
+def only_culprit_yields(config: Config, state: State) -> bool:
+    """A node is asked to give its place to a standby only if its own workers have failed or hang."""
+    record = state.store.record
+    return not record.replace_suspect or record.suspect == state.store.culprit
+
+
+def whole_units(config: Config, state: State) -> bool:
+    """The number of nodes in a round is a multiple of node_unit."""
+    return len(state.store.members) % config.rules.node_unit == 0
+
+
+def _awaits_decision(config: Config, state: State) -> bool:
+    able = [node for node in state.workers if node.pc in ALIVE]
+    is_between = state.store.record.phase in (SUSPECTED, REGROUPING, INTERRUPTED)
+    return is_between and len(able) >= config.rules.min_nodes and state.left.rounds > 0
+
+
 INVARIANTS: dict[str, Check] = {
+    "TypeOK": type_ok,
     "WorkerRanksUnique": worker_ranks_unique,
     "WorkerRanksDense": worker_ranks_dense,
     "RoundAgrees": round_agrees,
@@ -151,11 +201,19 @@ INVARIANTS: dict[str, Check] = {
     "SuccessIsComplete": success_is_complete,
     "IdleExitIsEarned": idle_exit_is_earned,
     "NoForeignNode": no_foreign_node,
+    "OneRoundAtATime": one_round_at_a_time,
+    "NoStaleWorkerJoins": no_stale_worker_joins,
+    "OnlyCulpritYields": only_culprit_yields,
+    "WholeUnits": whole_units,
 }
 
 NEVER: dict[str, Check] = {
     "NeverResumes": lambda config, state: all(mail.action != RESUME for _, mail in state.store.mail),
     "NeverRecovers": lambda config, state: not (state.store.record.phase == SUCCEEDED and state.history.members),
+    "NeverTakesOver": lambda config, state: (
+        not (state.history.members and {member.node for member in state.history.members}.isdisjoint(_members(state)))
+    ),
 }
 
-LIVENESS: dict[str, Liveness] = {}
+LIVENESS: dict[str, Liveness] = {"JobMovesOn": Liveness("JobMovesOn", _awaits_decision)}
+"""While MIN nodes can act, a job does not stay between rounds forever: it resumes, starts a round, or ends."""

@@ -93,11 +93,11 @@ def _load_register() -> Parts[Any, Any]:
 
 
 def _load_job() -> Parts[Any, Any]:
-    from rallypoint.model.job import system
+    from rallypoint.model.job import state, system
     from rallypoint.spec import job
     from rallypoint.tla.tools import twin_job
 
-    return Parts[system.Config, system.State](system, job, twin_job)
+    return Parts[system.Config, state.State](system, job, twin_job)
 
 
 @dataclass(frozen=True)

@@ -1,91 +1,231 @@
 -------------------------------- MODULE Job --------------------------------
 (***************************************************************************)
 (* A whole job: from the rendezvous to the workers' ranks, restarts and    *)
-(* the exit codes.  It is the same on every protocol, because it uses only *)
-(* what Meeting promises: the nodes of one rendezvous agree on who is in.  *)
+(* exit codes.  It is the same on every protocol, because it relies only   *)
+(* on what Meeting promises: the nodes of one rendezvous agree on who is   *)
+(* in.  A node is one torchrun agent, and its workers are the training     *)
+(* processes.                                                              *)
 (*                                                                         *)
-(* After a rendezvous, a coordinator makes a plan from the nodes' offers.  *)
-(* During a round, the nodes agree on one record by compare-and-set.  When *)
-(* workers fail, a roll call tells a worker failure from a lost node.      *)
+(* All nodes share one record, which changes only by compare-and-set.  It  *)
+(* says which round is the current one, and how that round stands.         *)
 (*                                                                         *)
-(* Twin of model/job: both have the same state graph.                      *)
+(* Between rounds.  Each node joins the rendezvous with an offer.  One of  *)
+(* them, the coordinator, reads the record, makes a plan from the offers,  *)
+(* writes the plan's record, and publishes an assignment for each node.    *)
+(* A node starts workers only on an assignment.  If the rendezvous breaks  *)
+(* first, the node withdraws and joins again.                              *)
+(*                                                                         *)
+(* In a round.  Each member looks at its workers, the record and the       *)
+(* rendezvous, and takes the action that Decision returns.  When workers   *)
+(* fail, a roll call tells a worker failure, which uses up a restart, from *)
+(* a lost node, which is free.  If only the rendezvous has broken, the     *)
+(* members regroup: they join again while their workers keep running.      *)
+(*                                                                         *)
+(* One round at a time.  A new round starts only when a member of the last *)
+(* one is known to have stopped its workers.  If the coordinator knows of  *)
+(* none, it writes a doubt into the record, and the other nodes wait.      *)
+(*                                                                         *)
+(* Time is not modelled, so every timeout may fire at any moment.  The     *)
+(* exceptions are LearnOfStop and ReleasePort.  They stand for waits that  *)
+(* outlast every worker of a node that is cut off, and so they are enabled *)
+(* only when those workers have stopped.                                   *)
+(*                                                                         *)
+(* model/job has the same state graph as this module.                      *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
-    N, Min, Max, MaxRestarts,
-    Host,       \* the node that hosts the store, if any
-    Others,     \* the nodes that run another command
-    Rounds, Finishes, Failures, Crashes, Expiries, Signals, Timeouts     \* how often each of these may happen
+    N,              \* the number of nodes
+    Min, Max,       \* --nnodes
+    Unit,           \* node_unit: the size of a round is a multiple of it
+    MaxRestarts,    \* --max-restarts
+    PortCount,      \* how many ports the workers' store may use
+    Host,           \* the set of nodes that host the store: one, or none with etcd
+    Others,         \* the set of nodes that run another command than the rest
+
+    \* The other constants are budgets, which keep the state space finite.  Each says how often something may happen.
+    Rounds,         \* a round starts
+    Finishes,       \* the workers of a node succeed
+    Failures,       \* the workers of a node fail first, by themselves or by a timeout
+    Hangs,          \* the workers of a node hang
+    Crashes,        \* an agent dies with its workers
+    Blocks,         \* an agent stops acting, and its workers go on
+    Signals,        \* an agent is told to leave
+    Expiries,       \* the heartbeat of a living agent expires
+    Outages,        \* a node is cut off for so long that it stops its workers
+    Timeouts,       \* a node stops waiting for others
+    LostReplies,    \* a coordinator does not learn that its write has succeeded
+    Stalls,         \* a coordinator is so slow that the next rendezvous can overtake it
+    BadAddresses,   \* a node cannot reach the workers' store
+    Probes          \* a member asks another one for a sign of life
 
 VARIABLES
-    store,      \* the record, the members and their reports, and the state of the rendezvous
-    w,          \* w[i]: node i
+    store,      \* the job's keys, the rendezvous, and the state of the workers' process group
+    w,          \* w[i] is the state of node i
     left,       \* what remains of each budget
     hist        \* the round before the recorded one; only properties read it
 
 vars == <<store, w, left, hist>>
 
+\* Nodes are numbered from 0, and ports from 1.
 Slots == 0 .. (N - 1)
 Nobody == -1
-WorkerCounts == [i \in Int |-> 1 + (i % 2)]    \* TLC checks these counts and roles.  JobProof holds for any.
+Ports == 1 .. PortCount
+
+\* How many workers each node has, and their role.  TLC checks these values, and JobProof holds for any.
+WorkerCounts == [i \in Int |-> 1 + (i % 2)]
 Roles == [i \in Int |-> IF i < 2 THEN "trainer" ELSE "server"]
 WorkerCount(i) == WorkerCounts[i]
 Role(i) == Roles[i]
+
+\* The states of an agent that acts, the phases of a round whose workers may run, and those of a job that is over.
 Alive == {"idle", "joining", "member"}
 Active == {"running", "finishing", "suspected", "regrouping"}
 Ended == {"succeeded", "failed"}
 
+\* The set of the elements of a sequence, and the position of one of them, counted from 0.
 Elements(s) == {s[k] : k \in DOMAIN s}
 RankIn(s, i) == (CHOOSE k \in DOMAIN s : s[k] = i) - 1
-Names(offers) == {o.node : o \in offers}
-Below(i, S) == Cardinality({j \in S : j < i})
-CountWorkers(S) == Cardinality(UNION {{i} \X (1 .. WorkerCount(i)) : i \in S})
-NthSlot(n, S) == Cardinality({v \in Slots : Below(v + 1, S) <= n})    \* the slot in S that has n others below it
 
-NoRecord == [round |-> 0, phase |-> "not started", restarts |-> 0, cause |-> "", suspect |-> Nobody, streak |-> 0,
-             replace_suspect |-> FALSE, missing |-> {}, expected |-> 0, full |-> FALSE, admitted |-> {}]
+\* The nodes that have made these offers.
+Names(offers) == {o.node : o \in offers}
+
+\* How many numbers in S are below i, and the slot in S that has n others below it.
+Below(i, S) == Cardinality({j \in S : j < i})
+NthSlot(n, S) == Cardinality({v \in Slots : Below(v + 1, S) <= n})
+
+\* How many workers these nodes have together.
+CountWorkers(S) == Cardinality(UNION {{i} \X (1 .. WorkerCount(i)) : i \in S})
+
+-----------------------------------------------------------------------------
+(* The types. *)
+
+RecordType ==
+    [round : Nat,                       \* the current round, from 1
+     phase : Active \cup Ended \cup {"not started", "interrupted"},
+     restarts : Nat,                    \* how many failures have used up --max-restarts
+     cause : {"", "worker failure", "membership change", "store host left", "address unreachable"},
+     suspect : Slots \cup {Nobody},     \* whose workers failed first; after the roll call, who caused that
+     last_suspect : Slots \cup {Nobody},    \* during a roll call, the suspect of the round before
+     streak : Nat,                      \* in how many rounds in a row the roll call has pointed to the same node
+     replace_suspect : BOOLEAN,         \* the suspect is to give its place to a standby
+     missing : SUBSET Slots,            \* the ranks whose loss has ended the round, or the job
+     probed : Slots \cup {Nobody},      \* the rank that is asked for a sign of life
+     expected : Nat,                    \* how many nodes are on their way into the next rendezvous
+     full : BOOLEAN,                    \* they are enough to fill it, so a standby needs to be admitted
+     admitted : SUBSET Slots,
+     doubt : BOOLEAN]                   \* no member of this round can be found
+
+\* An offer names the last round in which the node had workers, its rank there, and whether those workers still run.
+OfferType == [node : Slots, round : Nat, last_rank : Slots, workers_running : BOOLEAN]
+
+AssignmentType ==
+    [action : {"", "start", "resume", "bench", "retry", "refuse", "exit"},
+     round : Nat, restarts : Nat,
+     master : Slots, port : Nat,        \* MASTER_ADDR and MASTER_PORT
+     members : SUBSET Slots,
+     ranks : [group_rank : Nat, group_world_size : Nat, first_rank : Nat, world_size : Nat,
+              first_role_rank : Nat, role_world_size : Nat]]
+
+CoordinatorType ==
+    [offers : SUBSET OfferType,         \* empty if no plan is due
+     withdrawn : SUBSET Slots,          \* the nodes that have given up waiting for the plan
+     has_read : BOOLEAN,
+     record : RecordType,               \* the record as the coordinator has read it, and of that round's members:
+     finished : SUBSET Slots,           \* those whose workers had succeeded,
+     absent : SUBSET Slots,             \* those that had left or had no heartbeat,
+     stopped : SUBSET Slots]            \* and those whose workers were known to have stopped
+
+Reports == {"", "present", "finished", "left", "withdrawn"}
+FailureKinds == {"", "own", "peer", "waited"}
+
+\* Every variable has its type.
+TypeOK ==
+    /\ store \in
+          [record : RecordType,
+           members : Seq(Slots),                \* the members of the recorded round, by rank
+           reports : [Slots -> Reports],        \* the first thing that each member has reported in that round
+           failures : [Slots -> FailureKinds],  \* how its workers had failed when it answered the roll call
+           confirmed : SUBSET Slots,            \* the members whose end somebody has recorded
+           port : Nat,                          \* the port of the recorded round
+           busy_ports : SUBSET Ports,           \* the ports that a worker may still use
+           living : SUBSET Slots,               \* the nodes whose heartbeat has not expired
+           joining : SUBSET OfferType,          \* the offers of the nodes that wait for a rendezvous
+           intact : SUBSET Slots,               \* the nodes of the last rendezvous, until one of them is gone
+           coordinator : CoordinatorType,
+           stalled : CoordinatorType,           \* a slow coordinator of another rendezvous
+           mail : [Slots -> AssignmentType],
+           unpublished : SUBSET Slots,          \* the nodes that cannot see their mail yet
+           collapsed : BOOLEAN,                 \* a worker of the recorded round has died, so collectives fail
+           culprit : Slots \cup {Nobody},       \* whose workers have failed by themselves, or hang; no node reads it
+           hangs : BOOLEAN]
+    /\ w \in [Slots ->
+          [pc : Alive \cup {"blocked", "hosting", "departed", "exited", "not needed", "crashed"},
+           given : AssignmentType,              \* the assignment with which it has last started workers
+           workers : {"stopped", "running", "succeeded", "failed"},
+           failure : FailureKinds,
+           report : Reports,
+           leaving : BOOLEAN]]                  \* its agent has been told to exit
+    /\ \A budget \in DOMAIN left : left[budget] \in Nat
+    /\ hist \in [record : RecordType, members : Seq(Slots), ranks : SUBSET (Slots \X Slots)]
+
+\* The values that stand for "none yet".
+NoRecord == [round |-> 0, phase |-> "not started", restarts |-> 0, cause |-> "", suspect |-> Nobody,
+             last_suspect |-> Nobody, streak |-> 0, replace_suspect |-> FALSE, missing |-> {}, probed |-> Nobody,
+             expected |-> 0, full |-> FALSE, admitted |-> {}, doubt |-> FALSE]
 NoRanks == [group_rank |-> 0, group_world_size |-> 0, first_rank |-> 0, world_size |-> 0,
             first_role_rank |-> 0, role_world_size |-> 0]
-NoAssignment == [action |-> "", round |-> 0, restarts |-> 0, master |-> 0, ranks |-> NoRanks]
-Fresh == [pc |-> "idle", given |-> NoAssignment, workers |-> "stopped", report |-> "", leaving |-> FALSE]
+NoAssignment == [action |-> "", round |-> 0, restarts |-> 0, master |-> 0, port |-> 0, members |-> {}, ranks |-> NoRanks]
+NoCoordinator == [offers |-> {}, withdrawn |-> {}, has_read |-> FALSE, record |-> NoRecord,
+                  finished |-> {}, absent |-> {}, stopped |-> {}]
+Fresh == [pc |-> "idle", given |-> NoAssignment, workers |-> "stopped", failure |-> "", report |-> "", leaving |-> FALSE]
 
+\* The store is empty, and no node has joined.
 Init ==
-    /\ store = [record |-> NoRecord, members |-> <<>>, reports |-> [i \in Slots |-> ""], living |-> {},
-                joining |-> {}, group |-> {}, withdrawn |-> {}, intact |-> {},
-                mail |-> [i \in Slots |-> NoAssignment], collapsed |-> FALSE]
+    /\ store = [record |-> NoRecord, members |-> <<>>, reports |-> [i \in Slots |-> ""],
+                failures |-> [i \in Slots |-> ""], confirmed |-> {}, port |-> 0, busy_ports |-> {},
+                living |-> {}, joining |-> {}, intact |-> {}, coordinator |-> NoCoordinator, stalled |-> NoCoordinator,
+                mail |-> [i \in Slots |-> NoAssignment], unpublished |-> {},
+                collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE]
     /\ w = [i \in Slots |-> Fresh]
-    /\ left = [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, crashes |-> Crashes,
-               expiries |-> Expiries, signals |-> Signals, timeouts |-> Timeouts]
+    /\ left = [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, hangs |-> Hangs, crashes |-> Crashes,
+               blocks |-> Blocks, signals |-> Signals, expiries |-> Expiries, outages |-> Outages,
+               timeouts |-> Timeouts, lost_replies |-> LostReplies, stalls |-> Stalls,
+               bad_addresses |-> BadAddresses, probes |-> Probes]
     /\ hist = [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
 
 Record == store.record
 Members == Elements(store.members)
 
-\* Where the members of the recorded round are.
+\* Where the members of the recorded round are.  `available` counts the nodes that could form the next round.
 RollCall ==
     LET Saying(report) == {i \in Members : store.reports[i] = report}
         missing == Saying("left") \cup ((Saying("") \cup Saying("present")) \ store.living)
-    IN  [finished |-> Saying("finished"), withdrawn |-> Saying("withdrawn"), missing |-> missing,
-         silent |-> Saying("") \ missing, available |-> Cardinality(store.living \ missing),
+    IN  [members |-> store.members, finished |-> Saying("finished"), withdrawn |-> Saying("withdrawn"),
+         missing |-> missing, silent |-> Saying("") \ missing, available |-> Cardinality(store.living \ missing),
          waiting |-> store.living \ Members]
 
-Interrupted(r) == [r EXCEPT !.phase = "interrupted", !.cause = "membership change", !.suspect = Nobody, !.streak = 0]
-Suspected(r, i) == [r EXCEPT !.phase = "suspected", !.suspect = i, !.streak = IF r.suspect = i THEN @ ELSE 0]
+\* The record after a change of membership, which costs no restart and blames nobody.
+Interrupted(r) == [r EXCEPT !.phase = "interrupted", !.cause = "membership change", !.suspect = Nobody,
+                            !.last_suspect = Nobody, !.streak = 0]
+
+\* The record that starts a roll call, because the workers of node i are the first to have failed.
+Suspected(r, i) == [r EXCEPT !.phase = "suspected", !.suspect = i, !.last_suspect = r.suspect]
 
 -----------------------------------------------------------------------------
-(* The rules.  JobVariants has a replacement for each, which violates a property. *)
+(* The rules.  JobVariants has a replacement for most of them, which violates a property. *)
 
-Survivors(offers) == {o \in offers : o.round > 0 /\ o.round = Record.round}
+\* The offers of the nodes that had ranks in the latest round that any of these nodes knows.
+Survivors(offers) == {o \in offers : o.round > 0 /\ \A p \in offers : p.round <= o.round}
 
-\* The place of each node.  A node of the last round keeps its place, and the others fill the vacant ones.
+\* The place of each node in a new round.  A survivor keeps its place, and the others fill the vacant ones.
 OrderNodes(offers) ==
     LET kept == Survivors(offers)
         vacant == Slots \ {o.last_rank : o \in kept}
     IN  [i \in Names(offers) |-> IF i \in Names(kept) THEN (CHOOSE o \in kept : o.node = i).last_rank
                                  ELSE NthSlot(Below(i, Names(offers \ kept)), vacant)]
 
-\* rank[j] is the group rank of node j.
+\* The ranks of node i, where rank[j] is the group rank of node j.  Its workers follow those of all lower nodes.
 AssignRanks(rank, i) ==
     LET before == {j \in DOMAIN rank : rank[j] < rank[i]}
         alike == {j \in DOMAIN rank : Role(j) = Role(i)}
@@ -93,305 +233,629 @@ AssignRanks(rank, i) ==
          first_rank |-> CountWorkers(before), world_size |-> CountWorkers(DOMAIN rank),
          first_role_rank |-> CountWorkers(before \cap alike), role_world_size |-> CountWorkers(alike)]
 
+\* A round has as many of the available nodes as it can, in whole units.
+RoundSize(available) == Unit * Cardinality({n \in 1 .. Max : n * Unit <= available /\ n * Unit <= Max})
+
+\* A new round starts only when a member of the last one is known to have stopped its workers.
+MayFollow(stopped) == stopped # {}
+
+\* The port of a round is free at once only when all its members are known to have stopped their workers.
+FreesPort(stopped) == Members \subseteq stopped
+
+\* An agent that has stopped acting is left behind like a lost one.
+KeepsHeartbeat(pc) == pc \in Alive
+
+\* Failed workers cost a restart only if every node of the round was still there after the failure.
 IsWorkerFailure(call) == call.missing \cup call.withdrawn \cup call.silent = {}
+
+\* The node that has caused a failure, and whether that is certain.  It is the one whose workers failed by themselves.
+\* If workers have only waited in vain, it is the only node whose workers never ended.
+FindCulprit(first) ==
+    LET Failed(kind) == {i \in Members : store.failures[i] = kind}
+        allAnswered == \A i \in Members : store.reports[i] = "present"
+    IN  IF Failed("own") # {} THEN [node |-> CHOOSE i \in Failed("own") : TRUE, certain |-> TRUE]
+        ELSE IF Failed("waited") # {} /\ allAnswered /\ Cardinality(Failed("")) = 1
+             THEN [node |-> CHOOSE i \in Failed("") : TRUE, certain |-> TRUE]
+        ELSE [node |-> first, certain |-> FALSE]
+
+\* The whole job has one restart count.
 HasRestartLeft(r) == r.restarts < MaxRestarts
+
+\* Healthy workers are stopped for a missing node only if enough nodes remain to go on without it.
 CanFormRound(call) == call.available >= Min
-ShouldReplace(streak, call) == streak >= 2 /\ call.available > Max
+
+\* A node that causes a failure in two rounds in a row gives its place to a standby, if there is one.
+ShouldReplace(streak, call) == streak >= 2 /\ call.available > RoundSize(call.available)
+
+\* A round misses only the nodes that have not finished.
 IsDisturbed(call) == call.missing # {}
-HasSucceeded(call) == call.finished = Members
+
+\* A job has succeeded when every node of one round has finished.
+HasSucceeded(call) == call.finished = Elements(call.members)
+
+\* Healthy workers restart for newcomers only if these complete a unit.
+WouldGrow(call) == Unit = 1 \/ RoundSize(call.available) > Len(call.members)
+
+\* A node exits with 0 without work only if its own command has run.  A running job takes in no other command.
 IsOwnJob(i) == \E j \in Members : (j \in Others) = (i \in Others)
 RunsOtherCommand(i) == Members # {} /\ \A j \in Members : (j \in Others) # (i \in Others)
 
+\* A standby never takes the place of a member that is still there.
 ReservePlaces(r, call) ==
     LET expected == call.available - (IF r.replace_suspect THEN 1 ELSE 0)
         vacant == Max - (expected - Cardinality(call.waiting))
     IN  [r EXCEPT !.expected = expected, !.full = expected >= Max,
                   !.admitted = {i \in call.waiting : expected >= Max /\ Below(i, call.waiting) < vacant}]
 
-StoreHostLeaves(r) == IF r.phase \in Ended THEN r ELSE [r EXCEPT !.phase = "failed", !.cause = "store host left"]
+\* All members join again while their workers run.  If a unit has several nodes, spare nodes join them on the bench.
+Regrouping(r, call) ==
+    LET waiting == IF Unit > 1 THEN call.waiting ELSE {}
+        expected == Len(call.members) + Cardinality(waiting)
+        full == expected >= Max \/ Unit = 1
+    IN  [r EXCEPT !.phase = "regrouping", !.expected = expected, !.full = full,
+                  !.admitted = {i \in waiting : full /\ Below(i, waiting) < Max - Len(call.members)}]
+
+\* The job has gone on without a restart left, only because enough nodes seemed to remain.
+CountsOnNextRound(r) ==
+    r.phase = "interrupted" /\ r.expected >= Min /\ r.cause = "membership change" /\ r.restarts >= MaxRestarts
+
+\* A node that cannot reach rank 0 leaves.  If the job cannot even start without it, the job fails at once.
+AfterUnreachableAddress(r, others) ==
+    IF r.phase \in Active /\ r.round = 1 /\ others < Min
+    THEN [r EXCEPT !.phase = "failed", !.cause = "address unreachable"] ELSE r
+
+\* A host that has left the job keeps the store while the others can run the job.
+StoreHostStays == Record.phase \notin Ended /\ Cardinality(store.living) >= Min
+
+\* The host ends the job for all before it takes the store away.
+StoreHostLeaves(r) ==
+    IF r.phase \in Ended \cup {"not started"} THEN r ELSE [r EXCEPT !.phase = "failed", !.cause = "store host left"]
 
 -----------------------------------------------------------------------------
-(* What the coordinator decides. *)
+(* What the coordinator decides.  It acts on what it has read, which may be out of date. *)
 
+Coordinator == store.coordinator
+
+\* The nodes that have never had workers and run another command than the job.
 Foreign(offers) == {o.node : o \in {p \in offers : p.round = 0 /\ RunsOtherCommand(p.node)}}
 
-\* The nodes of a new round, in the order of their places and without gaps.
-Places == OrderNodes(store.group)
+\* The offers that get a place in a new round: survivors first, and a node that is to be replaced last.
+Chosen ==
+    LET offers == Coordinator.offers
+        r == Coordinator.record
+        Precedence(o) ==
+            (IF r.replace_suspect /\ r.suspect = o.node THEN 2 * N ELSE 0)
+            + (IF o \in Survivors(offers) THEN o.last_rank ELSE N + o.node)
+    IN  {o \in offers : Cardinality({p \in offers : Precedence(p) < Precedence(o)}) < RoundSize(Cardinality(offers))}
+
+\* Their group ranks follow their places, without gaps.  NewMembers lists them by rank.
+Places == OrderNodes(Chosen)
 GroupRanks ==
     LET place == Places
         Precedes(j, i) == place[j] < place[i] \/ (place[j] = place[i] /\ j < i)
     IN  [i \in DOMAIN place |-> Cardinality({j \in DOMAIN place : Precedes(j, i)})]
 NewMembers == [k \in 1 .. Cardinality(DOMAIN GroupRanks) |-> CHOOSE i \in DOMAIN GroupRanks : GroupRanks[i] = k - 1]
 
+\* The plan: what the nodes are to do, the record that says so, and the nodes that get ranks.
 PlanRound ==
-    LET offers == store.group
-        r == Record
-        call == RollCall
+    LET c == Coordinator
+        r == c.record
         Planned(action, record, ordered) == [action |-> action, record |-> record, ordered |-> ordered]
-        allBack == /\ \A o \in offers : o.workers_running /\ o.round = r.round
-                   /\ Cardinality(offers) = Len(store.members)
-        attended == r.phase \in Active /\ call.finished \cup call.withdrawn \cup call.missing # Members
+        back == {o \in c.offers : o.workers_running /\ o.round = r.round}
+        canResume == Cardinality(back) = Len(store.members) /\ RoundSize(Cardinality(c.offers)) = Len(store.members)
+        \* While a member is still at work, it is for that member to end the round.
+        attended == r.phase \in Active /\ c.absent \cup c.stopped # Members
     IN  IF r.phase \in Ended THEN Planned("exit", r, <<>>)
-        ELSE IF r.phase \in Active /\ HasSucceeded(call) THEN Planned("exit", [r EXCEPT !.phase = "succeeded"], <<>>)
-        ELSE IF r.phase = "regrouping" /\ allBack
-             THEN Planned("resume", [r EXCEPT !.phase = "running", !.expected = 0, !.full = FALSE], store.members)
+        ELSE IF r.phase \in Active /\ HasSucceeded([members |-> store.members, finished |-> c.finished])
+             THEN Planned("exit", [r EXCEPT !.phase = "succeeded"], <<>>)
+        ELSE IF r.phase = "regrouping" /\ canResume
+             THEN Planned("resume", [r EXCEPT !.phase = "running", !.expected = 0, !.full = FALSE, !.admitted = {}],
+                          store.members)
         ELSE IF r.phase = "regrouping" THEN Planned("retry", Interrupted(r), <<>>)
-        ELSE IF attended \/ \E o \in offers : o.workers_running THEN Planned("retry", r, <<>>)
-        ELSE IF Foreign(offers) # {} THEN Planned("refuse", r, <<>>)
+        ELSE IF attended \/ \E o \in c.offers : o.workers_running THEN Planned("retry", r, <<>>)
+        ELSE IF r.round > 0 /\ ~MayFollow(c.stopped) THEN Planned("retry", [r EXCEPT !.doubt = TRUE], <<>>)
+        ELSE IF Foreign(c.offers) # {} THEN Planned("refuse", r, <<>>)
         ELSE Planned("start", [NoRecord EXCEPT !.round = r.round + 1, !.phase = "running", !.restarts = r.restarts,
                                                !.suspect = r.suspect, !.streak = r.streak], NewMembers)
 
+\* The group rank of each node of the plan, and all its ranks.
 PlannedOrder == LET ordered == PlanRound.ordered IN [i \in Elements(ordered) |-> RankIn(ordered, i)]
 PlannedRanks == LET rank == PlannedOrder IN [i \in DOMAIN rank |-> AssignRanks(rank, i)]
 
 -----------------------------------------------------------------------------
-(* What a member decides.  `late` says that its grace period, or its wait at the exit barrier, is over. *)
+(***************************************************************************)
+(* What a member decides.  `me` is what it knows about itself, and `seen`  *)
+(* is what it has found out.  Self and Observation show their fields.      *)
+(***************************************************************************)
 
 Do(kind) == [kind |-> kind]
 Write(r) == [kind |-> "write", record |-> r]
-Interrupt(call) == Write(ReservePlaces(Interrupted(Record), call))
 
-Serves(i) == i \in Host \/ w[i].given.ranks.group_rank = 0
-AdmitsNewcomers(i) ==
-    Record.phase = "running" /\ i \in store.intact /\ store.joining # {} /\ Cardinality(store.intact) < Max
+\* End the round for a change of membership, and keep the members' places.
+Interrupt(seen) ==
+    LET missing == {RankIn(seen.call.members, j) : j \in seen.call.missing}
+    IN  Write(ReservePlaces([Interrupted(seen.record) EXCEPT !.missing = missing], seen.call))
 
-DueReport(x) ==
-    IF x.workers = "succeeded" THEN "finished"
-    ELSE IF x.leaving THEN "left"
-    ELSE IF Record.phase = "suspected" THEN "present" ELSE ""
+\* What the member has to report, or "" if nothing.
+DueReport(me, r) ==
+    IF me.workers = "succeeded" THEN "finished"
+    ELSE IF me.leaving THEN "left"
+    ELSE IF r.phase = "suspected" THEN "present" ELSE ""
 
-JudgeFailure(call, late) ==
-    LET blamed == [Record EXCEPT !.cause = "worker failure", !.streak = @ + 1]
-    IN  IF call.silent # {} /\ ~late THEN Do("wait")
-        ELSE IF IsWorkerFailure(call) /\ ~HasRestartLeft(Record) THEN Write([blamed EXCEPT !.phase = "failed"])
+\* What a failure of workers costs, once every member is accounted for.
+JudgeFailure(seen) ==
+    LET r == seen.record
+        call == seen.call
+        blamed == [r EXCEPT !.cause = "worker failure", !.suspect = seen.culprit.node, !.last_suspect = Nobody,
+                            !.streak = IF seen.culprit.node = r.last_suspect THEN @ + 1 ELSE 1]
+        replace == seen.culprit.certain /\ ShouldReplace(blamed.streak, call)
+    IN  IF call.silent # {} /\ ~seen.grace_over THEN Do("wait")
+        ELSE IF IsWorkerFailure(call) /\ ~HasRestartLeft(r) THEN Write([blamed EXCEPT !.phase = "failed"])
         ELSE IF IsWorkerFailure(call)
              THEN Write(ReservePlaces([blamed EXCEPT !.phase = "interrupted", !.restarts = @ + 1,
-                                                     !.replace_suspect = ShouldReplace(blamed.streak, call)], call))
-        ELSE IF HasRestartLeft(Record) \/ call.withdrawn # {} \/ CanFormRound(call) THEN Interrupt(call)
-        ELSE Write([Record EXCEPT !.phase = "failed", !.cause = "membership change",
-                                  !.missing = {RankIn(store.members, j) : j \in call.missing \cup call.silent}])
+                                                     !.replace_suspect = replace], call))
+        ELSE IF HasRestartLeft(r) \/ call.withdrawn # {} \/ CanFormRound(call) THEN Interrupt(seen)
+        ELSE Write([r EXCEPT !.phase = "failed", !.cause = "membership change",
+                             !.missing = {RankIn(call.members, j) : j \in call.missing \cup call.silent}])
 
-JudgeRound(i, call, late) ==
-    IF HasSucceeded(call) THEN Write([Record EXCEPT !.phase = "succeeded"])
-    ELSE IF call.withdrawn # {} \/ AdmitsNewcomers(i) THEN Interrupt(call)
-    ELSE IF Record.phase = "running" /\ ~w[i].leaving /\ (i \in call.missing \/ call.missing = {})
-         THEN Write([Record EXCEPT !.phase = "regrouping", !.expected = Len(store.members), !.full = TRUE])
-    ELSE IF IsDisturbed(call) THEN (IF CanFormRound(call) \/ late THEN Interrupt(call) ELSE Do("wait"))
-    ELSE IF w[i].report = "finished" /\ late /\ ~Serves(i) THEN Do("depart")
-    ELSE Do("wait")
+\* Whether a round in which no worker has failed is complete, goes on, or must be given up.
+JudgeRound(me, seen) ==
+    LET r == seen.record
+        call == seen.call
+    IN  IF HasSucceeded(call) THEN Write([r EXCEPT !.phase = "succeeded"])
+        ELSE IF call.withdrawn # {} \/ (seen.newcomers /\ r.phase = "running" /\ WouldGrow(call)) THEN Interrupt(seen)
+        ELSE IF r.phase = "running" /\ ~me.leaving /\ (me.node \in call.missing \/ call.missing = {})
+             THEN Write(Regrouping(r, call))
+        ELSE IF IsDisturbed(call) THEN (IF CanFormRound(call) \/ seen.grace_over THEN Interrupt(seen) ELSE Do("wait"))
+        ELSE IF me.report = "finished" /\ seen.barrier_over /\ ~me.serves THEN Do("depart")
+        ELSE Do("wait")
 
-Decision(i, late) ==
-    LET x == w[i]
-        r == Record
+\* The next action of a member.  One that is leaving departs as soon as nobody needs it.
+Decision(me, seen) ==
+    LET r == seen.record
         action ==
-            IF r.round # x.given.round \/ r.phase = "interrupted" THEN Do("restart")
+            IF r.round # me.round \/ r.phase = "interrupted" THEN Do("restart")
             ELSE IF r.phase \in Ended THEN Do("exit")
-            ELSE IF r.phase = "regrouping" THEN (IF x.leaving THEN Write(Interrupted(r)) ELSE Do("regroup"))
-            ELSE IF x.workers = "failed" /\ r.phase # "suspected" /\ ~x.leaving THEN Write(Suspected(r, i))
-            ELSE IF x.workers = "succeeded" /\ r.phase = "running" THEN Write([r EXCEPT !.phase = "finishing"])
-            ELSE IF x.report = "" /\ DueReport(x) # "" THEN Do("report")
-            ELSE IF x.report = "" /\ i \in store.intact /\ ~AdmitsNewcomers(i) THEN Do("wait")
-            ELSE IF r.phase = "suspected" THEN JudgeFailure(RollCall, late)
-            ELSE JudgeRound(i, RollCall, late)
-        needed == Serves(i) /\ x.report = "finished"
-    IN  IF x.leaving /\ (action.kind = "restart" \/ (action.kind = "wait" /\ ~needed)) THEN Do("depart") ELSE action
+            ELSE IF r.doubt THEN Write([r EXCEPT !.doubt = FALSE])
+            ELSE IF r.probed = me.rank THEN Write([r EXCEPT !.probed = Nobody])
+            ELSE IF r.phase = "regrouping" THEN (IF me.leaving THEN Write(Interrupted(r)) ELSE Do("regroup"))
+            ELSE IF me.workers = "failed" /\ r.phase # "suspected" /\ ~me.leaving THEN Write(Suspected(r, me.node))
+            ELSE IF me.workers = "succeeded" /\ r.phase = "running" THEN Write([r EXCEPT !.phase = "finishing"])
+            ELSE IF me.report = "" /\ DueReport(me, r) # "" THEN Do("report")
+            ELSE IF me.report = "" /\ ~seen.broken /\ ~(seen.newcomers /\ r.phase = "running") THEN Do("wait")
+            ELSE IF seen.settling /\ seen.call.missing # {} /\ me.node \notin seen.call.missing THEN Do("wait")
+            ELSE IF r.phase = "suspected" THEN JudgeFailure(seen)
+            ELSE JudgeRound(me, seen)
+        needed == me.serves /\ me.report = "finished"
+    IN  IF me.leaving /\ (action.kind = "restart" \/ (action.kind = "wait" /\ ~needed)) THEN Do("depart") ELSE action
+
+\* What member i knows about itself.  It `serves` if it hosts the store or the workers' store.
+Self(i) ==
+    [node |-> i, round |-> w[i].given.round, rank |-> w[i].given.ranks.group_rank,
+     serves |-> i \in Host \/ w[i].given.ranks.group_rank = 0,
+     workers |-> w[i].workers, report |-> w[i].report, leaving |-> w[i].leaving]
+
+\* What member i finds out.  If it is `late`, its grace period and its wait at the exit barrier are over.  A live node
+\* is `settling` for a moment after an outage.  That only delays it, which any node may be here.
+Observation(i, late) ==
+    [record |-> Record, broken |-> i \notin store.intact,
+     newcomers |-> i \in store.intact /\ store.joining # {} /\ Cardinality(store.intact) < Max,
+     grace_over |-> late, barrier_over |-> late, settling |-> FALSE,
+     call |-> RollCall, culprit |-> FindCulprit(Record.suspect)]
 
 -----------------------------------------------------------------------------
-(* The steps of a node. *)
+(* The effects that several steps share. *)
 
+\* A step draws on one budget, or on none.
 Pay(budget) == left[budget] > 0 /\ left' = [left EXCEPT ![budget] = @ - 1]
 Free == UNCHANGED left
+
+\* The store becomes s, and node i becomes x.
 Become(i, s, x) == store' = s /\ w' = [w EXCEPT ![i] = x] /\ UNCHANGED hist
 
+\* The store s once node i is out of the rendezvous.  That breaks the rendezvous of which it was a part.
 Without(s, i) ==
     [s EXCEPT !.living = @ \ {i}, !.joining = {o \in @ : o.node # i}, !.intact = IF i \in @ THEN {} ELSE @]
+
+\* The store s after a report of node i.  Only the first report in the recorded round counts.
 Reported(s, i, round, report) ==
     IF round > 0 /\ round = Record.round /\ s.reports[i] = "" THEN [s EXCEPT !.reports[i] = report] ELSE s
 
+\* The store once node i has taken its mail, or no longer looks for it.
+Delivered(i) == [store EXCEPT !.mail[i] = NoAssignment, !.unpublished = @ \ {i}]
+
+\* Node i stops its workers if they run, and goes to state pc.
 Stop(i, s, pc) ==
     IF w[i].workers = "running"
     THEN Become(i, [s EXCEPT !.collapsed = @ \/ w[i].given.round = Record.round],
                 [w[i] EXCEPT !.pc = pc, !.workers = "stopped"])
     ELSE Become(i, s, [w[i] EXCEPT !.pc = pc])
 
+\* Node i leaves the job with an error of its own.  If it hosts the store, it keeps that for the others.
+LeaveWithError(i, s) == Stop(i, Without(s, i), IF i \in Host THEN "hosting" ELSE "exited")
+
+\* Node i joins the rendezvous with an offer.
 Offer(i) ==
     LET offer == [node |-> i, round |-> w[i].given.round, last_rank |-> w[i].given.ranks.group_rank,
                   workers_running |-> w[i].pc = "member"]
-    IN  Become(i, [Without(store, i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
+    IN  Become(i, [Without(Delivered(i), i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
                [w[i] EXCEPT !.pc = "joining"])
 
-Gone(s, i) == Without([s EXCEPT !.record = IF i \in Host THEN StoreHostLeaves(@) ELSE @], i)
-
+\* Member i carries out what it has decided.  Waiting is no step.
 Perform(i, action) ==
-    LET gone == Gone(store, i)
+    LET gone == Without([store EXCEPT !.record = IF i \in Host THEN StoreHostLeaves(@) ELSE @], i)
+        report == DueReport(Self(i), Record)
+        withEvidence == IF report = "present" THEN [store EXCEPT !.failures[i] = w[i].failure] ELSE store
     IN  CASE action.kind = "write" -> Become(i, [store EXCEPT !.record = action.record], w[i])
           [] action.kind = "report" ->
-                Become(i, Reported(store, i, Record.round, DueReport(w[i])), [w[i] EXCEPT !.report = DueReport(w[i])])
+                Become(i, Reported(withEvidence, i, Record.round, report), [w[i] EXCEPT !.report = report])
           [] action.kind = "regroup" -> Offer(i)
           [] action.kind = "restart" -> Stop(i, store, "idle")
           [] action.kind = "depart" -> Stop(i, gone, "departed")
           [] action.kind = "exit" -> Stop(i, gone, "exited")
           [] OTHER -> FALSE
 
-Join(i) == w[i].pc = "idle" /\ Record.phase \notin Ended /\ Offer(i) /\ Free
+-----------------------------------------------------------------------------
+(* The steps of a node between rounds. *)
 
+\* A node joins.  While the last round is in doubt, it stays out, so that the members can come back.
+Join(i) == w[i].pc = "idle" /\ Record.phase \notin Ended /\ ~Record.doubt /\ Offer(i) /\ Free
+
+\* Node i has been through a rendezvous and waits for its assignment, and it has received one with this action.
 Exchanges(i) == w[i].pc = "joining" /\ i \notin Names(store.joining) /\ Record.phase \notin Ended
-Delivered(i) == [store EXCEPT !.mail[i] = NoAssignment]
+IsTold(i, action) == Exchanges(i) /\ i \notin store.unpublished /\ store.mail[i].action = action
 
+\* A node starts its workers with the ranks of its assignment.
 StartWorkers(i) ==
-    /\ Exchanges(i) /\ store.mail[i].action = "start" /\ Free
+    /\ IsTold(i, "start") /\ Free
     /\ Become(i, Delivered(i), [Fresh EXCEPT !.pc = "member", !.given = store.mail[i], !.workers = "running"])
 
-Resume(i) ==
-    /\ Exchanges(i) /\ store.mail[i].action = "resume" /\ Free
-    /\ Become(i, Delivered(i), [w[i] EXCEPT !.pc = "member"])
+\* A node that has never had workers cannot reach rank 0, and takes that for a wrong configuration.
+AddressUnreachable(i) ==
+    /\ IsTold(i, "start") /\ w[i].given.round = 0 /\ Pay("bad_addresses")
+    /\ LeaveWithError(i, [Delivered(i) EXCEPT !.record = AfterUnreachableAddress(@, Cardinality(store.living \ {i}))])
 
-Refused(i) == Exchanges(i) /\ store.mail[i].action = "refuse" /\ Free /\ Stop(i, Gone(Delivered(i), i), "exited")
+\* A member that has regrouped goes on with its workers.
+Resume(i) == IsTold(i, "resume") /\ Free /\ Become(i, Delivered(i), [w[i] EXCEPT !.pc = "member"])
 
-\* An interrupted exchange starts no workers.  The node says so, and joins again.
+\* A node with another command is turned away.
+Refused(i) == IsTold(i, "refuse") /\ Free /\ LeaveWithError(i, Delivered(i))
+
+\* A node that is told to try again, or whose rendezvous has broken, stops any workers, says so, and will join again.
+\* This is also how a node leaves the bench.
 Withdraw(i) ==
     /\ Exchanges(i) /\ Free
-    /\ IF store.mail[i].action = "retry" THEN TRUE ELSE i \notin store.intact
+    /\ IF IsTold(i, "retry") THEN TRUE ELSE i \notin store.intact
     /\ LET round == IF store.mail[i].round > 0 THEN store.mail[i].round ELSE w[i].given.round
-           s == [Delivered(i) EXCEPT !.withdrawn = @ \cup ({i} \cap Names(store.group))]
+           s == [Delivered(i) EXCEPT !.coordinator.withdrawn = @ \cup ({i} \cap Names(Coordinator.offers)),
+                                     !.stalled.withdrawn = @ \cup ({i} \cap Names(store.stalled.offers))]
        IN  Stop(i, Reported(s, i, round, "withdrawn"), "idle")
 
+\* The job has counted on nodes that turn out to be lost, too.  With no restart left, a member does not wait for others.
+GiveUpWaiting(i) ==
+    /\ w[i].pc = "joining" /\ i \in Names(store.joining) /\ w[i].given.round = Record.round
+    /\ CountsOnNextRound(Record) /\ Cardinality(store.living) < Min
+    /\ Pay("timeouts") /\ LeaveWithError(i, store)
+
+\* A node without a place learns that the job is over.  "not needed" is an exit with 0.
 LearnOfEnd(i) ==
     /\ w[i].pc \in {"idle", "joining"} /\ Record.phase \in Ended /\ Free
     /\ Stop(i, Without(store, i), IF Record.phase = "succeeded" /\ IsOwnJob(i) THEN "not needed" ELSE "exited")
 
-Decide(i) == w[i].pc = "member" /\ Perform(i, Decision(i, FALSE)) /\ Free
-TimeOut(i) == w[i].pc = "member" /\ Pay("timeouts") /\ Decision(i, FALSE).kind = "wait" /\ Perform(i, Decision(i, TRUE))
-
-Works(i) == w[i].pc = "member" /\ w[i].workers = "running" /\ ~w[i].leaving /\ w[i].given.round = Record.round
-Fail(i) == Become(i, [store EXCEPT !.collapsed = TRUE], [w[i] EXCEPT !.workers = "failed"])
-
-WorkersSucceed(i) == Works(i) /\ Pay("finishes") /\ Become(i, store, [w[i] EXCEPT !.workers = "succeeded"])
-WorkersFail(i) == Works(i) /\ ~store.collapsed /\ Pay("failures") /\ Fail(i)
-WorkersFailWithPeer(i) == Works(i) /\ store.collapsed /\ Free /\ Fail(i)
-
-Signal(i) == w[i].pc = "member" /\ ~w[i].leaving /\ Pay("signals") /\ Become(i, store, [w[i] EXCEPT !.leaving = TRUE])
-Crash(i) == w[i].pc \in Alive /\ i \notin Host /\ Pay("crashes") /\ Stop(i, store, "crashed")
+\* A host that has left the job takes the store away.
+StopHosting(i) ==
+    /\ w[i].pc = "hosting" /\ ~StoreHostStays /\ Free
+    /\ Become(i, [store EXCEPT !.record = StoreHostLeaves(@)], [w[i] EXCEPT !.pc = "exited"])
 
 -----------------------------------------------------------------------------
-(* The steps of the rendezvous and of the coordinator. *)
+(* The steps of a member and of its workers. *)
 
-Expire(i) == i \in store.living /\ w[i].pc \notin Alive /\ Free /\ Become(i, Without(store, i), w[i])
-ExpireEarly(i) == i \in store.living /\ w[i].pc \in Alive /\ Pay("expiries") /\ Become(i, Without(store, i), w[i])
+\* A member that is leaving first stops its workers, and tells nobody meanwhile.  So the others keep theirs.
+IsStopping(i) == w[i].leaving /\ w[i].workers = "running"
+StopWorkers(i) == w[i].pc = "member" /\ IsStopping(i) /\ Free /\ Stop(i, store, "member")
+Acts(i) == w[i].pc = "member" /\ ~IsStopping(i)
 
+\* A member acts on what it sees.  Its look and its write are one step, because the write is a compare-and-set.
+Decide(i) ==
+    /\ Acts(i) /\ Free
+    /\ \E seen \in {Observation(i, FALSE)} : \E action \in {Decision(Self(i), seen)} : Perform(i, action)
+
+\* A member has waited long enough for a missing node, or at the exit barrier.
+TimeOut(i) ==
+    /\ Acts(i) /\ Pay("timeouts") /\ Decision(Self(i), Observation(i, FALSE)).kind = "wait"
+    /\ Perform(i, Decision(Self(i), Observation(i, TRUE)))
+
+\* A member has been cut off from the store for outage_timeout.  It stops its workers, and will join again.
+OutlastOutage(i) ==
+    /\ Acts(i) /\ w[i].workers = "running" /\ i \notin store.living /\ Pay("outages")
+    /\ Stop(i, Reported(store, i, w[i].given.round, "withdrawn"), "idle")
+
+\* A member asks the next one for a sign of life.  Evicting a node that does not answer is an expiry.
+Probe(i) ==
+    /\ Acts(i) /\ w[i].given.round = Record.round /\ Record.phase \in Active /\ Record.probed = Nobody /\ Pay("probes")
+    /\ LET next == w[i].given.ranks.group_rank + 1
+       IN  Become(i, [store EXCEPT !.record.probed = IF next < Len(store.members) THEN next ELSE 0], w[i])
+
+\* The workers of node i run in the recorded round, and do not hang.
+Works(i) ==
+    /\ w[i].pc = "member" /\ w[i].workers = "running" /\ ~w[i].leaving /\ w[i].given.round = Record.round
+    /\ ~(store.hangs /\ store.culprit = i)
+
+\* The workers of node i fail in this way, which breaks the collectives of all others.
+Fail(i, s, kind) == Become(i, [s EXCEPT !.collapsed = TRUE], [w[i] EXCEPT !.workers = "failed", !.failure = kind])
+IsWell == ~store.collapsed /\ ~store.hangs
+
+\* Workers succeed, fail by themselves, or hang.
+WorkersSucceed(i) == Works(i) /\ Pay("finishes") /\ Become(i, store, [w[i] EXCEPT !.workers = "succeeded"])
+WorkersFail(i) == Works(i) /\ IsWell /\ Pay("failures") /\ Fail(i, [store EXCEPT !.culprit = i], "own")
+WorkersHang(i) == Works(i) /\ IsWell /\ Pay("hangs") /\ Become(i, [store EXCEPT !.culprit = i, !.hangs = TRUE], w[i])
+
+\* Healthy workers fail because a peer hangs, or because a peer has died.
+WorkersTimeOut(i) == Works(i) /\ store.hangs /\ ~store.collapsed /\ Pay("failures") /\ Fail(i, store, "waited")
+WorkersFailWithPeer(i) == Works(i) /\ store.collapsed /\ Free /\ Fail(i, store, "peer")
+
+\* An agent is told to leave, dies with its workers, or stops acting while its workers go on.
+Signal(i) == w[i].pc = "member" /\ ~w[i].leaving /\ Pay("signals") /\ Become(i, store, [w[i] EXCEPT !.leaving = TRUE])
+Crash(i) == w[i].pc \in Alive /\ i \notin Host /\ Pay("crashes") /\ Stop(i, store, "crashed")
+Block(i) == w[i].pc = "member" /\ i \notin Host /\ Pay("blocks") /\ Become(i, store, [w[i] EXCEPT !.pc = "blocked"])
+
+\* The guard process kills the workers of an agent that no longer renews their lifetime.
+GuardKillsWorkers(i) == w[i].pc = "blocked" /\ w[i].workers = "running" /\ Free /\ Stop(i, store, "blocked")
+
+-----------------------------------------------------------------------------
+(* The steps of the rendezvous, of the coordinators, and of passing time. *)
+
+\* A step that changes only the store.
+StoreBecomes(s) == store' = s /\ UNCHANGED <<w, hist>>
+
+\* The heartbeat of a node expires, because the node is gone, or although it is not.
+HasHeartbeat(i) == w[i].pc \in Alive \cup {"blocked"} /\ KeepsHeartbeat(w[i].pc)
+Expire(i) == i \in store.living /\ ~HasHeartbeat(i) /\ Free /\ StoreBecomes(Without(store, i))
+ExpireEarly(i) == i \in store.living /\ HasHeartbeat(i) /\ Pay("expiries") /\ StoreBecomes(Without(store, i))
+
+\* A node without a place lets the next round form without it, as long as the nodes with places are there.
 HoldsBack(i) ==
-    /\ i \notin Members \/ (Record.replace_suspect /\ Record.suspect = i)
-    /\ Record.phase \in {"interrupted", "regrouping"} /\ Record.full /\ i \notin Record.admitted
-    /\ Cardinality(store.living) >= Record.expected
+    LET placed == {j \in Members \cup Record.admitted : ~(Record.replace_suspect /\ Record.suspect = j)}
+    IN  /\ i \notin placed /\ Record.phase \in {"interrupted", "regrouping"} /\ Record.full
+        /\ Cardinality(store.living) >= Record.expected /\ Cardinality(placed \cap store.living) >= Max
 
+\* A rendezvous completes, with as many of the waiting nodes as fit.
 Meet ==
-    /\ store.group = {} /\ store.intact = {}
+    /\ Coordinator.offers = {} /\ store.intact = {} /\ Free
     /\ LET ready == {o \in store.joining : ~HoldsBack(o.node)}
        IN  \E group \in SUBSET ready :
               /\ Cardinality(group) >= Min
               /\ Cardinality(group) = IF Cardinality(ready) < Max THEN Cardinality(ready) ELSE Max
-              /\ store' = [store EXCEPT !.joining = @ \ group, !.group = group, !.intact = Names(group)]
-    /\ UNCHANGED <<w, left, hist>>
+              /\ StoreBecomes([store EXCEPT !.joining = @ \ group, !.intact = Names(group),
+                                            !.coordinator = [NoCoordinator EXCEPT !.offers = group]])
 
-AbandonPlan ==
-    /\ store.group # {} /\ store.intact = {}
-    /\ store' = [store EXCEPT !.group = {}, !.withdrawn = {}]
-    /\ UNCHANGED <<w, left, hist>>
+\* The members whose workers will never run in the recorded round again, by their reports and by these offers.
+StoppedMembers(offers) ==
+    {i \in Slots \cap Members :
+                     \/ store.reports[i] \in {"finished", "left", "withdrawn"}
+                     \/ i \in store.confirmed
+                     \/ \E o \in offers : o.node = i /\ o.round = Record.round /\ ~o.workers_running}
 
+\* The coordinator reads the record, and calls the roll.
+ReadRecord ==
+    /\ Coordinator.offers # {} /\ ~Coordinator.has_read /\ Names(Coordinator.offers) \subseteq store.living /\ Free
+    /\ StoreBecomes([store EXCEPT !.coordinator =
+          [@ EXCEPT !.has_read = TRUE, !.record = Record, !.finished = RollCall.finished, !.absent = RollCall.missing,
+                    !.stopped = StoppedMembers(Coordinator.offers)]])
+
+\* The record has changed, so the coordinator's compare-and-set fails, and it will read again.
+Conflict ==
+    /\ Coordinator.has_read /\ Coordinator.record # Record /\ Free
+    /\ StoreBecomes([store EXCEPT !.coordinator =
+          [NoCoordinator EXCEPT !.offers = Coordinator.offers, !.withdrawn = Coordinator.withdrawn]])
+
+\* The store after the coordinator's write.  Every node that still waits has mail, which it cannot see yet.
+Written(port) ==
+    LET plan == PlanRound
+        told == Names(Coordinator.offers) \ Coordinator.withdrawn
+        Assignment(i) ==
+            IF i \in Elements(plan.ordered)
+            THEN [action |-> plan.action, round |-> plan.record.round, restarts |-> plan.record.restarts,
+                  master |-> plan.ordered[1], port |-> port, members |-> Elements(plan.ordered),
+                  ranks |-> PlannedRanks[i]]
+            ELSE [NoAssignment EXCEPT !.action =
+                     IF plan.action \in {"start", "resume"} THEN "bench"
+                     ELSE IF plan.action = "refuse" /\ i \notin Foreign(Coordinator.offers) THEN "retry"
+                     ELSE plan.action]
+    IN  [store EXCEPT !.record = plan.record, !.coordinator = NoCoordinator, !.unpublished = @ \cup told,
+                      !.mail = [i \in Slots |-> IF i \in told THEN Assignment(i) ELSE store.mail[i]]]
+
+\* The coordinator's compare-and-set succeeds.  A new round takes the first port that no worker may still use.
 Plan ==
-    /\ store.group # {}
+    /\ Coordinator.has_read /\ Coordinator.record = Record
     /\ UNCHANGED w
-    /\ LET plan == PlanRound
-           Assignment(i) ==
-               IF plan.action = "refuse" /\ i \notin Foreign(store.group) THEN [NoAssignment EXCEPT !.action = "retry"]
-               ELSE IF Len(plan.ordered) = 0 THEN [NoAssignment EXCEPT !.action = plan.action]
-               ELSE [action |-> plan.action, round |-> plan.record.round, restarts |-> plan.record.restarts,
-                     master |-> plan.ordered[1], ranks |-> PlannedRanks[i]]
-           told == Names(store.group) \ store.withdrawn
-           s == [store EXCEPT !.record = plan.record, !.group = {}, !.withdrawn = {},
-                              !.mail = [i \in Slots |-> IF i \in told THEN Assignment(i) ELSE store.mail[i]]]
-       IN  IF plan.action # "start" THEN store' = s /\ UNCHANGED <<left, hist>>
-           ELSE /\ Pay("rounds")
-                /\ store' = [s EXCEPT !.members = plan.ordered, !.collapsed = FALSE,
-                                      !.reports = [i \in Slots |-> IF i \in store.withdrawn THEN "withdrawn" ELSE ""]]
-                /\ hist' = [record |-> Record, members |-> store.members,
-                            ranks |-> {<<o.node, o.last_rank>> : o \in Survivors(store.group)}]
+    /\ IF PlanRound.action # "start" THEN store' = Written(store.port) /\ UNCHANGED <<left, hist>>
+       ELSE LET busy == IF FreesPort(Coordinator.stopped) THEN store.busy_ports \ {store.port} ELSE store.busy_ports
+            IN  \E port \in Ports \ busy :
+                   /\ \A other \in Ports \ busy : port <= other
+                   /\ Pay("rounds")
+                   /\ store' = [Written(port) EXCEPT
+                         !.members = PlanRound.ordered, !.port = port, !.busy_ports = busy \cup {port},
+                         !.reports = [i \in Slots |-> IF i \in Coordinator.withdrawn THEN "withdrawn" ELSE ""],
+                         !.failures = [i \in Slots |-> ""], !.confirmed = {},
+                         !.collapsed = FALSE, !.culprit = Nobody, !.hangs = FALSE]
+                   /\ hist' = [record |-> Record, members |-> store.members,
+                               ranks |-> {<<o.node, o.last_rank>> :
+                                             o \in {p \in Chosen : p.round > 0 /\ p.round = Record.round}}]
+
+\* The coordinator publishes the assignments.
+Publish == store.unpublished # {} /\ Free /\ StoreBecomes([store EXCEPT !.unpublished = {}])
+
+\* The coordinator never learns that its write has succeeded.  It publishes nothing, and leaves the rendezvous.
+LoseReply ==
+    /\ store.unpublished # {} /\ Pay("lost_replies")
+    /\ StoreBecomes([store EXCEPT !.unpublished = {}, !.intact = {},
+          !.mail = [i \in Slots |-> IF i \in store.unpublished THEN [store.mail[i] EXCEPT !.action = "retry"]
+                                    ELSE store.mail[i]]])
+
+\* The coordinator of a broken rendezvous gives up.
+AbandonPlan ==
+    Coordinator.offers # {} /\ store.intact = {} /\ Free /\ StoreBecomes([store EXCEPT !.coordinator = NoCoordinator])
+
+\* Or it has not noticed, and makes way for the next one.  From then on, the two take turns in any order.
+Stall ==
+    /\ Coordinator.offers # {} /\ store.intact = {} /\ store.stalled.offers = {} /\ Pay("stalls")
+    /\ StoreBecomes([store EXCEPT !.coordinator = NoCoordinator, !.stalled = Coordinator])
+Wake ==
+    /\ store.stalled.offers # {} /\ Free
+    /\ StoreBecomes([store EXCEPT !.coordinator = store.stalled, !.stalled = Coordinator])
+
+\* Node i runs workers with its last assignment, or may still start them with the one in its mail.
+Runs(i) == w[i].workers = "running"
+MayStart(i) == w[i].pc = "joining" /\ store.mail[i].action = "start"
+TakesPart(i, round) == (Runs(i) /\ w[i].given.round = round) \/ (MayStart(i) /\ store.mail[i].round = round)
+UsesPort(i, port) == (Runs(i) /\ w[i].given.port = port) \/ (MayStart(i) /\ store.mail[i].port = port)
+
+\* The doubt ends: member i says that its workers have stopped, its process is seen to end, or its lifetime is over.
+LearnOfStop(i) ==
+    /\ Record.doubt /\ i \in Members /\ ~TakesPart(i, Record.round) /\ Free
+    /\ StoreBecomes([store EXCEPT !.record.doubt = FALSE, !.confirmed = @ \cup {i}])
+
+\* No port is free, and the lifetime of all workers that were given one of them is over.
+ReleasePort ==
+    /\ Coordinator.has_read /\ store.busy_ports = Ports /\ Free
+    /\ \E port \in Ports :
+          (\A i \in Slots : ~UsesPort(i, port)) /\ StoreBecomes([store EXCEPT !.busy_ports = @ \ {port}])
+
+-----------------------------------------------------------------------------
+
+\* What node i does by itself, and what the rendezvous and a coordinator do by themselves, apart from the write.
+NodeStep(i) ==
+    \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Refused(i) \/ Withdraw(i) \/ LearnOfEnd(i) \/ StopHosting(i)
+    \/ Decide(i) \/ StopWorkers(i) \/ GuardKillsWorkers(i)
+CoordinatorStep == Meet \/ ReadRecord \/ Publish \/ AbandonPlan \/ ReleasePort
 
 Next ==
-    \/ Meet \/ Plan \/ AbandonPlan
+    \/ CoordinatorStep \/ Plan \/ Conflict \/ LoseReply \/ Stall \/ Wake
     \/ \E i \in Slots :
-          \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Refused(i) \/ Withdraw(i) \/ LearnOfEnd(i)
-          \/ Decide(i) \/ TimeOut(i) \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersFailWithPeer(i)
-          \/ Signal(i) \/ Crash(i) \/ Expire(i) \/ ExpireEarly(i)
+          \/ NodeStep(i) \/ Expire(i) \/ LearnOfStop(i)
+          \/ TimeOut(i) \/ GiveUpWaiting(i) \/ OutlastOutage(i) \/ Probe(i) \/ AddressUnreachable(i)
+          \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersHang(i) \/ WorkersTimeOut(i) \/ WorkersFailWithPeer(i)
+          \/ Signal(i) \/ Crash(i) \/ Block(i) \/ ExpireEarly(i)
 
 Spec == Init /\ [][Next]_vars
 
+\* Nodes and coordinators take their steps, dead heartbeats expire, and time passes.  No fault or timeout has to happen.
+\* The last line follows from weak fairness of Plan and Conflict, which takes TLC much longer to evaluate.
+Fairness ==
+    /\ WF_vars(CoordinatorStep) /\ WF_vars(\E i \in Slots : Expire(i)) /\ WF_vars(\E i \in Slots : LearnOfStop(i))
+    /\ \A i \in Slots : WF_vars(NodeStep(i))
+    /\ []<>(~Coordinator.has_read \/ left.rounds = 0 \/ store.busy_ports = Ports)
+Fair == Init /\ [][Next]_vars /\ Fairness
+
 -----------------------------------------------------------------------------
-(* What must hold.  spec/job.py states each property in words. *)
+(* What must hold. *)
 
+\* Two nodes that have started workers in the same round.
 Peers(i, j) == i # j /\ w[i].given.round > 0 /\ w[i].given.round = w[j].given.round
-RanksFrom(i, first) == w[i].given.ranks[first] .. (w[i].given.ranks[first] + WorkerCount(i) - 1)
-IsCalm == left.crashes = Crashes /\ left.expiries = Expiries /\ left.signals = Signals
 
+\* The ranks of the workers of node i, which count up from the field `first` of its ranks.
+RanksFrom(i, first) == w[i].given.ranks[first] .. (w[i].given.ranks[first] + WorkerCount(i) - 1)
+
+\* So far, only workers have had faults.
+IsCalm ==
+    /\ left.crashes = Crashes /\ left.expiries = Expiries /\ left.signals = Signals /\ left.blocks = Blocks
+    /\ left.lost_replies = LostReplies /\ left.stalls = Stalls /\ left.bad_addresses = BadAddresses
+
+\* No two workers of a round have the same RANK, and no two of one role the same ROLE_RANK.
 WorkerRanksUnique ==
     \A i, j \in Slots : Peers(i, j) =>
         /\ RanksFrom(i, "first_rank") \cap RanksFrom(j, "first_rank") = {}
         /\ Role(i) = Role(j) => RanksFrom(i, "first_role_rank") \cap RanksFrom(j, "first_role_rank") = {}
 
+\* WORLD_SIZE is the number of the round's workers, and every RANK is below it.
 WorkerRanksDense ==
     \A i \in Slots : Record.round > 0 /\ w[i].given.round = Record.round =>
         /\ w[i].given.ranks.world_size = CountWorkers(Members)
         /\ RanksFrom(i, "first_rank") \subseteq 0 .. (CountWorkers(Members) - 1)
 
+\* The workers of a round have one world size, one address and one restart count.
 RoundAgrees ==
     \A i, j \in Slots : Peers(i, j) =>
         /\ w[i].given.ranks.world_size = w[j].given.ranks.world_size
         /\ w[i].given.master = w[j].given.master
         /\ w[i].given.restarts = w[j].given.restarts
 
+\* No two rounds ever have all their workers running at the same time.
+IsWhole(i) == Runs(i) /\ \A k \in Slots : k \in w[i].given.members => Runs(k) /\ w[k].given.round = w[i].given.round
+OneRoundAtATime == \A i, j \in Slots : IsWhole(i) /\ IsWhole(j) => w[i].given.round = w[j].given.round
+
+\* A worker never enters the process group of another round: running workers of two rounds never share a port.
+NoStaleWorkerJoins ==
+    \A i, j \in Slots : Runs(i) /\ Runs(j) /\ w[i].given.port = w[j].given.port => w[i].given.round = w[j].given.round
+
+\* The number of nodes in a round is a multiple of the unit.
+WholeUnits == Len(store.members) % Unit = 0
+
+\* A node that joins, leaves or is lost costs no restart, and a worker failure costs one at most.
 OnlyFailuresCost ==
     LET fatal == IF Record.phase = "failed" /\ Record.cause = "worker failure" THEN 1 ELSE 0
     IN  Record.restarts + fatal <= Failures - left.failures
 
+\* The job restarts at most MaxRestarts times, and without other faults every worker failure is counted.
 RestartsBounded ==
     /\ Record.restarts <= MaxRestarts
     /\ IsCalm /\ Min = Max /\ Record.phase = "interrupted" /\ left.timeouts = Timeouts =>
           Record.restarts = Failures - left.failures
 
+\* With fewer than Min nodes left, healthy workers go on, and failed workers without a restart fail the job.
 NoHopelessRestart ==
     Record.phase = "interrupted" /\ Record.expected < Min /\ Record.cause # "worker failure" =>
         \/ "withdrawn" \in Elements(store.reports)
         \/ store.collapsed /\ Record.restarts < MaxRestarts
         \/ left.timeouts < Timeouts
 
+\* Nodes keep their order from round to round, and their ranks unless the job shrinks.
 RanksStable ==
     /\ \A p, q \in hist.ranks : p[2] < q[2] => RankIn(store.members, p[1]) < RankIn(store.members, q[1])
     /\ Len(store.members) >= Len(hist.members) => \A p \in hist.ranks : RankIn(store.members, p[1]) = p[2]
 
+\* When a job of fixed size restarts, a standby displaces no member but one that keeps causing failures.
 MembersKeepPlaces ==
     IsCalm /\ Min = Max /\ left.timeouts = Timeouts =>
         \A i \in Elements(hist.members) \ Members : hist.record.replace_suspect /\ hist.record.suspect = i
 
+\* A node whose workers fail by themselves in two rounds in a row gives its place to a waiting standby.
 FailingNodeYields ==
     LET hadStandby == hist.record.expected + (IF hist.record.replace_suspect THEN 1 ELSE 0) > Max
-    IN  IsCalm /\ hist.record.streak >= 2 /\ hadStandby => hist.record.suspect \notin Members
+    IN  IsCalm /\ left.hangs = Hangs /\ hist.record.streak >= 2 /\ hadStandby => hist.record.suspect \notin Members
 
+\* A node is asked to give its place to a standby only if its own workers have failed or hang.
+OnlyCulpritYields == Record.replace_suspect => Record.suspect = store.culprit
+
+\* In a job of fixed size without faults, a finished node that exits interrupts nobody.
 FinishedMayLeave == IsCalm /\ Min = Max /\ left.failures = Failures => Record.phase \notin {"interrupted", "failed"}
 
-HostStaysOrEnds == Record.phase \in Ended \/ \A i \in Host : w[i].pc \in Alive
+\* The node that hosts the store exits only before the first round, or when the job has ended for all.
+HostStaysOrEnds == Record.phase \in Ended \/ Record.round = 0 \/ \A i \in Host : w[i].pc \in Alive \cup {"hosting"}
 
+\* A job is recorded as succeeded only if the workers of every node of one round have succeeded.
 SuccessIsComplete ==
     Record.phase = "succeeded" => \A i \in Members : w[i].workers = "succeeded" /\ w[i].given.round = Record.round
 
+\* A node exits with 0 without work only if a job with its own command has succeeded.
 IdleExitIsEarned ==
     \A i \in Slots : w[i].pc = "not needed" =>
         Record.phase = "succeeded" /\ \E j \in Members : (j \in Others) = (i \in Others)
 
+\* A newcomer gets into a later round only with a command that ran in the round before.
 NoForeignNode ==
     \A i \in Members : Len(hist.members) > 0 /\ w[i].given.round = 0 =>
         \E j \in Elements(hist.members) : (j \in Others) = (i \in Others)
 
-\* These must be violated: the situations that the properties are about can be reached.
+\* While Min nodes can act, a job does not stay between rounds forever: it resumes, starts a round, or ends.
+AwaitsDecision ==
+    /\ Record.phase \in {"suspected", "regrouping", "interrupted"}
+    /\ Cardinality({i \in Slots : w[i].pc \in Alive}) >= Min /\ left.rounds > 0
+JobMovesOn == AwaitsDecision ~> ~AwaitsDecision
+
+\* These must be violated.  That shows that a round can resume, a job can recover, and standbys can take over.
 NeverResumes == \A i \in Slots : store.mail[i].action # "resume"
 NeverRecovers == ~(Record.phase = "succeeded" /\ Len(hist.members) > 0)
+NeverTakesOver == ~(Len(hist.members) > 0 /\ Elements(hist.members) \cap Members = {})
 =============================================================================

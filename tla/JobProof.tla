@@ -10,7 +10,9 @@ EXTENDS Job, ProofTypes
 Given ==
     /\ N \in Nat /\ Min \in Nat /\ Max \in Nat /\ MaxRestarts \in Nat /\ Host \in SUBSET Nat /\ Others \in SUBSET Nat
     /\ Rounds \in Nat /\ Finishes \in Nat /\ Failures \in Nat /\ Crashes \in Nat /\ Expiries \in Nat
-    /\ Signals \in Nat /\ Timeouts \in Nat
+    /\ Signals \in Nat /\ Timeouts \in Nat /\ Hangs \in Nat /\ Blocks \in Nat /\ Outages \in Nat
+    /\ LostReplies \in Nat /\ Stalls \in Nat /\ BadAddresses \in Nat /\ Probes \in Nat
+    /\ Unit \in Nat /\ Unit > 0 /\ PortCount \in Nat
 
 Small(n) == N = n
 
@@ -22,16 +24,23 @@ ConstantLemmas == AnyWorkerCounts /\ AnyRoles
 (* The invariant. *)
 
 Records == [round : Nat, phase : STRING, restarts : Int, cause : Any, suspect : Any, streak : Any,
-            replace_suspect : Any, missing : Any, expected : Any, full : Any, admitted : Any]
+            replace_suspect : Any, missing : Any, expected : Any, full : Any, admitted : Any,
+            last_suspect : Any, probed : Any, doubt : BOOLEAN]
 Offers == FiniteSubsets([node : Slots, round : Int, last_rank : Int, workers_running : BOOLEAN])
 Ranks == [group_rank : Int, group_world_size : Any, first_rank : Int, world_size : Int,
           first_role_rank : Int, role_world_size : Any]
-Assignments == [action : STRING, round : Int, restarts : Int, master : Int, ranks : Ranks]
+Assignments == [action : STRING, round : Int, restarts : Int, master : Int, port : Int, members : SUBSET Int,
+                ranks : Ranks]
+Coordinators == [offers : Offers, withdrawn : Any, has_read : BOOLEAN, record : Records, finished : Any, absent : Any,
+                 stopped : SUBSET Slots]
 
 Types ==
-    /\ store \in [record : Records, members : Seq(Int), reports : Any, living : Any, joining : Offers, group : Offers,
-                  withdrawn : Any, intact : Any, mail : [Slots -> Assignments], collapsed : Any]
-    /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, report : STRING, leaving : BOOLEAN]]
+    /\ store \in [record : Records, members : Seq(Int), reports : [Slots -> STRING], failures : Any,
+                  confirmed : SUBSET Int, port : Int, busy_ports : SUBSET Int, living : Any, joining : Offers,
+                  intact : Any, coordinator : Coordinators, stalled : Coordinators, mail : [Slots -> Assignments],
+                  unpublished : Any, collapsed : Any, culprit : Any, hangs : Any]
+    /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, failure : Any, report : STRING,
+                        leaving : BOOLEAN]]
     /\ left \in Any
     /\ hist \in Any
 
@@ -42,13 +51,6 @@ Apart(i, one, j, other) == one + WorkerCount(i) <= other \/ other + WorkerCount(
 Fits(i, ranks) == 0 <= ranks.first_rank /\ ranks.first_rank + WorkerCount(i) <= ranks.world_size
 
 NobodyIsAhead == \A i \in Slots : \A a \in Held(i) : a.round \in 1 .. Record.round
-
-\* Only the members of a round can resume it.
-OnlyMembersResume ==
-    /\ Record.round = 0 => Len(store.members) = 0
-    /\ \A i \in Slots : \A a \in Held(i) : a.round = Record.round => i \in Members
-    /\ \A o \in store.joining \cup store.group :
-          o.round <= Record.round /\ (o.round = Record.round /\ o.round > 0 => o.node \in Members)
 
 HeldAgree ==
     \A i, j \in Slots : \A a \in Held(i), b \in Held(j) : a.round = b.round =>
@@ -65,15 +67,47 @@ HeldCountAll ==
     LET total == CountWorkers(Members)
     IN  \A i \in Slots : \A a \in Held(i) : a.round = Record.round => a.ranks.world_size = total
 
-Invariant == Types /\ NobodyIsAhead /\ OnlyMembersResume /\ HeldAgree /\ HeldUnique /\ HeldFit /\ HeldCountAll
+\* A node has workers only in a round, and whoever has or may start them in the recorded round is a member.
+IdleHasNoWorkers == \A i \in Slots : Runs(i) => w[i].pc # "idle" /\ w[i].given.round > 0
+HeldByMembers ==
+    \A i \in Slots : \A a \in Held(i) : a.round = Record.round =>
+        i \in Members /\ a.port = store.port /\ \A k \in Slots : k \in Members => k \in a.members
+
+\* Whatever says that a node has stopped its workers is true, and stays true.
+ReportsAreTrue ==
+    \A i \in Slots : store.reports[i] \in {"finished", "left", "withdrawn"} \/ i \in store.confirmed =>
+        ~TakesPart(i, Record.round)
+OfferedTruly(offers) == \A o \in offers : o.round <= Record.round /\ (~o.workers_running => ~TakesPart(o.node, o.round))
+OffersAreTrue == OfferedTruly(store.joining) /\ OfferedTruly(Coordinator.offers) /\ OfferedTruly(store.stalled.offers)
+ReadTruly(c) ==
+    /\ c.record.round <= Record.round
+    /\ \A i \in Slots : i \in c.stopped => ~TakesPart(i, c.record.round) /\ (c.record.round = Record.round => i \in Members)
+SnapshotsAreTrue == ReadTruly(Coordinator) /\ ReadTruly(store.stalled)
+
+\* So every earlier round has a member that takes no part in it any more.
+EarlierRoundsAreBroken ==
+    \A i \in Slots : \A a \in Held(i) : a.round < Record.round =>
+        \E k \in Slots : k \in a.members /\ ~TakesPart(k, a.round)
+
+\* A port that a node may use is busy, and belongs to one round.
+Used(i) == {a \in {w[i].given} : Runs(i)} \cup {a \in {store.mail[i]} : MayStart(i)}
+UsedPortsAreBusy ==
+    \A i \in Slots : \A a \in Used(i) : a.port \in store.busy_ports /\ (a.port = store.port => a.round = Record.round)
+PortsAreApart == \A i, j \in Slots : \A a \in Used(i), b \in Used(j) : a.port = b.port => a.round = b.round
+
+Invariant ==
+    /\ Types /\ NobodyIsAhead /\ HeldAgree /\ HeldUnique /\ HeldFit /\ HeldCountAll
+    /\ IdleHasNoWorkers /\ HeldByMembers /\ ReportsAreTrue /\ OffersAreTrue /\ SnapshotsAreTrue
+    /\ EarlierRoundsAreBroken /\ UsedPortsAreBusy /\ PortsAreApart
 
 -----------------------------------------------------------------------------
 (* The plan, in each state that satisfies the invariant. *)
 
-\* The members of a new round are the nodes that have met, each of them once.
-Group == Names(store.group)
+\* The members of a new round are the chosen nodes, each of them once.
+ChosenType == Chosen \in Offers
+Group == Names(Chosen)
 GroupType == Group \in FiniteSubsets(Int)
-GroupOffered == Group = Names(store.group)
+GroupOffered == Group = Names(Chosen)
 AboutGroup == GroupType /\ GroupOffered
 
 PlacesType == Places \in [Group -> Int]
@@ -85,16 +119,14 @@ GroupRanksDense == IsNumbering(GroupRanks)
 AboutGroupRanks == GroupRanksType /\ FollowPlaces /\ GroupRanksDense
 
 NewMembersType == NewMembers \in Seq(Int)
-NobodyIsLeftOut == Names(store.group) \subseteq Elements(NewMembers)
 InOrderOfRanks == \A i \in Group : NewMembers[GroupRanks[i] + 1] = i /\ GroupRanks[i] + 1 \in DOMAIN NewMembers
 NobodyIsAdded == \A k \in DOMAIN NewMembers : NewMembers[k] \in Group /\ GroupRanks[NewMembers[k]] = k - 1
-AboutNewMembers == NewMembersType /\ InOrderOfRanks /\ NobodyIsLeftOut /\ NobodyIsAdded
+AboutNewMembers == NewMembersType /\ InOrderOfRanks /\ NobodyIsAdded
 
 PlanType == PlanRound \in [action : STRING, record : Records, ordered : Seq(Int)]
-PlanCountsRounds == PlanRound.record.round = Record.round + (IF PlanRound.action = "start" THEN 1 ELSE 0)
-PlanNamesAll ==
-    PlanRound.action = "start" \/ Len(PlanRound.ordered) > 0 => Names(store.group) \subseteq Elements(PlanRound.ordered)
-AboutPlan == PlanType /\ PlanCountsRounds /\ PlanNamesAll
+PlanCountsRounds == PlanRound.record.round = Coordinator.record.round + (IF PlanRound.action = "start" THEN 1 ELSE 0)
+PlanIsFenced == PlanRound.action = "start" /\ Coordinator.record.round > 0 => \E i \in Slots : i \in Coordinator.stopped
+AboutPlan == PlanType /\ PlanCountsRounds /\ PlanIsFenced
 
 \* Their workers get ranks that do not overlap, and that lie below the number of all workers.
 Nodes == Elements(PlanRound.ordered)
@@ -118,27 +150,34 @@ AboutPlannedRanks ==
     PlannedType /\ PlannedUnique /\ PlannedUniqueInRole /\ PlannedFit /\ PlannedAgree /\ PlannedCountAll
 
 StateLemmas ==
-    /\ AboutGroup /\ PlacesType /\ AboutGroupRanks /\ AboutNewMembers
+    /\ ChosenType /\ AboutGroup /\ PlacesType /\ AboutGroupRanks /\ AboutNewMembers
     /\ AboutPlan /\ AboutNodes /\ AboutOrder /\ AboutPlannedRanks
 
 -----------------------------------------------------------------------------
 
 ReliesOn ==
-    [Types |-> {PlanType, PlanNamesAll, NodesPlanned},
-     NobodyIsAhead |-> {PlanCountsRounds, PlanNamesAll},
-     OnlyMembersResume |-> {NobodyIsAhead, PlanCountsRounds, PlanNamesAll},
-     HeldAgree |-> {NobodyIsAhead, PlanCountsRounds, PlanNamesAll, NodesPlanned, PlannedAgree},
-     HeldUnique |-> {NobodyIsAhead, PlanCountsRounds, PlanNamesAll, NodesPlanned, PlannedUnique, PlannedUniqueInRole},
-     HeldFit |-> {PlanNamesAll, NodesPlanned, PlannedFit},
-     HeldCountAll |-> {NobodyIsAhead, PlanCountsRounds, PlanNamesAll, NodesPlanned, PlannedCountAll},
+    [Types |-> {PlanType, NodesPlanned},
+     NobodyIsAhead |-> {PlanCountsRounds},
+     HeldAgree |-> {NobodyIsAhead, PlanCountsRounds, NodesPlanned, PlannedAgree},
+     HeldUnique |-> {NobodyIsAhead, PlanCountsRounds, NodesPlanned, PlannedUnique, PlannedUniqueInRole},
+     HeldFit |-> {NodesPlanned, PlannedFit},
+     HeldCountAll |-> {NobodyIsAhead, PlanCountsRounds, NodesPlanned, PlannedCountAll},
+     IdleHasNoWorkers |-> {NobodyIsAhead},
+     HeldByMembers |-> {NobodyIsAhead, PlanCountsRounds},
+     ReportsAreTrue |-> {NobodyIsAhead, PlanCountsRounds},
+     OffersAreTrue |-> {NobodyIsAhead, IdleHasNoWorkers, PlanCountsRounds},
+     SnapshotsAreTrue |-> {ReportsAreTrue, OffersAreTrue, PlanCountsRounds},
+     EarlierRoundsAreBroken |-> {NobodyIsAhead, HeldByMembers, SnapshotsAreTrue, PlanCountsRounds, PlanIsFenced},
+     UsedPortsAreBusy |-> {IdleHasNoWorkers, HeldByMembers, SnapshotsAreTrue, PlanCountsRounds},
+     PortsAreApart |-> {IdleHasNoWorkers, HeldByMembers, SnapshotsAreTrue, UsedPortsAreBusy},
      GroupOffered |-> {}, PlacesType |-> {GroupOffered}, FollowPlaces |-> {}, GroupRanksDense |-> {FollowPlaces'},
-     NewMembersType |-> {GroupRanksDense}, InOrderOfRanks |-> {GroupRanksDense},
-     NobodyIsLeftOut |-> {GroupOffered, InOrderOfRanks'}, NobodyIsAdded |-> {GroupRanksDense},
-     PlanType |-> {}, PlanCountsRounds |-> {}, PlanNamesAll |-> {OnlyMembersResume, NobodyIsLeftOut},
+     NewMembersType |-> {GroupRanksDense}, InOrderOfRanks |-> {GroupRanksDense}, NobodyIsAdded |-> {GroupRanksDense},
+     PlanType |-> {}, PlanCountsRounds |-> {}, PlanIsFenced |-> {},
      NodesPlanned |-> {}, OrderType |-> {NodesPlanned}, OrderHasNoTies |-> {NodesPlanned},
      PlannedType |-> {}, PlannedUnique |-> {OrderHasNoTies}, PlannedUniqueInRole |-> {OrderHasNoTies},
      PlannedFit |-> {}, PlannedAgree |-> {}, PlannedCountAll |-> {},
-     WorkerRanksUnique |-> {HeldUnique}, WorkerRanksDense |-> {HeldFit, HeldCountAll}, RoundAgrees |-> {HeldAgree}]
+     WorkerRanksUnique |-> {HeldUnique}, WorkerRanksDense |-> {HeldFit, HeldCountAll}, RoundAgrees |-> {HeldAgree},
+     OneRoundAtATime |-> {NobodyIsAhead, IdleHasNoWorkers, EarlierRoundsAreBroken}, NoStaleWorkerJoins |-> {PortsAreApart}]
 
-Proved == WorkerRanksUnique /\ WorkerRanksDense /\ RoundAgrees
+Proved == WorkerRanksUnique /\ WorkerRanksDense /\ RoundAgrees /\ OneRoundAtATime /\ NoStaleWorkerJoins
 =============================================================================

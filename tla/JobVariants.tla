@@ -11,8 +11,10 @@ NoReplacement(streak, call) == FALSE
 AsItIs(r) == r
 OrderByName(offers) == [i \in Names(offers) |-> i]
 ReserveNothing(r, call) == [r EXCEPT !.expected = call.available]
-AnyoneIsGone(call) == call.available < Len(store.members)
+AnyoneIsGone(call) == call.available < Len(call.members)
 AnyoneHasFinished(call) == call.finished # {}
+AnySize(available) == IF available < Max THEN available ELSE Max
+BlameTheFirst(first) == [node |-> first, certain |-> TRUE]
 
 AssumeEqualNodes(rank, i) ==
     LET first == rank[i] * WorkerCount(i)

@@ -32,7 +32,7 @@ class Admission:
     ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
     """
 
-    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, options: Options, stop_timeout: float = 30) -> None:
+    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, options: Options, stop_timeout: float) -> None:
         self._rendezvous = rendezvous
         self._job = job
         self._bell = rendezvous.job_bell()
@@ -80,7 +80,7 @@ class Admission:
             with suppress(RendezvousConnectionError):
                 record = self._job.read_record()
                 self._may_have_to_give_way = self._is_outside_of(record)
-                return admission.must_give_way(record, self.round_id)
+                return admission.must_give_way(record, self.round_id, self._rendezvous.node_id)
         return False
 
     def _is_outside_of(self, record: Record) -> bool:
@@ -115,7 +115,7 @@ class Admission:
 
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:
         """Wait as long as this record keeps the node out. Return the next record, or None if the node may join."""
-        if admission.must_give_way(record, self.round_id):
+        if admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
             changed = self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
             self._may_have_to_give_way = changed is not None
             return changed
@@ -142,7 +142,8 @@ class Admission:
                 if (current := self._job.read_record()) != record:
                     return current
                 living = self._rendezvous.living_nodes()  # In the dynamic protocol, this sends the heartbeat, too.
-                if len(living) >= record.expected:
+                others = living - {self._rendezvous.node_id}
+                if admission.are_places_needed(record, len(living), len(others), self._rendezvous.bounds[1]):
                     deadline = max(deadline, min(time.monotonic() + timeout, started + limit_if_all_live))
             except (RendezvousConnectionError, DistError):
                 time.sleep(POLL_INTERVAL_S)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
@@ -17,14 +19,19 @@ from rallypoint.impl.agent import story
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.outage import retry_during_outage
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.identity import Launch, has_finished_and_left
+from rallypoint.model.job.losses import is_turned_away
 from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, Record
 from rallypoint.model.job.rules import Rules
 
 POLL_INTERVAL_S = 0.5
+ACKNOWLEDGEMENT_POLL_INTERVAL_S = 0.05
 LATE_READER_S = 3.0
+CUT_OFF_READER_S = 30.0  # The store's host waits this long for a finished node that has not yet learnt the outcome.
 
+_T = TypeVar("_T")
 _runs_of_this_process: set[str] = set()
 
 
@@ -37,6 +44,7 @@ class JobEnding:
         self._job = job
         self._rules = rules
         self._launch = launch
+        self._label = label
         self._started = time.monotonic()
         self._ran_before = handler.run_id in _runs_of_this_process
         _runs_of_this_process.add(handler.run_id)
@@ -57,9 +65,12 @@ class JobEnding:
         with suppress(RendezvousConnectionError):
             record = self._job.read_record()
             if record.phase == RUNNING and record.job_id != self.predecessor:
-                launches = self._job.read_roster(record.round_id).launches
-                if self._rules.runs_other_command(self._launch, launches, is_relaunch=False):
+                roster = self._job.read_roster(record.round_id)
+                if self._rules.runs_other_command(self._launch, roster.launches, is_relaunch=False):
                     raise RendezvousStateError(story.OTHER_COMMAND)
+                if is_turned_away(record, roster, self._label, time.time()):
+                    problem = story.describe_repeated_loss(self._label)
+                    raise RendezvousStateError(f"{problem}; the job goes on without this node")
 
     def conclude(self, record: Record, *, was_broken: bool) -> str:
         """Close the run of a job that has ended, and log and return the summary.
@@ -82,14 +93,22 @@ class JobEnding:
 
     def close_run(self, outcome: str) -> None:
         """Close the run, so that waiting nodes learn of the end. The record has the last word, not the rendezvous."""
-        with suppress(RendezvousConnectionError):
+
+        def close() -> None:
             if not self._rendezvous.is_closed() and not self._handler.end_job(outcome):
                 self._handler.set_closed()
 
+        with suppress(RendezvousConnectionError):  # A TCPStore's host closes the run itself.
+            self._retry(close, is_worthwhile=self._rendezvous.store_outlives_job and outcome == SUCCEEDED)
+
+    def _retry(self, request: Callable[[], _T], *, is_worthwhile: bool) -> _T:
+        return retry_during_outage(request, self._rendezvous.timeout if is_worthwhile else 0, self._rendezvous.where)
+
     def accept_closed_run(self, error: RendezvousClosedError, *, workers_failed: bool) -> None:
         """Return if this node's own job has succeeded without it. Otherwise raise RendezvousClosedError."""
-        record, closed = self._job.read_record(), f"run {self._handler.run_id!r} is closed"
-        roster = self._job.read_roster(record.round_id)
+        closed, is_worthwhile = f"run {self._handler.run_id!r} is closed", self._rendezvous.store_outlives_job
+        record = self._retry(self._job.read_record, is_worthwhile=is_worthwhile)
+        roster = self._retry(lambda: self._job.read_roster(record.round_id), is_worthwhile=is_worthwhile)
         is_stale = record.job_id == self.predecessor and not self._came_late
         outcome = record.phase if record.phase in ENDED and not is_stale else ""
         if outcome == FAILED:
@@ -119,6 +138,7 @@ class JobEnding:
                 self._rendezvous.leave()
                 with suppress(RendezvousError):
                     self._host_for_others()
+                    self._wait_for_finished_nodes()
         finally:
             with suppress(RendezvousError):
                 if self._rendezvous.hosts_store and not self._rendezvous.is_closed():
@@ -126,6 +146,18 @@ class JobEnding:
                     if record.phase in ENDED or self._handler.has_joined is not False:  # A timeout closes nothing.
                         self.close_run(SUCCEEDED if record.phase == SUCCEEDED else FAILED)
             self._rendezvous.close()
+
+    def _wait_for_finished_nodes(self) -> None:
+        """Keep the store until each finished member has left, because its exit code depends on the record."""
+        record = self._job.read_record()
+        call = self._job.call_roll(self._job.read_roster(record.round_id), ())
+        if record.phase not in ENDED or call is None:
+            return
+        finished = (call.members[rank] for rank in call.finished)
+        awaited = {member.ticket for member in finished if member.lifetime}  # Older agents do not say that they leave.
+        deadline = time.monotonic() + CUT_OFF_READER_S
+        while (awaited := awaited - self._job.find_marked(sorted(awaited))) and time.monotonic() < deadline:
+            time.sleep(ACKNOWLEDGEMENT_POLL_INTERVAL_S)
 
     def _host_for_others(self) -> None:
         told = False

@@ -14,20 +14,22 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 from torch.distributed import DistStoreError
-from torch.distributed.elastic.rendezvous import RendezvousInfo
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousInfo
 
 from rallypoint.impl.agent.record import JobStore, decode_stored
-from rallypoint.impl.agent.story import OTHER_COMMAND, describe_changes
+from rallypoint.impl.agent.story import NO_HEARTBEAT, OTHER_COMMAND, describe_changes, describe_repeated_loss
 from rallypoint.model.job.codec import encode
-from rallypoint.model.job.identity import Launch, merge_launches
-from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, plan_round
+from rallypoint.model.job.identity import Launch, host_of, merge_launches
+from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
+from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, find_unit_conflict, plan_round
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
-from rallypoint.model.job.record import ACTIVE, Member, Record
-from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
+from rallypoint.model.job.record import ACTIVE, FINISHED, LEFT, Member, Record
+from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Loss, Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
 
 OFFER_TIMEOUT = timedelta(seconds=10)
@@ -35,13 +37,17 @@ _KEYS = "rallypoint/job"
 
 
 class Application(NamedTuple):
-    """A node's offer, with the facts that no decision depends on. ``down_s``: how long it has had no workers."""
+    """A node's offer, with the facts that no decision depends on.
+
+    ``down_s`` is how long it has had no workers, and ``joining_s`` how long it has known that its last round is over.
+    """
 
     offer: Offer
     pid: int
     host: str
     liveness_port: int
     down_s: float
+    joining_s: float = 0.0
 
 
 class Address(NamedTuple):
@@ -70,6 +76,12 @@ class Assignment(NamedTuple):
     summary: RoundSummary = RoundSummary()
     refusal: str = ""
     launches: tuple[Launch, ...] = ()
+    attempt: int | None = None
+    """How often the job's workers were restarted. It is None if the round has an agent that counts only failures."""
+    lifetime: float = 0.0
+    """The longest ``lifetime`` of the round's members."""
+    stopped_round: str = ""
+    """The id of the last round, if all its members are known to have stopped their workers."""
 
 
 class RankExchange:
@@ -116,7 +128,11 @@ class RankExchange:
 
 
 def coordinate(
-    rules: Rules, job: JobStore, living_nodes: Callable[[], frozenset[str]], applications: Sequence[Application]
+    rules: Rules,
+    job: JobStore,
+    living_nodes: Callable[[], frozenset[str]],
+    applications: Sequence[Application],
+    heartbeat_timeout: float = 0.0,
 ) -> list[Assignment]:
     """Plan the round, record it, and return one assignment for each application."""
     applications = _with_distinct_labels(applications)
@@ -127,21 +143,40 @@ def coordinate(
         if any(offer.member.rendezvous_id not in living for offer in offers):
             raise DistStoreError("a node was lost after it had made its offer")
         call = job.call_roll(before, living) if record.phase in ACTIVE else None
-        plan = plan_round(rules, record, call, offers, new_id, before)
+        stopped = job.find_stopped(record, before, offers)
+        plan = plan_round(rules, record, call, offers, new_id, before, stopped)
         roster = before._replace(members=tuple(offer.member for offer in plan.nodes))
         if plan.action == START:
-            roster = _next_roster(job, record, before, plan, applications)
+            is_same_job = plan.record.job_id == record.job_id
+            losses = _find_losses(job, before, offers) if is_same_job else ()
+            plan = charge_returning_nodes(rules, record, plan, losses, time.time())
+            roster = _next_roster(job, record, before if is_same_job else Roster(), plan, applications)
+            roster = _with_down_time(roster, applications, heartbeat_timeout)._replace(losses=losses)
         if plan.action in (START, RESUME):
             job.write_roster(plan.record.round_id, roster)
         if plan.record == record or job.replace_record(plan.record):
             break
     if plan.action == START and record.round_id:
-        job.delete_roster(record.round_id)
-        staying = {member.node for member in roster.members}
+        _delete_round(job, record.round_id, before, roster)
+    has_stopped = bool(before.members) and rules.frees_port(stopped, len(before.members))
+    return _assignments(plan, roster, applications, record.round_id if has_stopped else "")
+
+
+def _find_losses(job: JobStore, before: Roster, offers: Sequence[Offer]) -> tuple[Loss, ...]:
+    present = {offer.member.node for offer in offers}
+    absent = [member for member in before.members if member.node not in present]
+    lost = [member for member in absent if job.read_report(member.ticket) not in (LEFT, FINISHED)]
+    return update_losses(before.losses, lost, present, time.time())
+
+
+def _delete_round(job: JobStore, round_id: str, before: Roster, after: Roster) -> None:
+    """Delete the keys of an earlier round that no node of the next one will delete. If that fails, they stay."""
+    staying = {member.node for member in after.members}
+    with suppress(RendezvousConnectionError):
+        job.delete_roster(round_id)
         for member in before.members:
             if member.node not in staying:
                 job.delete_reports(member.ticket)
-    return _assignments(plan, roster, applications)
 
 
 def _with_distinct_labels(applications: Sequence[Application]) -> list[Application]:
@@ -159,41 +194,77 @@ def _with_distinct_labels(applications: Sequence[Application]) -> list[Applicati
 def _next_roster(
     job: JobStore, record: Record, before: Roster, plan: Plan, applications: Sequence[Application]
 ) -> Roster:
-    if plan.record.job_id != record.job_id:
-        before = Roster()
     members = tuple(offer.member for offer in plan.nodes)
-    last_round = plan.record.round - 1
-    down_s = max((one.down_s for one in applications if one.offer.known.round == last_round), default=0.0)
-    changes = describe_changes(job, record, before, members)
     summary = RoundSummary(
-        plan.record.round, time.time(), len(members), len(before.members), plan.record.restarts, changes, down_s
+        round=plan.record.round,
+        started=time.time(),
+        nodes=len(members),
+        previous_nodes=len(before.members),
+        restarts=plan.record.restarts,
+        changes=describe_changes(job, record, before, members),
     )
+    if before.members and plan.record.restarts > record.restarts:
+        charge = f"that uses up a restart, because the same host keeps being lost (restart {plan.record.restarts})"
+        summary = summary._replace(changes=(*summary.changes, charge))
     return Roster(
         members,
         merge_launches(application.offer.launch for application in applications),
         (*before.history, summary)[-MAX_HISTORY_ROUNDS:],
         max(before.largest_size, len(members)),
-        before.total_down_s + down_s,
+        before.total_down_s,
     )
 
 
-def _explain_refusal(offers: Sequence[Offer]) -> str:
+def _with_down_time(roster: Roster, applications: Sequence[Application], heartbeat_timeout: float) -> Roster:
+    """Add how long no workers ran before the roster's round. A silent node had stopped them before it was noticed."""
+    summary = roster.history[-1]
+    survivors = [application for application in applications if application.offer.known.round == summary.round - 1]
+    down_s = max((survivor.down_s for survivor in survivors), default=0.0)
+    if survivors and any(NO_HEARTBEAT in change for change in summary.changes):
+        down_s = max(down_s, heartbeat_timeout + max(survivor.joining_s for survivor in survivors))
+    history = (*roster.history[:-1], summary._replace(down_s=down_s))
+    return roster._replace(history=history, total_down_s=roster.total_down_s + down_s)
+
+
+def _explain_refusal(plan: Plan, roster: Roster, offers: Sequence[Offer]) -> str:
     if (conflict := find_rank_conflict(offers)) is not None:
         names = " and ".join(offer.member.label for offer in conflict)
         return f"{names} both have --node-rank={conflict[0].node_rank}: give every node its own rank"
+    if (conflict := find_unit_conflict(offers)) is not None:
+        units = " and ".join(f"{offer.member.label} has node_unit={offer.node_unit}" for offer in conflict)
+        return f"{units}: give all nodes the same value"
+    for offer in plan.nodes:
+        if keeps_being_lost(offer.member.label, roster.losses, time.time()):
+            return f"{describe_repeated_loss(host_of(offer.member.label))}; the job goes on without this node"
     return OTHER_COMMAND
 
 
-def _assignments(plan: Plan, roster: Roster, applications: Sequence[Application]) -> list[Assignment]:
+def _assignments(
+    plan: Plan, roster: Roster, applications: Sequence[Application], stopped_round: str
+) -> list[Assignment]:
     by_node = {application.offer.member.node: application for application in applications}
     offers = [application.offer for application in applications]
-    refusal = _explain_refusal(offers) if plan.action == REFUSE else ""
-    assignments = {it.member.node: Assignment(plan.action_of(it), plan.record, refusal=refusal) for it in offers}
+    refusal = _explain_refusal(plan, roster, offers) if plan.action == REFUSE else ""
+    lifetimes = [offer.member.lifetime for offer in plan.nodes]
+    attempt = plan.record.round - plan.record.first_round if all(lifetimes) else None
+    lifetime = max(lifetimes, default=0.0)
+    assignments = {}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
         rank = (ranks.group_rank + 1) % ranks.group_world_size
         other = by_node[plan.nodes[rank].member.node]
-        neighbour = Neighbour(rank, other.offer.member, other.host, other.liveness_port if len(by_node) > 1 else 0)
+        neighbour = Neighbour(rank, other.offer.member, other.host, other.liveness_port if len(plan.nodes) > 1 else 0)
         assignments[offer.member.node] = Assignment(
-            plan.action, plan.record, ranks, neighbour, roster.history[-1], launches=roster.launches
+            action=plan.action,
+            record=plan.record,
+            ranks=ranks,
+            neighbour=neighbour,
+            summary=roster.history[-1],
+            launches=roster.launches,
+            attempt=attempt,
+            lifetime=lifetime,
+            stopped_round=stopped_round,
         )
-    return list(assignments.values())
+    return [
+        assignments.get(offer.member.node) or Assignment(plan.action_of(offer), plan.record, refusal=refusal)
+        for offer in offers
+    ]

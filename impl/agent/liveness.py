@@ -1,7 +1,9 @@
 """Notices at once that the process of another node has ended, because its kernel closes its sockets.
 
-Every member listens on one socket and holds a connection to the member with the next rank. No byte is ever sent or
-read. The signal is a hint: the node is also asked through the store before it is evicted (``monitor.py``). Where the
+Every member listens on one socket and holds a connection to the member with the next rank, and a standby holds one
+to some member. No byte is ever sent or read.
+
+The signal is a hint: the node is also asked through the store before it is evicted (``monitor.py``). Where the
 connection cannot be made, or a whole machine goes silent, heartbeats decide.
 """
 
@@ -14,7 +16,7 @@ from contextlib import suppress
 
 CONNECT_TIMEOUT_S = 5.0
 RECONNECT_PAUSE_S = 0.02
-BACKLOG = 16
+BACKLOG = 128
 
 
 class LivenessSocket:
@@ -42,6 +44,15 @@ class LivenessSocket:
     def close(self) -> None:
         if self._listener is not None:
             self._listener.close()
+
+
+def is_refused(host: str, port: int) -> bool:
+    """Return whether a connection to this address is refused."""
+    try:
+        socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
+    except (OSError, ValueError, OverflowError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 class LivenessWatcher:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+
 from rallypoint.impl.agent.exchange import Assignment
+from rallypoint.impl.agent.lifetime import WorkerLifetime
 from rallypoint.impl.agent.liveness import LivenessWatcher
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.agent.story import list_nodes, tell
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.outage import OutageTolerance
-from rallypoint.model.job import SUCCEEDED, MembershipStatus
+from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.job import node as model
-from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, SUSPECTED, Member, Record, RollCall
+from rallypoint.model.job.evidence import Evidence, Failure, needs_more_evidence
+from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, RUNNING, SUSPECTED, Member, Record, RollCall
 from rallypoint.model.job.rules import Rules
 
 GRACE_S = 60.0  # Healthy workers keep running for this long without a node that nobody could replace.
@@ -21,6 +26,8 @@ STORE_GRACE_S = 10.0  # A node that is ready to exit waits this long for an unre
 PROBE_TIMEOUT_S = 0.2  # Beyond one poll, a node whose socket is gone has this long to show that it lives.
 FINISHING_PROBE_TIMEOUT_S = 5.0
 SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its agent, which then must not have answered.
+EVIDENCE_WAIT_S = 2.0  # Workers that wait for a failed or hanging peer get this long to fail, too.
+PROBE_POLL_INTERVAL_S = 0.02
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 1.0
 POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the bounds above.
@@ -39,6 +46,8 @@ class RoundMonitor:
         assignment: Assignment,
         barrier_timeout: float,
         was_worker_killed: Callable[[], bool],
+        evidence: Callable[[], Evidence],
+        lifetime: WorkerLifetime,
     ) -> None:
         assert assignment.ranks is not None
         assert assignment.neighbour is not None
@@ -50,8 +59,13 @@ class RoundMonitor:
         self._member = member
         self._barrier_timeout = barrier_timeout
         self._was_worker_killed = was_worker_killed
+        self._evidence = evidence
+        self._lifetime = lifetime
         self.record = assignment.record
         self.was_broken = False
+        self.is_cut_off = False
+        """Whether the workers have to stop because their lifetime is over."""
+        self.is_superseded = False
         serves = self._rendezvous.hosts_store or (rank == 0 and handler.use_agent_store)
         self.node = model.Node(member.node, self.record.round_id, rank, serves)
         self.poll_interval = min(MAX_POLL_INTERVAL_S, max(MIN_POLL_INTERVAL_S, size / POLLS_PER_SECOND))
@@ -70,16 +84,39 @@ class RoundMonitor:
 
         Raises RendezvousConnectionError if the store stays unreachable.
         """
+        was_running = self.node.workers == RUNNING
+        if workers == FAILED and was_running and time.monotonic() > self._lifetime.kill_time:
+            return self._cut_off()  # The guard has killed them.
         self.node = self.node._replace(workers=workers, leaving=leaving)
+        if workers == FAILED and was_running:
+            self.node = self.node._replace(failure=self._evidence().failure or Failure())
         barrier_over = self._duration("barrier", workers == SUCCEEDED) > self._barrier_timeout
         restarts_left = self._member.max_restarts - self.record.restarts
         limit = None
         if model.gives_up_without_store(self.node, restarts_left, barrier_over):
             limit = 0.0 if leaving else STORE_GRACE_S
-        return self._outage.ask(lambda: self._act(barrier_over), model.WAIT, limit)
+        try:
+            action = self._outage.ask(lambda: self._act(barrier_over), model.WAIT, limit)
+        except RendezvousConnectionError as error:
+            if not model.succeeds_without_store(self.node, self.record):
+                raise
+            tell(f"the workers of this node have succeeded, but the job's outcome is unknown: {error}", logging.WARNING)
+            return model.DEPART
+        if action in (model.WAIT, model.REGROUP) and workers == RUNNING and self._lifetime.remaining <= 0:
+            return self._cut_off()
+        return action
 
     def close(self) -> None:
         self._watcher.close()
+
+    def _cut_off(self) -> str:
+        self.is_cut_off = True
+        tell(
+            f"no contact with {self._rendezvous.where} for {self._lifetime.outage_timeout:g} s (outage_timeout), "
+            "so the job may go on elsewhere: the workers of this node stop, and it joins again when the store is back",
+            logging.WARNING,
+        )
+        return model.RESTART
 
     def _act(self, barrier_over: bool) -> str:
         if self._watcher.refused.is_set():
@@ -92,7 +129,7 @@ class RoundMonitor:
             seen = self._observe(barrier_over)
             action = model.decide(self._rules, self.node, seen)
             if action.kind == model.WAIT:
-                self._idle_until = time.monotonic() + IDLE_POLL_INTERVAL_S
+                self._idle_until = time.monotonic() + min(IDLE_POLL_INTERVAL_S, self._lifetime.outage_timeout / 10)
             if action.kind == model.CALL_ROLL:
                 if not self._is_roll_call_due() or (call := self._call_roll()) is None:
                     return model.DEPART if self.node.leaving else model.WAIT
@@ -100,6 +137,8 @@ class RoundMonitor:
             if action.kind == model.WRITE:
                 self._job.replace_record(action.record)
             elif action.kind == model.REPORT:
+                if action.report == PRESENT and self._awaits_evidence(seen):
+                    return model.WAIT
                 self._report(action.report)
             else:
                 return action.kind
@@ -112,18 +151,37 @@ class RoundMonitor:
         return action.kind == model.WAIT and not self._handler.membership_status().waiting
 
     def _observe(self, barrier_over: bool) -> model.Observation:
-        record, status = self._job.read_record(), MembershipStatus(0, False, "")
-        if record.round_id == self.node.round_id:
+        record, status = self._lifetime.read_record(self._job, self.node.round_id), MembershipStatus(0, False, "")
+        self.is_superseded = record.round_id != self.node.round_id
+        if not self.is_superseded:
             self.record = record
             if record.phase in ACTIVE:
                 status = self._handler.membership_status()
         broken = status.stale or self._has_evicted
         self.was_broken |= broken
-        return model.Observation(record, broken, bool(status.waiting) and not broken, barrier_over=barrier_over)
+        return model.Observation(
+            record,
+            broken,
+            newcomers=bool(status.waiting) and not broken,
+            barrier_over=barrier_over,
+            settling=self._rendezvous.had_outage_recently() and not self._has_evicted,
+        )
+
+    def _awaits_evidence(self, seen: model.Observation) -> bool:
+        """Return whether this node puts off its answer to the roll call, to see whether its own workers fail, too."""
+        if self.node.workers != RUNNING or seen.broken:
+            return False
+        if not needs_more_evidence(seen.record.root_cause, seen.record.streak) or self._evidence() != Evidence():
+            return False
+        return self._duration("evidence", True) < EVIDENCE_WAIT_S
 
     def _report(self, report: str) -> None:
         if report == PRESENT and self._was_worker_killed():
             time.sleep(SIGNAL_SETTLE_S)
+        if report == PRESENT:
+            evidence = self._evidence()
+            failure = evidence.failure or self.node.failure
+            self._job.write_evidence(self._member.ticket, evidence._replace(failure=failure))
         self._job.write_report(self._member.ticket, report)
         self.node = self.node._replace(report=report)
 
@@ -147,7 +205,13 @@ class RoundMonitor:
         if seen.record.phase == FINISHING and missing_for > GRACE_S and not self._has_lost_contact:
             self._probe_missing(call)
             return model.Action(model.WAIT)
-        grace_over = (suspected_for if is_suspected else missing_for) > GRACE_S
+        grace_over = missing_for > GRACE_S
+        if is_suspected:
+            # A silent node may be one that was told to leave, and that waits for its workers to stop.
+            stop_timeout = max((call.members[rank].stop_timeout for rank in call.silent), default=0.0)
+            grace_over = suspected_for > max(GRACE_S, stop_timeout + GRACE_S / 2)
+            if self._rules.is_worker_failure(call):
+                call = call._replace(evidence=self._job.read_evidence(call.members))
         action = model.decide(self._rules, self.node, seen._replace(call=call, grace_over=grace_over))
         if (
             action.kind == model.WAIT
@@ -155,6 +219,7 @@ class RoundMonitor:
             and is_news
             and not is_suspected
             and self.node.rank not in call.missing
+            and not self._rules.can_form_round(call)
         ):
             missing = list_nodes([call.members[rank] for rank in call.missing])
             tell(f"lost {missing}, and too few nodes remain for a new round; the workers go on for {GRACE_S:g} s")
@@ -169,14 +234,24 @@ class RoundMonitor:
         self._since["missing"] = time.monotonic()
 
     def _evict_neighbour(self) -> None:
-        """Let the neighbour's heartbeat expire now, unless it answers through the store."""
-        if self.probe(self._neighbour.rank, self.poll_interval + PROBE_TIMEOUT_S) is False:
+        """Let the neighbour's heartbeat expire now, unless it answers through the store.
+
+        Failed workers are a second sign of its end. They end the wait, because the round is then over in any case.
+        """
+
+        def have_workers_failed(record: Record) -> bool:
+            return record.phase == SUSPECTED or self.node.workers == FAILED or self._evidence().failure is not None
+
+        timeout = self.poll_interval + PROBE_TIMEOUT_S + self._rendezvous.slack
+        if self.probe(self._neighbour.rank, timeout, have_workers_failed) is False:
             self._job.mark_dead(self._neighbour.member.ticket)
             self._rendezvous.expire(self._neighbour.member.rendezvous_id)
             self._has_evicted = True
         self._watcher.refused.clear()
 
-    def probe(self, rank: int, timeout: float) -> bool | None:
+    def probe(
+        self, rank: int, timeout: float, gives_up: Callable[[Record], bool] = lambda record: False
+    ) -> bool | None:
         """Ask a member for a sign of life. Return whether it answers in time, or None if that cannot be told."""
 
         def is_current(record: Record) -> bool:
@@ -185,10 +260,10 @@ class RoundMonitor:
         record = self._job.update_record(lambda now: now._replace(probed=rank) if is_current(now) else now)
         deadline = time.monotonic() + timeout
         while is_current(record) and record.probed == rank:
-            if time.monotonic() >= deadline:
+            if time.monotonic() >= deadline or gives_up(record):
                 return False
-            time.sleep(MIN_POLL_INTERVAL_S / 2)
-            record = self._job.read_record()
+            time.sleep(PROBE_POLL_INTERVAL_S)
+            record = self._lifetime.read_record(self._job, self.node.round_id)
         return True if is_current(record) and record.probed is None else None
 
     def _duration(self, condition: str, holds: bool) -> float:

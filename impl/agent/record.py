@@ -3,14 +3,16 @@
 record              the job record (``model/job/record.py``); small, because every member reads it
 roster/ROUND_ID     the members of that round and the job's history; written before the record names the round
 report/TICKET       what one member has reported in its round
-dead/TICKET         another node has seen that member's process end; this only explains the loss in the log
+evidence/TICKET     how that member's workers had failed when it answered the roll call
+dead/TICKET         that member's workers have ended: another node has seen its process end, or they have stopped
+ports               the ports of the workers' stores that a worker may still connect to
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torch.distributed import DistError
 from torch.distributed.distributed_c10d import Store
@@ -18,11 +20,20 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.model.job.codec import decode, encode
-from rallypoint.model.job.record import Record, RollCall, roll_call
+from rallypoint.model.job.evidence import Evidence
+from rallypoint.model.job.fencing import GivenPort, find_stopped_members
+from rallypoint.model.job.ranks import Offer
+from rallypoint.model.job.record import FINISHED, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
 
 _T = TypeVar("_T")
 _NEVER_STORED = b"?"
+_PROCESS_ENDED = b"1"
+_WORKERS_STOPPED = b"stopped"
+
+
+class _Ports(NamedTuple):
+    given: tuple[GivenPort, ...] = ()
 
 
 def decode_stored(kind: type[_T], text: bytes) -> _T:
@@ -38,6 +49,7 @@ class JobStore:
         self._bell = bell
         self._store: Any = store  # PyTorch's stubs do not admit bytes as values.
         self._record_text = b""
+        self._ports_text = b""
         self._reports: dict[str, str] = {}
 
     def read_record(self) -> Record:
@@ -95,16 +107,63 @@ class JobStore:
 
     def mark_dead(self, ticket: str) -> None:
         with _connection_errors():
-            self._store.set(f"dead/{ticket}", b"1")
+            self._store.set(f"dead/{ticket}", _PROCESS_ENDED)
+
+    def mark_stopped(self, ticket: str) -> None:
+        """Record that the workers of this member have stopped, unless its process is known to have ended."""
+        with _connection_errors():
+            self._store.compare_set(f"dead/{ticket}", b"", _WORKERS_STOPPED)
+
+    def find_marked(self, tickets: Sequence[str]) -> set[str]:
+        """Return those of the tickets that are marked as dead or as stopped."""
+        marks = self._read_many([f"dead/{ticket}" for ticket in tickets])
+        return {ticket for ticket, mark in zip(tickets, marks, strict=True) if mark}
+
+    def find_stopped(self, record: Record, roster: Roster, offers: Sequence[Offer] = ()) -> tuple[int, ...]:
+        """Return the ranks of the members that are known to have stopped. Those with offers cost no request."""
+        rejoined = set(find_stopped_members(record, roster.members, {}, (), offers))
+        unknown = [member.ticket for rank, member in enumerate(roster.members) if rank not in rejoined]
+        reports = self._read_many([f"report/{ticket}" for ticket in unknown])
+        by_ticket = {ticket: report.decode(errors="replace") for ticket, report in zip(unknown, reports, strict=True)}
+        return find_stopped_members(record, roster.members, by_ticket, self.find_marked(unknown), offers)
+
+    def write_evidence(self, ticket: str, evidence: Evidence) -> None:
+        """Write the evidence before the report that answers the roll call. No key means that the workers still run."""
+        if evidence != Evidence():
+            with _connection_errors():
+                self._store.set(f"evidence/{ticket}", encode(evidence))
+
+    def read_evidence(self, members: Sequence[Member]) -> tuple[Evidence | None, ...]:
+        """Return the evidence of the members of the last roll call. Finished ones and older agents give none."""
+        texts = self._read_many([f"evidence/{member.ticket}" for member in members])
+        found: list[Evidence | None] = []
+        for member, text in zip(members, texts, strict=True):
+            if text:
+                found.append(decode_stored(Evidence, text))
+            elif member.lifetime and self._reports.get(member.ticket) != FINISHED:
+                found.append(Evidence())
+            else:
+                found.append(None)
+        return tuple(found)
+
+    def read_ports(self) -> tuple[GivenPort, ...]:
+        self._ports_text = self._read("ports")
+        return decode_stored(_Ports, self._ports_text).given if self._ports_text else ()
+
+    def replace_ports(self, given: tuple[GivenPort, ...]) -> bool:
+        """Write the ports, unless they have changed since the last ``read_ports``."""
+        text = encode(_Ports(given))
+        with _connection_errors():
+            return bool(self._store.compare_set("ports", self._ports_text, text) == text)
 
     def is_marked_dead(self, ticket: str) -> bool:
-        return bool(self._read(f"dead/{ticket}"))
+        return self._read(f"dead/{ticket}") == _PROCESS_ENDED
 
     def delete_reports(self, ticket: str) -> None:
         """Delete what is stored about a member of an earlier round."""
         with _connection_errors():
-            self._store.delete_key(f"report/{ticket}")
-            self._store.delete_key(f"dead/{ticket}")
+            for kind in ("report", "evidence", "dead"):
+                self._store.delete_key(f"{kind}/{ticket}")
 
     def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:
         """Read the reports of all members. Return None for an empty roster."""
@@ -117,7 +176,7 @@ class JobStore:
         return roll_call(roster.members, living, self._reports) if roster.members else None
 
     def _read_many(self, keys: list[str]) -> list[bytes]:
-        if not hasattr(self._store, "read_many"):
+        if not keys or not hasattr(self._store, "read_many"):
             return [self._read(key) for key in keys]
         with _connection_errors():
             return [value or b"" for value in self._store.read_many(keys)]

@@ -15,10 +15,13 @@ from types import TracebackType
 from rallypoint.impl.agent.launch_line import is_under_torchrun
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.losses import LOSS_WINDOW_S, LOSSES_BEFORE_FAILURE
 from rallypoint.model.job.record import (
     ADDRESS_UNREACHABLE,
     FINISHED,
     LEFT,
+    REPEATED_LOSS,
     STORE_HOST_LEFT,
     WORKER_FAILURE,
     Member,
@@ -31,6 +34,7 @@ logger = logging.getLogger("rallypoint.job")
 
 PROGRESS_INTERVAL_S = 2.0
 FIRST_REMINDER_S = 30.0
+NO_HEARTBEAT = "(no heartbeat)"
 TOO_FEW_NODES = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
 OTHER_COMMAND = (
     "a job with another command is running under this id: give this job its own --rdzv-id, "
@@ -108,7 +112,7 @@ def describe_changes(job: JobStore, record: Record, roster: Roster, members: Seq
     """Say why the round of ``record`` and ``roster`` is followed by one with these ``members``."""
     before, now = {member.node for member in roster.members}, {member.node for member in members}
     changes = [
-        f"a worker failed on {member.label} (restart {record.restarts} of {member.max_restarts})"
+        _root_cause(record, member).describe(f" (restart {record.restarts} of {member.max_restarts})")
         for member in roster.members
         if record.cause == WORKER_FAILURE and member.node == record.suspect
     ]
@@ -128,12 +132,29 @@ def describe_end(job: JobStore, record: Record, roster: Roster) -> str:
     elif record.cause == ADDRESS_UNREACHABLE:
         why = "a node cannot reach MASTER_ADDR. Set --local-addr on the node with rank 0, or --rdzv-conf=ports=..."
     elif record.cause == WORKER_FAILURE:
-        suspects = [member for member in roster.members if member.node == record.suspect]
-        why = f"a worker failed on {list_nodes(suspects) or 'a node'}, and --max-restarts is exhausted"
+        suspect = next((member for member in roster.members if member.node == record.suspect), None)
+        why = _root_cause(record, suspect).describe(", and --max-restarts is exhausted")
+    elif record.cause == REPEATED_LOSS:
+        why = f"{describe_repeated_loss(record.suspect)}, and too few nodes remain without it"
     else:
         missing = [member for rank, member in enumerate(roster.members) if rank in record.missing]
         why = "; ".join([*_describe_absent(job, record, missing), TOO_FEW_NODES])
+    if record.first_failure is not None and record.first_failure != record.root_cause:
+        why += f". The first failure was in round {record.first_failure.round}, when {record.first_failure}"
     return f"the job has failed {figures}: {why}"
+
+
+def describe_repeated_loss(host: str) -> str:
+    """Say why the agents of this host are no longer taken back."""
+    return (
+        f"the agent on {host} was lost {LOSSES_BEFORE_FAILURE} times or more within {LOSS_WINDOW_S / 60:g} minutes "
+        "(is it out of memory?), and --max-restarts is exhausted"
+    )
+
+
+def _root_cause(record: Record, suspect: Member | None) -> Failure:
+    """An agent of an earlier release records no root cause."""
+    return record.root_cause or Failure(host=suspect.label if suspect else "a node")
 
 
 def _describe_absent(job: JobStore, record: Record, absent: Sequence[Member]) -> list[str]:
@@ -144,6 +165,6 @@ def _describe_absent(job: JobStore, record: Record, absent: Sequence[Member]) ->
         elif job.read_report(member.ticket) in (LEFT, FINISHED):
             fate = "{} left"
         else:
-            fate = "lost {} (connection reset)" if job.is_marked_dead(member.ticket) else "lost {} (no heartbeat)"
+            fate = "lost {} " + ("(connection reset)" if job.is_marked_dead(member.ticket) else NO_HEARTBEAT)
         by_fate.setdefault(fate, []).append(member)
     return [fate.format(list_nodes(members)) for fate, members in by_fate.items()]

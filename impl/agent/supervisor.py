@@ -12,7 +12,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -27,14 +27,19 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.agent import story
+from rallypoint.impl.agent.address_check import find_wrong_address
 from rallypoint.impl.agent.admission import Admission
 from rallypoint.impl.agent.ending import JobEnding
 from rallypoint.impl.agent.exchange import Address, Application, Assignment, RankExchange, coordinate
+from rallypoint.impl.agent.lifetime import WorkerLifetime
 from rallypoint.impl.agent.liveness import LivenessSocket
 from rallypoint.impl.agent.monitor import GRACE_S, RoundMonitor
+from rallypoint.impl.agent.ports import PortKeeper
 from rallypoint.impl.agent.record import JobStore
-from rallypoint.impl.core.addresses import connect
+from rallypoint.impl.agent.takeover import Takeover
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.open_files import reserve_open_files
+from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.job import FAILED, planning
@@ -42,12 +47,12 @@ from rallypoint.model.job import node as model
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer, Ranks
-from rallypoint.model.job.record import WITHDRAWN, Member, Record
+from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, WITHDRAWN, Member, Record
 from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.state import STOPPED
 
-ADDRESS_TIMEOUT_S = 3.0
-OWN_ADDRESS_TIMEOUT_S = 10.0  # The name in --local-addr may appear a moment after its node.
 COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them times out and withdraws.
+BENCH_POLL_INTERVAL_S = 0.1
 RETRY_PAUSE_S = 0.2
 MAX_RETRY_PAUSE_S = 2.0
 
@@ -81,8 +86,18 @@ class Round(NamedTuple):
     """How often the job's workers were restarted before, for whatever reason."""
     failures: int = 0
     """How many of these restarts have used up ``--max-restarts``."""
-    lifetime: float | None = None
-    """The first argument for ``NodeSpec.limit_lifetime``."""
+    kill_time: float | None = None
+    """When the guard is to kill the workers unless their lifetime is renewed, on the monotonic clock."""
+
+    @property
+    def lifetime(self) -> float | None:
+        """The first argument for ``NodeSpec.limit_lifetime``."""
+        return None if self.kill_time is None else max(0.0, self.kill_time - time.monotonic())
+
+
+def _liveness_ports(ports: Sequence[int]) -> Sequence[int]:
+    """Return the upper half of a range, from its end. The lower half stays free for the workers' stores."""
+    return (0,) if 0 in ports else ports[(len(ports) + 1) // 2 :][::-1]
 
 
 class Supervisor:
@@ -95,23 +110,29 @@ class Supervisor:
         self._handler = handler
         self._rendezvous = handler.rendezvous
         self._spec = spec
-        self._rules = Rules(*self._rendezvous.bounds)
+        self._rules = Rules(*self._rendezvous.bounds, handler.options.node_unit)
+        reserve_open_files(self._rules.max_nodes, spec.workers, hosts_store=self._rendezvous.hosts_store)
         self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell())
-        self._admission = Admission(self._rendezvous, self._job, handler.options)
+        self._admission = Admission(self._rendezvous, self._job, handler.options, spec.stop_timeout)
         self._label = handler.local_addr or socket.gethostname()
         self.ending = JobEnding(handler, self._job, self._rules, spec.launch, self._label)
         self.monitor: RoundMonitor | None = None
         self.restarts = 0
         self._name = secrets.token_hex(6)
+        self._lifetime = WorkerLifetime(handler.options.outage_timeout, spec.stop_timeout, spec.limit_lifetime)
+        self._takeover = Takeover(self._rendezvous, self._job, self._name, self._lifetime.seconds)
+        self._ports = PortKeeper(self._job)
         self._tickets: list[str] = []
+        self._member_ticket = ""
         self._known = Record()
         self._known_launches: tuple[Launch, ...] = ()
         self._last_rank: int | None = None
         self._down_since: float | None = None
-        self._stands_down = False
+        self._joining_since = time.monotonic()
+        self._stands_down = self._must_withdraw = self._has_had_workers = False
         self._worker_store: WorkerStore | None = None
-        ports = handler.options.ports  # The lower half of a range stays free for workers' stores.
-        self._liveness = LivenessSocket((0,) if 0 in ports else ports[: (len(ports) - 1) // 2 : -1])
+        self._host = ""
+        self._liveness = LivenessSocket(_liveness_ports(handler.options.ports))
         handler.attach_agent(self._admission)
 
     @property
@@ -127,19 +148,37 @@ class Supervisor:
     @property
     def has_lost_peer(self) -> bool:
         """Whether a node of the current round is lost, so that no collective of that round can complete."""
-        return False
+        if self.monitor is None:
+            return self._must_withdraw
+        return self.monitor.is_cut_off or self.monitor.is_superseded or bool(self.monitor.record.missing)
 
     def join(self) -> Round:
         """Join the next round, once the workers have stopped. Raises RendezvousClosedError if the job is over."""
         self._close_round()
+        if self._must_withdraw:
+            self._withdraw(time.monotonic() + self._rendezvous.timeout)
+            self._must_withdraw = False
         if self._stands_down:
-            story.tell("the workers of this node keep failing first, so it gives its place to a standby")
+            story.tell("the workers of this node keep causing failures, so it gives its place to a standby")
             self._rendezvous.leave()
             self._stands_down, self._admission.round_id = False, ""
+        if not self._tickets:
+            self._takeover.report_local_losses(self._handler.local_addr or "", self._liveness.port)
+        self._admission.watchdog.feed()
         self._admission.wait_for_turn(is_standby=False)
+        while (started := self._join_until_assigned()) is None:
+            self._wait_on_bench()
+        self._has_had_workers = True
+        return started
+
+    def _join_until_assigned(self) -> Round | None:
+        """Return the next round, or None if it has formed and has no place for this node."""
         deadline, attempts = None, itertools.count()
         while True:
-            with story.progress_logged(lambda: self._rendezvous.waiting_for):
+            if self._takeover.wait(self._admission.watchdog):
+                deadline = None
+                self._admission.wait_for_turn(is_standby=True)
+            with story.progress_logged(lambda: self._rendezvous.waiting_for), self._takeover.watching_members():
                 info = self._next_rendezvous()
             deadline = deadline or time.monotonic() + self._rendezvous.timeout
             self._tickets.append(secrets.token_hex(6))
@@ -154,34 +193,67 @@ class Supervisor:
                 story.tell(f"the rank exchange was interrupted, so this node joins again: {error}", logging.WARNING)
                 time.sleep(min(MAX_RETRY_PAUSE_S, RETRY_PAUSE_S * next(attempts)))
 
+    def _wait_on_bench(self) -> None:
+        """Stay a member of the rendezvous, without workers, until that rendezvous is over."""
+
+        def is_over() -> bool:
+            if self._rendezvous.is_closed():
+                return True
+            if not self._handler.membership_status().stale:
+                return False
+            # Members that have finished may leave. That does not end the round while others are there.
+            return self._job.read_record().phase != FINISHING or len(self._rendezvous.living_nodes()) <= 1
+
+        story.tell(f"waiting as a standby, because a round takes nodes in steps of {self._rules.node_unit} (node_unit)")
+        self._close_round()
+        self._admission.round_id, self._down_since = "", None
+        outage = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where)
+        while not outage.ask(is_over, False):
+            self._admission.watchdog.feed()
+            time.sleep(BENCH_POLL_INTERVAL_S)
+        self._admission.wait_for_turn(is_standby=True)
+
     def step(self, workers: str) -> str:
         """Return WAIT, RESTART, DEPART or EXIT of ``model/job/node.py``, for workers that are in this state."""
+        self._admission.watchdog.feed()
         if workers == FAILED:
             self._down_since = self._down_since or time.monotonic()
         if self.monitor is None:
             called_back = self._handler.num_nodes_waiting() > 0
             action = model.decide_in_mixed_round(workers, self._spec.max_restarts - self.restarts, called_back)
-            self.restarts += action == model.RESTART and workers == FAILED
+            if action == model.RESTART and workers == FAILED:
+                self.restarts += 1
         else:
             action = self.monitor.step(workers)
+            self._must_withdraw = self.monitor.is_cut_off
         if action == model.REGROUP and self._regroup():
             return model.WAIT
         if action in (model.REGROUP, model.STAND_DOWN, model.RESTART):
             self._stands_down = action == model.STAND_DOWN
-            self._down_since = self._down_since or time.monotonic()
+            self._joining_since = time.monotonic()
+            self._down_since = self._down_since or self._joining_since
             return model.RESTART
         return action
 
     def announce_departure(self, signal_number: int = 0) -> None:
-        """Tell the others that this node leaves, before its workers are stopped and their collectives fail.
+        """Tell the others that this node leaves, after its workers have stopped, and which signal it has received.
 
         A node that has finished, and whose store the others need, stays here until they have finished, too.
         """
         if self.monitor is None:
             return
+        workers = STOPPED if self.monitor.node.workers == RUNNING else self.monitor.node.workers
+        round_id = self.monitor.node.round_id
+
+        def with_signal(record: Record) -> Record:
+            return record._replace(stop_signal=signal_number) if record.round_id == round_id else record
+
         with suppress(RendezvousError):
+            if signal_number and workers == STOPPED:
+                self._job.update_record(with_signal)
             for polls in itertools.count():
-                if self.monitor.step(self.monitor.node.workers, leaving=True) != model.WAIT:
+                self._admission.watchdog.feed()
+                if self.monitor.step(workers, leaving=True) != model.WAIT:
                     break
                 if not polls:
                     story.tell("the other nodes still need this node's store; send the signal again to exit now")
@@ -191,6 +263,9 @@ class Supervisor:
         """Leave the job, after the workers have stopped. The store's host stays for the others, unless ``at_once``."""
         try:
             self._close_round()
+            if self._member_ticket:
+                with suppress(RendezvousError):
+                    self._job.mark_stopped(self._member_ticket)
             self.ending.leave(at_once=at_once)
         finally:
             self._liveness.close()
@@ -198,7 +273,9 @@ class Supervisor:
     def _next_rendezvous(self) -> RendezvousInfo:
         """Join. Of several nodes that are lost together, some still seem alive when their round is given up."""
         options = self._handler.options
-        patience = GRACE_S + options.last_call_timeout + options.health_timeout * bool(options.health_command)
+        patience = max(GRACE_S, self._spec.stop_timeout + GRACE_S / 2) + options.last_call_timeout
+        if options.health_command:
+            patience += options.health_timeout
         is_urgent = planning.counts_on_next_round(self._rules, self._known, self._spec.max_restarts)
         if is_urgent and patience < self._rendezvous.timeout:
             too_few = threading.Event()
@@ -220,67 +297,116 @@ class Supervisor:
             if len(self._rendezvous.living_nodes()) < self._rules.min_nodes:
                 too_few.set()
 
-    def _start_round(self, info: RendezvousInfo) -> Round:
+    def _start_round(self, info: RendezvousInfo) -> Round | None:
         assert info.bootstrap_store_info is not None
         store = self._worker_store = self._rendezvous.take_worker_store()
         address = Address(info.bootstrap_store_info.master_addr, info.bootstrap_store_info.master_port)
         exchange = RankExchange(info)
+        self._lifetime.begin()
         result = self._exchange(exchange, info, workers_running=False)
         if isinstance(result, Ranks):
+            if self._rules.node_unit > 1:
+                raise RendezvousStateError("node_unit needs rallypoint's agent on all nodes: upgrade the others")
             story.tell(f"{info.world_size} nodes, some of PyTorch or of an earlier release: PyTorch's rules apply")
-            self._rendezvous.forget_earlier_rounds()
+            self._forget_earlier_rounds()
             self._down_since = None
             return Round(self._rendezvous.round_number, result, address, info, self.restarts, self.restarts)
         if result.action == planning.EXIT:
-            self.ending.close_run(result.record.phase)
-            raise RendezvousClosedError(f"run {self._handler.run_id!r} is closed")
+            raise self._closed(result.record)
         if result.action == planning.REFUSE:
             raise RendezvousStateError(result.refusal)
+        if result.action == planning.BENCH:
+            self._forget_earlier_rounds()
+            return None
         if result.ranks is None or result.neighbour is None:
             raise DistStoreError("the last round is not over yet")
         monitor = self._monitor_round(result)
         if result.ranks.group_rank == 0:
+            opened = None if info.rank else address.port  # The rendezvous has opened the store of its own rank 0.
             with rendezvous_errors(f"run {self._handler.run_id!r}"):
-                address = Address(store.host(result.neighbour.host), store.open() if info.rank else address.port)
+                host = store.host(result.neighbour.host)
+                assignment = result._replace(lifetime=result.lifetime or self._lifetime.seconds)
+                address = Address(host, self._ports.open_store(store, host, opened, assignment, self._keep_waiting))
             exchange.publish_address(address)
         else:
             address = exchange.wait_for_address()
         if self._handler.use_agent_store:
             self._check_address(address, monitor)
-        while len(self._tickets) > 1:
-            self._job.delete_reports(self._tickets.pop(0))
-        self._rendezvous.forget_earlier_rounds()
-        self.restarts, self._down_since = result.record.restarts, None
+        self._forget_earlier_rounds()
+        if self._lifetime.remaining < self._lifetime.outage_timeout / 2:
+            self._keep_waiting()
+        record = result.record
+        self.restarts, self._down_since, self._takeover.witnessed_round = record.restarts, None, ""
         story.tell(f"{result.summary}; this node has rank {result.ranks.group_rank}")
-        return Round(result.record.round, result.ranks, address, info, result.record.round - 1, self.restarts)
+        return Round(
+            number=record.round,
+            ranks=result.ranks,
+            address=address,
+            info=info,
+            attempt=record.restarts if result.attempt is None else result.attempt,
+            failures=record.restarts,
+            kill_time=self._lifetime.kill_time,
+        )
+
+    def _closed(self, record: Record) -> RendezvousClosedError:
+        """Close the run of a job that has ended, and return the error that says so."""
+        self.ending.close_run(record.phase)
+        return RendezvousClosedError(f"run {self._handler.run_id!r} is closed")
+
+    def _keep_waiting(self) -> None:
+        """Raise DistStoreError if the round that this node is about to start is over. Otherwise renew its lifetime."""
+        assert self.monitor is not None
+        self._admission.watchdog.feed()
+        round_id = self.monitor.node.round_id
+        record = self._lifetime.read_record(self._job, round_id)
+        if record.phase in ENDED:
+            raise self._closed(record)
+        goes_on = record.round_id == round_id and record.phase in (RUNNING, FINISHING) and not record.doubt
+        if not goes_on or self._handler.membership_status().stale:
+            raise DistStoreError("the round ended before this node could start its workers")
+
+    def _forget_earlier_rounds(self) -> None:
+        """Delete this node's keys of earlier rounds. What cannot be deleted now does no harm."""
+        with suppress(DistError, RendezvousConnectionError):
+            while len(self._tickets) > 1:
+                self._job.delete_reports(self._tickets[0])
+                del self._tickets[0]
+            self._rendezvous.forget_earlier_rounds()
 
     def _exchange(self, exchange: RankExchange, info: RendezvousInfo, *, workers_running: bool) -> Assignment | Ranks:
         """Return this node's assignment, or its ranks if the round is mixed."""
         assert self._worker_store is not None
         spec = self._spec
+        self._host = self._worker_store.host()
         offer = Offer(
-            self._member(),
-            spec.launch.role,
-            spec.workers,
-            self._rendezvous.hosts_store,
-            self._handler.options.node_rank,
-            self._known,
-            self._last_rank,
-            workers_running,
-            self.ending.predecessor,
-            spec.launch,
-            self._known_launches,
+            member=self._member(),
+            role=spec.launch.role,
+            workers=spec.workers,
+            hosts_store=self._rendezvous.hosts_store,
+            node_rank=self._handler.options.node_rank,
+            known=self._known,
+            last_rank=self._last_rank,
+            workers_running=workers_running,
+            predecessor=self.ending.predecessor,
+            launch=spec.launch,
+            known_launches=self._known_launches,
+            witnessed_round=self._takeover.witnessed_round,
+            node_unit=self._rules.node_unit,
         )
-        down_s = 0.0 if self._down_since is None else time.monotonic() - self._down_since
+        now = time.monotonic()
+        down_s = 0.0 if self._down_since is None else now - self._down_since
         self._liveness.drain_backlog()
-        host, port = self._worker_store.host(), self._liveness.port
-        exchange.publish_offer(Application(offer, os.getpid(), host, port, down_s))
+        exchange.publish_offer(
+            Application(offer, os.getpid(), self._host, self._liveness.port, down_s, now - self._joining_since)
+        )
         ranks = spec.exchange_as_pytorch(info)
         if exchange.is_mixed():
             return ranks
         if info.rank == 0:
-            assignments = coordinate(self._rules, self._job, self._rendezvous.living_nodes, exchange.collect_offers())
-            if (own := assignments[0].ranks) is not None and own.group_rank != 0:
+            living_nodes, heartbeat_timeout = self._rendezvous.living_nodes, self._rendezvous.heartbeat_timeout
+            assignments = coordinate(self._rules, self._job, living_nodes, exchange.collect_offers(), heartbeat_timeout)
+            own = assignments[0].ranks
+            if not workers_running and (own is None or own.group_rank != 0):
                 self._worker_store.close()  # The node that gets rank 0 may need the same port on the same host.
             exchange.publish_assignments(assignments)
         return exchange.wait_for_assignment()
@@ -293,64 +419,62 @@ class Supervisor:
             max_restarts=self._spec.max_restarts,
             label=self._label,
             stop_timeout=self._spec.stop_timeout,
+            lifetime=self._lifetime.seconds,
+            host=self._host,
+            liveness_port=self._liveness.port,
         )
 
     def _monitor_round(self, assignment: Assignment) -> RoundMonitor:
-        timeout, was_killed = self._spec.barrier_timeout, self._spec.was_worker_killed
-        member = self._member()
-        self.monitor = RoundMonitor(self._handler, self._job, self._rules, member, assignment, timeout, was_killed)
+        spec = self._spec
+        self._member_ticket = self._tickets[-1]
+        self.monitor = RoundMonitor(
+            self._handler,
+            self._job,
+            self._rules,
+            self._member(),
+            assignment,
+            barrier_timeout=spec.barrier_timeout,
+            was_worker_killed=spec.was_worker_killed,
+            evidence=spec.evidence,
+            lifetime=self._lifetime,
+        )
         self._admission.round_id, self._known_launches = assignment.record.round_id, assignment.launches
         return self.monitor
 
     def _check_address(self, address: Address, monitor: RoundMonitor) -> None:
-        """Raises RendezvousStateError if rank 0 lives and cannot be reached, and DistError if the round ends first."""
-        rank_0_lives, started = False, time.monotonic()
-        while True:
-            try:
-                connect(*address, ADDRESS_TIMEOUT_S).close()
-                return
-            except OSError as error:
-                problem = f"cannot reach the workers' store at {address.host}:{address.port} ({error})"
-            if monitor.node.rank:
-                answered = monitor.probe(0, ADDRESS_TIMEOUT_S)
-            else:
-                answered = time.monotonic() > started + OWN_ADDRESS_TIMEOUT_S
-            if (answered and rank_0_lives) or self._job.read_record().phase == FAILED:
-                break
-            if self._handler.membership_status().stale or time.monotonic() > started + GRACE_S:
-                raise DistStoreError(problem)
-            rank_0_lives = bool(answered)
-            time.sleep(RETRY_PAUSE_S)
-        others = len(self._rendezvous.living_nodes()) - 1
-        self._job.update_record(lambda record: self._rules.address_unreachable(record, others))
-        raise RendezvousStateError(
-            f"{problem}: give the node with rank 0 a --local-addr that this node can reach, "
-            "or name the ports that your firewall allows with --rdzv-conf=ports=FIRST-LAST"
+        """Raises RendezvousStateError if the address is wrong, and DistError if the round ends before it answers."""
+        problem = find_wrong_address(
+            self._rules,
+            address,
+            monitor,
+            self._keep_waiting,
+            self._rendezvous.timeout,
+            has_had_workers=self._has_had_workers,
         )
+        if problem:
+            others = len(self._rendezvous.living_nodes()) - 1
+            self._job.update_record(lambda record: self._rules.address_unreachable(record, others))
+            raise RendezvousStateError(problem)
 
     def _regroup(self) -> bool:
         """Join again while the workers run. Return whether all nodes are back, so that the round goes on."""
         self._stop_monitoring()
         with suppress(DistError, RendezvousError):
-            info = self._handler.rejoin(min(GRACE_S, self._rendezvous.timeout))
+            info = self._handler.rejoin(
+                max(RETRY_PAUSE_S, min(GRACE_S, self._rendezvous.timeout, self._lifetime.remaining))
+            )
             result = self._exchange(RankExchange(info), info, workers_running=True)
             if isinstance(result, Assignment) and result.action == planning.RESUME:
                 self._monitor_round(result)
                 story.tell(f"round {result.record.round} goes on: all its nodes are back")
                 return True
-        self._withdraw(time.monotonic() + self._rendezvous.timeout)
+        self._must_withdraw = True
         return False
 
     def _withdraw(self, deadline: float) -> None:
-        """Tell those who may count on this node's workers that there are none. It must not join again before."""
-        while True:
-            try:
-                self._job.write_report(self._tickets[-1], WITHDRAWN)
-                return
-            except RendezvousConnectionError:
-                if time.monotonic() >= deadline:
-                    raise
-                time.sleep(RETRY_PAUSE_S)
+        """Tell those who may count on this node's workers that there are none. The workers must have stopped."""
+        timeout, where = deadline - time.monotonic(), self._rendezvous.where
+        retry_during_outage(lambda: self._job.write_report(self._tickets[-1], WITHDRAWN), timeout, where)
 
     def _stop_monitoring(self) -> None:
         if self.monitor is not None:

@@ -11,6 +11,8 @@ from typing import TypeVar
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
+from rallypoint.impl.core.retry import RETRY_PAUSE_S
+
 logger = logging.getLogger(__name__)
 
 POLL_TIMEOUT_S = 2.0  # For a request that an agent repeats anyway, and that must not keep it from its workers.
@@ -46,6 +48,24 @@ class OutageTolerance:
             logger.warning("%s is back after %.1f s", self._where, time.monotonic() - self._since)
             self._since = None
         return answer
+
+
+def retry_during_outage(request: Callable[[], _T], timeout: float, where: str) -> _T:
+    """Repeat a request while the store called ``where`` cannot be used, and say so in the log.
+
+    Raises the last RendezvousConnectionError after ``timeout`` seconds.
+    """
+    deadline, has_warned = time.monotonic() + timeout, False
+    while True:
+        try:
+            return request()
+        except RendezvousConnectionError as error:
+            if time.monotonic() >= deadline:
+                raise
+            if not has_warned:
+                has_warned = True
+                logger.warning("waiting for %s, for %.0f s at most: %s", where, deadline - time.monotonic(), error)
+            time.sleep(RETRY_PAUSE_S)
 
 
 class OutageMemory:

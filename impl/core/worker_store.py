@@ -7,7 +7,7 @@ handler itself and never asks ``use_agent_store`` starts the store in its worker
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 
@@ -42,19 +42,34 @@ class WorkerStore:
 
     def open(self) -> int:
         """Open an empty store for a new round and return its port. Raises UnusableError."""
+        port = self.open_avoiding(())
+        assert port is not None
+        return port
+
+    def open_avoiding(self, avoided: Collection[int]) -> int | None:
+        """Do the same on a port that is not ``avoided``. Return None if only avoided ports could be free."""
         self.close()
         problem = ""
         for port in self._ports:
+            if port in avoided:
+                continue
             try:
-                with socket.create_server(("", port)) as probe:  # TCPStore logs a stack trace for a port that is taken.
-                    if not self._serves:
-                        return int(probe.getsockname()[1])
-                self._server = TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
-                return int(self._server.port)
+                while (opened := self._open_on(port)) in avoided:  # The kernel has chosen it.
+                    self.close()
+                return opened
             except (OSError, DistError) as error:
                 problem = str(error)
+        if any(port in avoided for port in self._ports):
+            return None
         advice = "free a port, or allow more with --rdzv-conf=ports=FIRST-LAST"
         raise UnusableError(f"the workers' store cannot be served: {problem}", self.host(), advice)
+
+    def _open_on(self, port: int) -> int:
+        with socket.create_server(("", port)) as probe:  # TCPStore logs a stack trace for a port that is taken.
+            if not self._serves:
+                return int(probe.getsockname()[1])
+        self._server = TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+        return int(self._server.port)
 
     def close(self) -> None:
         """End the store, if there is one."""

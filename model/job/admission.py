@@ -63,6 +63,12 @@ def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
     return LastCall.AS_CONFIGURED
 
 
-def must_give_way(record: Record, own_round_id: str) -> bool:
+def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:
     """Must a node withdraw from a round in the making, because members whose workers still run need all places?"""
-    return record.phase == REGROUPING and record.round_id != own_round_id
+    is_outside = record.phase == REGROUPING and record.round_id != own_round_id
+    return is_outside and planning.is_place_reserved(record, rendezvous_id)
+
+
+def are_places_needed(record: Record, living: int, others: int, max_nodes: int) -> bool:
+    """Do the nodes for which the places are reserved still seem to be there? ``others`` does not count this node."""
+    return living >= record.expected and others >= max_nodes

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from rallypoint.model.text import printable
+
 OWN: Final = "own"  # The worker was killed, or it had an error of its own.
 UNKNOWN: Final = "unknown"  # The worker has failed, and nothing tells why.
 PEER: Final = "peer"  # The worker's connection to a peer broke.
@@ -33,16 +35,20 @@ class Failure(NamedTuple):
     round: int = 0
     """The round in which it happened. The roll call adds it."""
 
-    def __str__(self) -> str:
-        worker = "a worker" if self.rank is None else f"rank {self.rank}"
-        if self.kind == HUNG:
-            return f"{worker} hung on {self.host}"
-        text = f"{worker} failed on {self.host}"
+    def describe(self, remark: str = "") -> str:
+        """Say what has happened. ``remark`` follows the host's name."""
+        details = []
+        if self.rank is not None:
+            details.append(f"rank {self.rank}")
         if self.exit_code is not None:
-            text += f" with exit code {self.exit_code}"
+            details.append(f"exit code {self.exit_code}")
         if self.message:
-            text += f": {self.message}"
-        return text
+            details.append(printable(self.message[:MAX_MESSAGE_LENGTH]))
+        headline = f"a worker {'hung' if self.kind == HUNG else 'failed'} on {self.host}{remark}"
+        return f"{headline}: {', '.join(details)}" if details else headline
+
+    def __str__(self) -> str:
+        return self.describe()
 
 
 class Progress(NamedTuple):
@@ -94,9 +100,17 @@ def find_root_cause(evidence: Sequence[Evidence | None], first: int) -> Finding:
             return Finding(Failure(HUNG), still_running[0], is_certain=True)
     unexplained = [node for node, failure in failures.items() if failure.kind == UNKNOWN]
     node = next(iter(unexplained or failures), first)
-    # If all others have only lost a peer, the one failure that remains unexplained is the cause.
-    is_certain = len(unexplained) == 1 and not still_running and len(known) == len(evidence)
+    # If the workers of all nodes have ended, none was hanging, and the first unexplained failure is the cause.
+    is_certain = bool(unexplained) and len(failures) == len(evidence)
     return Finding(failures.get(node, Failure()), node, is_certain)
+
+
+def needs_more_evidence(first: Failure | None, streak: int) -> bool:
+    """Should a node whose workers still run wait a moment before it answers the roll call, to see whether they fail?
+
+    That is so if the ``first`` failure is a victim's, or if it is unexplained and a node's place is at stake.
+    """
+    return first is not None and (first.kind in (WAITED, PEER) or (first.kind == UNKNOWN and streak > 0))
 
 
 def _was_killed(failure: Failure) -> bool:

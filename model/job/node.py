@@ -5,6 +5,9 @@ A node decides by what is there now, so a refused or repeated write only leads t
 
 Failed workers do not say why they failed: a collective also fails when a peer is lost. So the first node whose workers
 fail starts a roll call. If every node answers, it was a worker failure. Otherwise it was a change of membership.
+
+A node that is told to leave stops its workers first, and tells the others afterwards. So they keep their workers for as
+long as the leaving node's workers may need them to write a checkpoint.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.record import (
     ENDED,
     FINISHED,
@@ -46,7 +50,8 @@ class Node(NamedTuple):
     """What a member knows about itself.
 
     ``workers`` is RUNNING, SUCCEEDED or FAILED. ``serves`` is true if it hosts the rendezvous store or the workers'
-    store. ``leaving`` is true once its agent has been told to exit.
+    store. ``leaving`` is true once its agent has been told to exit, and has stopped its workers. ``failure`` says
+    how its workers have failed.
     """
 
     name: str
@@ -56,6 +61,7 @@ class Node(NamedTuple):
     workers: str = RUNNING
     report: str = ""
     leaving: bool = False
+    failure: Failure | None = None
 
 
 class Observation(NamedTuple):
@@ -63,7 +69,8 @@ class Observation(NamedTuple):
 
     ``broken``: the rendezvous says that this round has lost a node. ``newcomers``: nodes wait, and there is room.
     ``grace_over``: a missing or silent node has had its time to come back. ``barrier_over``: this node has waited long
-    enough for the others to finish. ``call`` is taken after the record was read.
+    enough for the others to finish. ``call`` is taken after the record was read. ``settling``: this node has just been
+    through an outage of the store, so the nodes that seem missing may only be a moment behind.
     """
 
     record: Record
@@ -72,6 +79,7 @@ class Observation(NamedTuple):
     grace_over: bool = False
     barrier_over: bool = False
     call: RollCall | None = None
+    settling: bool = False
 
 
 class Action(NamedTuple):
@@ -101,12 +109,14 @@ def _decide(rules: Rules, node: Node, seen: Observation) -> Action:
         return Action(EXIT)
     if record.phase == INTERRUPTED:
         return Action(STAND_DOWN if record.replace_suspect and record.suspect == node.name else RESTART)
+    if record.doubt:
+        return Action(WRITE, record._replace(doubt=""))
     if record.probed == node.rank:
         return Action(WRITE, record._replace(probed=None))
     if record.phase == REGROUPING:
         return Action(WRITE, interrupted(record)) if node.leaving else Action(REGROUP)
     if node.workers == FAILED and record.phase != SUSPECTED and not node.leaving:
-        return Action(WRITE, suspected(record, node.name))
+        return Action(WRITE, suspected(record, node.name, node.failure))
     if node.workers == SUCCEEDED and record.phase == RUNNING:
         return Action(WRITE, record._replace(phase=FINISHING))
     if not node.report and (report := _due_report(node, record)):
@@ -115,6 +125,8 @@ def _decide(rules: Rules, node: Node, seen: Observation) -> Action:
         return Action(WAIT)
     if seen.call is None:
         return Action(CALL_ROLL)
+    if seen.settling and seen.call.missing and node.rank not in seen.call.missing:
+        return Action(WAIT)
     if record.phase == SUSPECTED:
         return _judge_failure(rules, seen, seen.call)
     return _judge_round(rules, node, seen, seen.call)
@@ -128,6 +140,10 @@ def _due_report(node: Node, record: Record) -> str:
     return PRESENT if record.phase == SUSPECTED else ""
 
 
+def _interrupt(record: Record, call: RollCall) -> Action:
+    return Action(WRITE, interrupted(record)._replace(missing=call.missing))
+
+
 def _judge_failure(rules: Rules, seen: Observation, call: RollCall) -> Action:
     """Decide what a failure of workers costs, once every node is accounted for."""
     record = seen.record
@@ -135,14 +151,32 @@ def _judge_failure(rules: Rules, seen: Observation, call: RollCall) -> Action:
         return Action(WAIT)
     may_restart = rules.has_restart_left(record, call)
     if rules.is_worker_failure(call):
-        record = record._replace(cause=WORKER_FAILURE, streak=record.streak + 1)
+        record, is_certain = _blame(rules, record, call)
         if not may_restart:
             return Action(WRITE, record._replace(phase=FAILED))
-        replace = rules.should_replace(record.streak, call)
+        replace = is_certain and rules.should_replace(record.streak, call)
         return Action(WRITE, record._replace(phase=INTERRUPTED, restarts=record.restarts + 1, replace_suspect=replace))
     if may_restart or call.withdrawn or rules.can_form_round(call):
-        return Action(WRITE, interrupted(record))
-    return Action(WRITE, record._replace(phase=FAILED, cause=MEMBERSHIP_CHANGE, missing=call.missing + call.silent))
+        return _interrupt(record, call)
+    missing = call.missing + call.silent
+    return Action(WRITE, record._replace(phase=FAILED, cause=MEMBERSHIP_CHANGE, missing=missing, root_cause=None))
+
+
+def _blame(rules: Rules, record: Record, call: RollCall) -> tuple[Record, bool]:
+    """Record the root cause of a worker failure. Also return whether it is certain that the suspect is at fault."""
+    first = next((rank for rank, member in enumerate(call.members) if member.node == record.suspect), 0)
+    finding = rules.find_culprit(call, first)
+    culprit = call.members[finding.node]
+    root_cause = finding.failure._replace(host=culprit.label, round=record.round)
+    blamed = record._replace(
+        cause=WORKER_FAILURE,
+        suspect=culprit.node,
+        last_suspect="",
+        streak=record.streak + 1 if culprit.node == record.last_suspect else 1,
+        root_cause=root_cause,
+        first_failure=record.first_failure or root_cause,
+    )
+    return blamed, finding.is_certain
 
 
 def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) -> Action:
@@ -150,18 +184,23 @@ def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) ->
     record = seen.record
     if rules.has_succeeded(call):
         return Action(WRITE, record._replace(phase=SUCCEEDED))
-    if call.withdrawn or (seen.newcomers and record.phase == RUNNING):
-        return Action(WRITE, interrupted(record))
+    if call.withdrawn or (seen.newcomers and record.phase == RUNNING and rules.would_grow(call)):
+        return _interrupt(record, call)
     if record.phase == RUNNING and not node.leaving and (node.rank in call.missing or not call.missing):
-        return Action(WRITE, record._replace(phase=REGROUPING, expected=len(call.members), admitted=()))
+        return Action(WRITE, rules.regrouping(record, call))
     if rules.is_disturbed(call):
-        return Action(WRITE, interrupted(record)) if rules.can_form_round(call) or seen.grace_over else Action(WAIT)
+        return _interrupt(record, call) if rules.can_form_round(call) or seen.grace_over else Action(WAIT)
     return Action(DEPART if node.report == FINISHED and seen.barrier_over and not node.serves else WAIT)
 
 
 def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool) -> bool:
-    """Does a node that cannot reach the store exit with an error, instead of waiting for the store to come back?"""
-    return node.leaving or barrier_over or (node.workers == FAILED and restarts_left <= 0)
+    """Does a node that cannot reach the store exit, instead of waiting for the store to come back?"""
+    return node.leaving or (barrier_over and not node.serves) or (node.workers == FAILED and restarts_left <= 0)
+
+
+def succeeds_without_store(node: Node, last_seen: Record) -> bool:
+    """A node that has given up on the store exits with 0 if it has done its part and knows of no failure."""
+    return node.workers == SUCCEEDED and last_seen.phase in (RUNNING, FINISHING) and not node.leaving
 
 
 def decide_in_mixed_round(workers: str, restarts_left: int, called_back: bool) -> str:

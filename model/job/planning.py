@@ -6,12 +6,13 @@ starts workers only on a plan. One that gives up waiting for it reports that it 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.fencing import is_lost_round_unsettled
 from rallypoint.model.job.identity import host_of
-from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
+from rallypoint.model.job.ranks import Offer, Ranks, choose_nodes, find_rank_conflict
 from rallypoint.model.job.record import (
     ACTIVE,
     ENDED,
@@ -30,6 +31,7 @@ START = "start"  # Start new workers.
 RESUME = "resume"  # The running workers go on.
 RETRY = "retry"  # Stop any workers and join again.
 REFUSE = "refuse"  # The ``nodes`` exit with an error, and the others join again.
+BENCH = "bench"  # Wait for the next rendezvous, because the round takes only whole units of nodes.
 EXIT = "exit"  # The job has ended.
 
 NO_ROSTER = Roster()
@@ -45,7 +47,9 @@ class Plan(NamedTuple):
 
     def action_of(self, offer: Offer) -> str:
         """Return what the node with this offer is to do."""
-        return RETRY if self.action == REFUSE and offer not in self.nodes else self.action
+        if self.action in (START, RESUME, REFUSE) and offer not in self.nodes:
+            return RETRY if self.action == REFUSE else BENCH
+        return self.action
 
 
 def plan_round(
@@ -55,46 +59,78 @@ def plan_round(
     offers: Sequence[Offer],
     new_id: str,
     roster: Roster = NO_ROSTER,
+    stopped: Collection[int] = (),
 ) -> Plan:
     """Plan the round of the nodes that made these offers.
 
-    ``roster`` is that of the recorded round, and ``call`` its roll call, if it is still active. ``new_id`` has never
-    been used.
+    ``roster`` is that of the recorded round, and ``call`` its roll call, if it is still active. ``stopped`` holds
+    the ranks of its members that are known to have stopped their workers. ``new_id`` has never been used.
     """
     is_new_job = _is_new_job(record, offers)
     if record.phase in ENDED and not is_new_job:
         return Plan(EXIT, record)
     if record.phase in ACTIVE and call is not None and rules.has_succeeded(call) and not is_new_job:
         return Plan(EXIT, record._replace(phase=SUCCEEDED))
-    if record.phase == REGROUPING and call is not None and _are_all_back(record, call, offers):
-        ordered = tuple(sorted(offers, key=lambda offer: offer.last_rank or 0))
-        return Plan(
-            RESUME, record._replace(phase=RUNNING, expected=0, admitted=None), ordered, rules.assign_ranks(ordered)
-        )
     if record.phase == REGROUPING:
-        return Plan(RETRY, interrupted(record))
-    if any(offer.workers_running for offer in offers) or is_attended(record, call):
+        return _plan_resumption(rules, record, call, offers)
+    if any(offer.workers_running for offer in offers) or is_attended(record, call, stopped):
+        return Plan(RETRY, record)
+    if roster.members and record.phase not in ENDED and not rules.may_follow(stopped):
+        return Plan(RETRY, record._replace(doubt=record.doubt or new_id))
+    if is_lost_round_unsettled(record, offers):
         return Plan(RETRY, record)
     # If the store has lost the record, the nodes remember it.
     last = max((record, *(offer.known for offer in offers)), key=lambda known: (known.round, known.restarts))
-    if (conflict := find_rank_conflict(offers)) is not None:
+    if (conflict := find_rank_conflict(offers) or find_unit_conflict(offers)) is not None:
         return Plan(REFUSE, record, _refused(conflict, offers, last))
     if is_new_job:
-        last = Record(round=last.round)
+        last = Record(round=last.round, first_round=last.round + 1)
     elif foreign := _find_newcomers_of_other_jobs(rules, record.job_id or last.job_id, roster, offers):
         return Plan(REFUSE, record, foreign)
+    return _plan_start(rules, last, offers, new_id)
+
+
+def _plan_start(rules: Rules, last: Record, offers: Sequence[Offer], new_id: str) -> Plan:
     opened = Record(
-        last.job_id or new_id, new_id, last.round + 1, RUNNING, last.restarts, suspect=last.suspect, streak=last.streak
+        job_id=last.job_id or new_id,
+        round_id=new_id,
+        round=last.round + 1,
+        phase=RUNNING,
+        restarts=last.restarts,
+        suspect=last.suspect,
+        streak=last.streak,
+        first_round=last.first_round,
+        first_failure=last.first_failure,
     )
-    ordered = rules.order_nodes(offers, last.round_id)
+    # The recorded round may have broken before these nodes got their ranks. They keep the latest ranks that they had.
+    ranked_in = max((offer.known for offer in offers), key=lambda known: known.round).round_id
+    replaced = last.suspect if last.replace_suspect else ""
+    chosen = choose_nodes(offers, rules.round_size(len(offers)), ranked_in, replaced)
+    ordered = rules.order_nodes(chosen, ranked_in)
     return Plan(START, opened, ordered, rules.assign_ranks(ordered))
 
 
-def is_attended(record: Record, call: RollCall | None) -> bool:
+def _plan_resumption(rules: Rules, record: Record, call: RollCall | None, offers: Sequence[Offer]) -> Plan:
+    """Let the round go on if all its members are back with their workers, and if it cannot grow."""
+    back = [offer for offer in offers if offer.workers_running and offer.known.round_id == record.round_id]
+    if call is None or not len(back) == len(call.members) == rules.round_size(len(offers)):
+        return Plan(RETRY, interrupted(record))
+    ordered = tuple(sorted(back, key=lambda offer: offer.last_rank or 0))
+    resumed = record._replace(phase=RUNNING, expected=0, admitted=None)
+    return Plan(RESUME, resumed, ordered, rules.assign_ranks(ordered))
+
+
+def is_attended(record: Record, call: RollCall | None, stopped: Collection[int] = ()) -> bool:
     """Is a node still at work in the recorded round? Then it is for that node to end the round."""
     if record.phase not in ACTIVE or call is None:
         return False
-    return len(call.finished) + len(call.withdrawn) + len(call.missing) < len(call.members)
+    return len({*call.finished, *call.withdrawn, *call.missing, *stopped}) < len(call.members)
+
+
+def find_unit_conflict(offers: Sequence[Offer]) -> tuple[Offer, Offer] | None:
+    """Return two nodes with different values of ``node_unit``, if there are any. A member is the first."""
+    first = max(offers, key=lambda offer: offer.known.round)
+    return next(((first, offer) for offer in offers if offer.node_unit != first.node_unit), None)
 
 
 def is_everyone_here(record: Record, joined: int, living: int) -> bool:
@@ -139,11 +175,6 @@ def _find_newcomers_of_other_jobs(
         return rules.runs_other_command(offer.launch, launches, is_relaunch=is_relaunch)
 
     return tuple(offer for offer in offers if offer.known.job_id != job_id and is_foreign(offer))
-
-
-def _are_all_back(record: Record, call: RollCall, offers: Sequence[Offer]) -> bool:
-    still_running = all(offer.workers_running and offer.known.round_id == record.round_id for offer in offers)
-    return still_running and len(offers) == len(call.members)
 
 
 def _refused(conflict: tuple[Offer, Offer], offers: Sequence[Offer], last: Record) -> tuple[Offer, ...]:

@@ -18,7 +18,8 @@ class Offer(NamedTuple):
     ``node_rank`` is the rank that the user asked for. ``known`` is the record as the node last saw it in a round of its
     own, and ``last_rank`` its rank there. ``workers_running`` is true if the workers of that round still run.
     ``predecessor`` is the id of a job that was already over when the node started. ``launch`` is how it was started,
-    and ``known_launches`` how the nodes of its last round were.
+    and ``known_launches`` how the nodes of its last round were. ``witnessed_round`` is the id of a round that it saw
+    running as a standby, and of which it does not know that it has stopped. ``node_unit`` is its option of that name.
     """
 
     member: Member
@@ -32,6 +33,8 @@ class Offer(NamedTuple):
     predecessor: str = ""
     launch: Launch = Launch("default", ())
     known_launches: tuple[Launch, ...] = ()
+    witnessed_round: str = ""
+    node_unit: int = 1
 
 
 class Ranks(NamedTuple):
@@ -49,6 +52,18 @@ def natural_key(name: str) -> list[tuple[int, str]]:
     """Return a sort key that puts gpu2 before gpu10."""
     parts = re.split("([0-9]+)", name)
     return [(int(part), "") if index % 2 else (0, part) for index, part in enumerate(parts)]
+
+
+def choose_nodes(offers: Sequence[Offer], count: int, last_round_id: str, replaced: str) -> tuple[Offer, ...]:
+    """Return ``count`` of the offers. Members come first, by rank, and a node to be ``replaced`` comes last."""
+
+    def precedence(offer: Offer) -> tuple[bool, bool, int, bool, list[tuple[int, str]]]:
+        is_member = offer.last_rank is not None and offer.known.round_id == last_round_id
+        rank = offer.last_rank if is_member else offer.node_rank
+        is_replaced = offer.member.node == replaced
+        return is_replaced, not is_member, rank or 0, not offer.hosts_store, natural_key(offer.member.label)
+
+    return tuple(offers) if count == len(offers) else tuple(sorted(offers, key=precedence)[:count])
 
 
 def order_nodes(offers: Sequence[Offer], last_round_id: str) -> tuple[Offer, ...]:

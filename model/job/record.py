@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.evidence import Evidence, Failure
 
 NOT_STARTED = "not started"
 RUNNING = "running"
@@ -30,12 +30,13 @@ WORKER_FAILURE = "worker failure"
 MEMBERSHIP_CHANGE = "membership change"
 STORE_HOST_LEFT = "store host left"
 ADDRESS_UNREACHABLE = "address unreachable"
+REPEATED_LOSS = "repeated loss"  # The record's ``suspect`` is then the name of the host.
 
 # What is reported about a member. The first report of a round stays.
 PRESENT = "present"  # It has answered a roll call.
 FINISHED = "finished"  # All its workers have succeeded.
-LEFT = "left"  # Its agent is about to exit.
-WITHDRAWN = "withdrawn"  # It has given up this round and joins the next one.
+LEFT = "left"  # It has stopped its workers, and its agent is about to exit.
+WITHDRAWN = "withdrawn"  # It has no workers in this round, and joins the next one.
 
 
 class Record(NamedTuple):
@@ -55,11 +56,11 @@ class Record(NamedTuple):
     suspect: str = ""
     """The node whose workers failed first. After the roll call, it is the node that the evidence points to."""
     streak: int = 0
-    """In how many rounds in a row the suspect has caused a worker failure."""
+    """In how many rounds in a row the roll call has pointed to the same node."""
     replace_suspect: bool = False
     """Asks the suspect to give its place to a standby."""
     missing: tuple[int, ...] = ()
-    """The ranks of the nodes whose loss has failed the job."""
+    """The ranks of the nodes whose loss has ended the round, or the job."""
     probed: int | None = None
     """The rank of a node that is asked for a sign of life."""
     expected: int = 0
@@ -73,9 +74,11 @@ class Record(NamedTuple):
     stop_signal: int = 0
     """The signal that a node received which has left this round."""
     root_cause: Failure | None = None
-    """The worker failure that has ended this round."""
+    """The worker failure that has ended this round. During the roll call, it is the suspect's."""
     first_failure: Failure | None = None
     """The first worker failure of the job."""
+    last_suspect: str = ""
+    """During a roll call: the node to which ``streak`` refers."""
 
 
 class Member(NamedTuple):
@@ -103,6 +106,7 @@ class RollCall(NamedTuple):
     """Where the members of a round are, as ranks.
 
     ``available`` counts the nodes that could form the next round. ``waiting`` names those of them that are no members.
+    ``evidence`` is read only after a worker failure. It has an entry for each member, which is None if it gave none.
     """
 
     members: tuple[Member, ...]
@@ -112,6 +116,7 @@ class RollCall(NamedTuple):
     silent: tuple[int, ...]
     available: int
     waiting: tuple[str, ...] = ()
+    evidence: tuple[Evidence | None, ...] = ()
 
 
 def roll_call(members: Sequence[Member], living: Collection[str], reports: Mapping[str, str]) -> RollCall:
@@ -139,9 +144,11 @@ def roll_call(members: Sequence[Member], living: Collection[str], reports: Mappi
 
 def interrupted(record: Record) -> Record:
     """End the round for a change of membership. That costs no restart and blames nobody."""
-    return record._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, suspect="", streak=0)
+    return record._replace(
+        phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, suspect="", last_suspect="", streak=0, root_cause=None
+    )
 
 
-def suspected(record: Record, node: str) -> Record:
+def suspected(record: Record, node: str, failure: Failure | None = None) -> Record:
     """Start a roll call, because the workers of ``node`` are the first to have failed."""
-    return record._replace(phase=SUSPECTED, suspect=node, streak=record.streak if record.suspect == node else 0)
+    return record._replace(phase=SUSPECTED, suspect=node, last_suspect=record.suspect, root_cause=failure)

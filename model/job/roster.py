@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import Member
+from rallypoint.model.text import count_nodes
 
 MAX_HISTORY_ROUNDS = 20
 
@@ -22,11 +23,19 @@ class RoundSummary(NamedTuple):
     down_s: float = 0.0
 
     def __str__(self) -> str:
-        size = f"{self.nodes} node{'s' * (self.nodes != 1)}"
+        size = count_nodes(self.nodes)
         if self.previous_nodes not in (0, self.nodes):
             size += f" (was {self.previous_nodes})"
         down = [f"down {self.down_s:.1f} s"] if self.down_s else []
         return "; ".join([f"round {self.round}: {size}", *self.changes, *down])
+
+
+class Loss(NamedTuple):
+    """An agent that was lost without having said that it leaves. ``time`` is Unix time."""
+
+    host: str
+    node: str
+    time: float
 
 
 class Roster(NamedTuple):
@@ -37,3 +46,4 @@ class Roster(NamedTuple):
     history: tuple[RoundSummary, ...] = ()
     largest_size: int = 0
     total_down_s: float = 0.0
+    losses: tuple[Loss, ...] = ()

@@ -5,10 +5,11 @@ Each rule is a method, so that a variant can replace it alone and show which pro
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from rallypoint.model.job import FAILED, check_bounds
+from rallypoint.model.job.evidence import Finding, find_root_cause
 from rallypoint.model.job.identity import Launch, runs_other_command, why_another_job
 from rallypoint.model.job.ranks import Offer, Ranks, assign_ranks, order_nodes
 from rallypoint.model.job.record import (
@@ -16,6 +17,7 @@ from rallypoint.model.job.record import (
     ADDRESS_UNREACHABLE,
     ENDED,
     NOT_STARTED,
+    REGROUPING,
     STORE_HOST_LEFT,
     Record,
     RollCall,
@@ -26,13 +28,39 @@ FAILURES_BEFORE_REPLACEMENT = 2
 
 @dataclass(frozen=True)
 class Rules:
-    """The rules of a job that runs on ``min_nodes`` to ``max_nodes`` nodes."""
+    """The rules of a job that runs on ``min_nodes`` to ``max_nodes`` nodes, in steps of ``node_unit``."""
 
     min_nodes: int
     max_nodes: int
+    node_unit: int = 1
 
     def __post_init__(self) -> None:
         check_bounds(self.min_nodes, self.max_nodes)
+        if self.node_unit < 1 or self.min_nodes % self.node_unit or self.max_nodes % self.node_unit:
+            raise ValueError(
+                f"node_unit={self.node_unit}: both bounds of --nnodes={self.min_nodes}:{self.max_nodes} "
+                "must be multiples of it"
+            )
+
+    def round_size(self, available: int) -> int:
+        """A round has as many of the available nodes as it can, in whole units."""
+        return min(available - available % self.node_unit, self.max_nodes)
+
+    def may_follow(self, stopped: Collection[int]) -> bool:
+        """A new round starts only when a member of the last one is known to have stopped its workers."""
+        return bool(stopped)
+
+    def frees_port(self, stopped: Collection[int], size: int) -> bool:
+        """The port of a round is free at once only when all its members are known to have stopped their workers."""
+        return len(stopped) == size
+
+    def keeps_heartbeat(self, *, is_acting: bool) -> bool:
+        """An agent that has stopped acting is left behind like a lost one."""
+        return is_acting
+
+    def find_culprit(self, call: RollCall, first: int) -> Finding:
+        """The evidence says which node has caused a failure. The ``first`` one to fail may be a victim."""
+        return find_root_cause(call.evidence or [None] * len(call.members), first)
 
     def order_nodes(self, offers: Sequence[Offer], last_round_id: str) -> tuple[Offer, ...]:
         """Nodes keep their ranks from round to round, as far as the ranks can stay dense."""
@@ -55,8 +83,8 @@ class Rules:
         return call.available >= self.min_nodes
 
     def should_replace(self, streak: int, call: RollCall) -> bool:
-        """A node whose workers keep failing first gives its place to a standby."""
-        return streak >= FAILURES_BEFORE_REPLACEMENT and call.available > self.max_nodes
+        """A node that keeps causing failures gives its place to a standby."""
+        return streak >= FAILURES_BEFORE_REPLACEMENT and call.available > self.round_size(call.available)
 
     def is_disturbed(self, call: RollCall) -> bool:
         """A round misses only the nodes that have not finished."""
@@ -68,10 +96,22 @@ class Rules:
 
     def reserve_places(self, record: Record, call: RollCall) -> Record:
         """A standby never takes the place of a member that is still there."""
-        expected = call.available - record.replace_suspect
+        expected = call.available - 1 if record.replace_suspect else call.available
         vacant = self.max_nodes - (expected - len(call.waiting))
         is_full = expected >= self.max_nodes
         return record._replace(expected=expected, admitted=call.waiting[:vacant] if is_full else None)
+
+    def regrouping(self, record: Record, call: RollCall) -> Record:
+        """All members join again while their workers run. With ``node_unit``, spare nodes join them on the bench."""
+        waiting = call.waiting if self.node_unit > 1 else ()
+        expected = len(call.members) + len(waiting)
+        is_full = expected >= self.max_nodes or self.node_unit == 1
+        admitted = waiting[: self.max_nodes - len(call.members)] if is_full else None
+        return record._replace(phase=REGROUPING, expected=expected, admitted=admitted)
+
+    def would_grow(self, call: RollCall) -> bool:
+        """Healthy workers restart for newcomers only if these complete a unit."""
+        return self.node_unit == 1 or self.round_size(call.available) > len(call.members)
 
     def runs_other_command(self, mine: Launch, launches: Sequence[Launch], *, is_relaunch: bool) -> bool:
         """A running job takes in no node of another job."""
@@ -90,6 +130,10 @@ class Rules:
         return why_another_job(
             mine, launches, came_late=came_late, ran_before=ran_before, finished_before=finished_before
         )
+
+    def blames_address(self, *, has_had_workers: bool, has_waited: bool) -> bool:
+        """An unreachable rank 0 is a wrong configuration only for a node that has never reached one."""
+        return has_waited and not has_had_workers
 
     def address_unreachable(self, record: Record, others: int) -> Record:
         """A node that cannot reach rank 0 leaves. If the job cannot even start without it, the job fails at once."""

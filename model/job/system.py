@@ -3,8 +3,11 @@
 This module says which steps exist and what each costs. The decisions are those of ``planning.py`` and ``node.py``.
 A node is named by its slot. It has ``1 + slot % 2`` workers, and slots 0 and 1 have another role than the rest.
 
-A look, its roll call and the write that follows are one step, as the write is a compare-and-set on what was seen.
-Not modelled: explicit node ranks, a lost store, a second job under the same id, and mixed rounds.
+A member's look, its roll call and the write that follows are one step, as the write is a compare-and-set on what was
+seen. A plan takes three steps: the coordinator reads, writes by compare-and-set, and publishes. Time is not modelled.
+Where the live code waits until workers must have stopped, the model has a step that is enabled once they have.
+
+Not modelled: explicit node ranks, a lost store, a second job under the same id, repeated losses, and mixed rounds.
 """
 
 from __future__ import annotations
@@ -12,108 +15,52 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
-from typing import NamedTuple
 
-from rallypoint.model.job import FAILED, SUCCEEDED, node, planning
+from rallypoint.model.job import FAILED, SUCCEEDED, admission, node, planning
+from rallypoint.model.job.evidence import OWN, PEER, WAITED, Evidence, Failure
+from rallypoint.model.job.fencing import find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
-from rallypoint.model.job.ranks import Offer, Ranks
-from rallypoint.model.job.record import ACTIVE, ENDED, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
+from rallypoint.model.job.ranks import Offer
+from rallypoint.model.job.record import ACTIVE, ENDED, PRESENT, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.state import (
+    ALIVE,
+    STOPPED,
+    Assignment,
+    Budget,
+    Coordinator,
+    History,
+    Snapshot,
+    State,
+    Store,
+    Worker,
+)
 from rallypoint.model.relation import Event, Move
 
-STOPPED = "stopped"
 FIRST_ROUND_ID = "1"
-NO_RANKS = Ranks(0, 0, 0, 0, 0, 0)
-NO_RECORD = Record()
-ALIVE = ("idle", "joining", "member")
-
-
-@dataclass(frozen=True, slots=True)
-class Budget:
-    """How many rounds, ends of workers and faults a run may contain."""
-
-    rounds: int = 1
-    finishes: int = 0
-    failures: int = 0
-    crashes: int = 0
-    expiries: int = 0
-    signals: int = 0
-    timeouts: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One bounded job of ``workers`` nodes. Those in ``host`` host the store, and ``others`` run another command."""
+    """One bounded job."""
 
     rules: Rules
     workers: int
+    """The number of nodes."""
     budget: Budget
     max_restarts: int = 0
     host: tuple[int, ...] = ()
+    """The node that hosts the store, if any."""
     others: tuple[int, ...] = ()
-
-
-class Assignment(NamedTuple):
-    """A node's part of a plan. ``master`` is the slot of the node that serves the workers' store."""
-
-    action: str = ""
-    round: int = 0
-    restarts: int = 0
-    master: int = 0
-    ranks: Ranks = NO_RANKS
-
-
-class Store(NamedTuple):
-    """The job's keys and the rendezvous.
-
-    ``joining`` are the offers of nodes that wait for a round, and ``group`` those whose plan is due; the ``withdrawn``
-    of these wait no more. ``intact`` holds the nodes of the last rendezvous until one of them is gone.
-    ``collapsed`` says that a worker of the recorded round has died, so that collectives fail.
-    """
-
-    record: Record = Record()
-    members: tuple[Member, ...] = ()
-    reports: frozenset[tuple[str, str]] = frozenset()
-    living: frozenset[str] = frozenset()
-    joining: frozenset[Offer] = frozenset()
-    group: frozenset[Offer] = frozenset()
-    withdrawn: frozenset[str] = frozenset()
-    intact: frozenset[str] = frozenset()
-    mail: frozenset[tuple[str, Assignment]] = frozenset()
-    collapsed: bool = False
-    launches: tuple[Launch, ...] = ()
-
-
-class Worker(NamedTuple):
-    """One node. Beyond ALIVE, ``pc`` is "departed", "exited", "not needed" (exit code 0 without work) or "crashed"."""
-
-    id: str
-    pc: str = "idle"
-    given: Assignment = Assignment()
-    workers: str = STOPPED
-    report: str = ""
-    leaving: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class History:
-    """The round before the recorded one: its last record, and the ranks that its nodes brought along."""
-
-    record: Record = NO_RECORD
-    members: tuple[Member, ...] = ()
-    ranks: frozenset[tuple[str, int]] = frozenset()
-
-
-class State(NamedTuple):
-    store: Store
-    workers: tuple[Worker, ...]
-    left: Budget
-    history: History
+    """The nodes that run another command."""
+    ports: int = 1
+    """How many ports the workers' store may use."""
 
 
 def initial(config: Config) -> State:
-    return State(Store(), tuple(Worker(str(slot)) for slot in range(config.workers)), config.budget, History())
+    nodes = tuple(Worker(str(slot)) for slot in range(config.workers))
+    return State(Store(free_ports=frozenset(range(1, config.ports + 1))), nodes, config.budget, History())
 
 
 def worker_count(name: str) -> int:
@@ -126,49 +73,64 @@ def role_of(name: str) -> str:
 
 def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     """Yield all steps of one node on this store, whatever the budget."""
+    if worker.pc == "blocked" and worker.workers == RUNNING:
+        yield Move("GuardKillsWorkers", *_stopped(store, worker, "blocked"))
+    if worker.pc == "hosting" and not _host_stays(config, store):
+        left = store._replace(record=config.rules.store_host_leaves(store.record))
+        yield Move("StopHosting", left, worker._replace(pc="exited"))
     if worker.pc not in ALIVE:
         return
     if int(worker.id) not in config.host:
         yield Move("Crash", *_stopped(store, worker, "crashed"), "crashes")
     if worker.pc == "member":
         yield from _member_moves(config, store, worker)
+        yield from _worker_moves(store, worker)
     elif store.record.phase in ENDED:
         launch = _launch(config, worker.id)
         foreign = config.rules.why_another_job(launch, store.launches, came_late=True, ran_before=False)
         pc = "not needed" if store.record.phase == SUCCEEDED and not foreign else "exited"
         yield Move("LearnOfEnd", *_stopped(_without(store, worker.id), worker, pc))
     elif worker.pc == "idle":
-        yield Move("Join", *_joined(config, store, worker))
+        if not store.record.doubt:
+            yield Move("Join", *_joined(config, store, worker))
     elif worker.id not in _names(store.joining):
         yield from _exchange_moves(config, store, worker)
+    elif _waits_in_vain(config, store, worker):
+        yield Move("GiveUpWaiting", *_failed(config, store, worker), "timeouts")
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    return (worker.id,) if worker.pc in ALIVE else ()
+    """Return what this node keeps alive: its heartbeat, its part in the round of its workers, and their port."""
+    held = []
+    if worker.pc in ALIVE or (worker.pc == "blocked" and config.rules.keeps_heartbeat(is_acting=False)):
+        held.append(worker.id)
+    if worker.pc == "joining":
+        held.append(f"{worker.id} joins")
+    if worker.workers == RUNNING:
+        held += [f"{worker.id} runs round {worker.given.round}", f"port {worker.given.port}"]
+    return tuple(held)
 
 
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> Iterator[Event]:
-    """Yield the steps of the rendezvous and of the coordinator, whatever the budget."""
+    """Yield the steps of the rendezvous, of the coordinators and of passing time, whatever the budget."""
     for name in sorted(store.living):
         action, cost = ("ExpireEarly", "expiries") if name in held else ("Expire", None)
         yield Event(action, _without(store, name), cost, name)
-    if store.group:
-        yield _planned(rules, store)
-        if not store.intact:
-            yield Event("AbandonPlan", store._replace(group=frozenset(), withdrawn=frozenset()), None)
-    elif not store.intact:
-        ready = sorted(offer for offer in store.joining if not _holds_back(store, offer.member.node))
-        if len(ready) >= rules.min_nodes:
-            for group in map(frozenset, combinations(ready, min(len(ready), rules.max_nodes))):
-                met = store._replace(joining=store.joining - group, group=group, intact=_names(group))
-                yield Event("Meet", met, None, ", ".join(sorted(met.intact)))
+    yield from _meetings(rules, store)
+    yield from _coordinator_events(rules, store)
+    yield from _fencing_events(store, held)
 
 
 def remember(rules: Rules, history: History, before: Store, after: Store) -> History:
     if after.record.round == before.record.round:
         return history
-    survivors = (offer for offer in before.group if 0 < offer.known.round == before.record.round)
-    return History(before.record, before.members, frozenset((it.member.node, it.last_rank or 0) for it in survivors))
+    staying = {member.node for member in after.members}
+    ranks = frozenset(
+        (offer.member.node, offer.last_rank or 0)
+        for offer in before.coordinator.offers
+        if 0 < offer.known.round == before.record.round and offer.member.node in staying
+    )
+    return History(before.record, before.members, ranks)
 
 
 def _launch(config: Config, name: str) -> Launch:
@@ -179,11 +141,14 @@ def _names(offers: frozenset[Offer]) -> frozenset[str]:
     return frozenset(offer.member.node for offer in offers)
 
 
-def _holds_back(store: Store, name: str) -> bool:
+def _holds_back(rules: Rules, store: Store, name: str) -> bool:
     record = store.record
-    is_benched = record.replace_suspect and record.suspect == name
-    has_place = any(member.node == name for member in store.members) and not is_benched
-    return not has_place and planning.is_place_reserved(record, name) and len(store.living) >= record.expected
+    placed = {member.node for member in store.members}.union(record.admitted or ())
+    if record.replace_suspect:
+        placed.discard(record.suspect)
+    if name in placed or not planning.is_place_reserved(record, name):
+        return False
+    return admission.are_places_needed(record, len(store.living), len(placed & store.living), rules.max_nodes)
 
 
 def _without(store: Store, name: str) -> Store:
@@ -205,6 +170,22 @@ def _exited(config: Config, store: Store, worker: Worker, pc: str) -> tuple[Stor
     return _stopped(_without(store, worker.id), worker, pc)
 
 
+def _failed(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker]:
+    """The node leaves the job with an error of its own. If it hosts the store, it keeps that for the others."""
+    return _stopped(_without(store, worker.id), worker, "hosting" if int(worker.id) in config.host else "exited")
+
+
+def _host_stays(config: Config, store: Store) -> bool:
+    return store.record.phase not in ENDED and config.rules.store_host_stays(len(store.living), is_early=False)
+
+
+def _waits_in_vain(config: Config, store: Store, worker: Worker) -> bool:
+    """Has this member's job counted on nodes that have turned out to be lost, too?"""
+    is_member = worker.given.round == store.record.round
+    counts_on_them = planning.counts_on_next_round(config.rules, store.record, config.max_restarts)
+    return is_member and counts_on_them and len(store.living) < config.rules.min_nodes
+
+
 def _reported(store: Store, name: str, round_number: int, report: str) -> Store:
     is_first = round_number == store.record.round and name not in dict(store.reports)
     return store._replace(reports=store.reports | {(name, report)}) if is_first else store
@@ -220,57 +201,179 @@ def _joined(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker
         last_rank=given.ranks.group_rank,
         workers_running=worker.pc == "member",
         launch=_launch(config, name),
+        node_unit=config.rules.node_unit,
     )
-    store = _without(store, name)
+    store = _without(_delivered(store, name), name)
     return store._replace(living=store.living | {name}, joining=store.joining | {offer}), worker._replace(pc="joining")
+
+
+def _delivered(store: Store, name: str) -> Store:
+    mail = frozenset(letter for letter in store.mail if letter[0] != name)
+    return store._replace(mail=mail, unpublished=store.unpublished - {name})
 
 
 def _roll_call(store: Store) -> RollCall:
     return roll_call(store.members, store.living, dict(store.reports))
 
 
-def _planned(rules: Rules, store: Store) -> Event:
-    call = _roll_call(store) if store.record.phase in ACTIVE else None
+def _evidence(store: Store) -> tuple[Evidence | None, ...]:
+    reports, failures = dict(store.reports), dict(store.failures)
+    given = {name: Evidence() for name in reports if reports[name] == PRESENT}
+    given |= {name: Evidence(Failure(kind)) for name, kind in failures.items()}
+    return tuple(given.get(member.node) for member in store.members)
+
+
+def _meetings(rules: Rules, store: Store) -> Iterator[Event]:
+    if store.coordinator.offers or store.intact:
+        return
+    ready = sorted(offer for offer in store.joining if not _holds_back(rules, store, offer.member.node))
+    if len(ready) >= rules.min_nodes:
+        for group in map(frozenset, combinations(ready, min(len(ready), rules.max_nodes))):
+            met = store._replace(joining=store.joining - group, coordinator=Coordinator(group), intact=_names(group))
+            yield Event("Meet", met, None, ", ".join(sorted(met.intact)))
+
+
+def _coordinator_events(rules: Rules, store: Store) -> Iterator[Event]:
+    coordinator = store.coordinator
+    if coordinator.seen is not None and coordinator.seen.record != store.record:
+        yield Event("Conflict", store._replace(coordinator=coordinator._replace(seen=None)), None)
+    elif coordinator.seen is not None:
+        yield from _planned(rules, store, coordinator.seen)
+    elif coordinator.offers and _names(coordinator.offers) <= store.living:
+        reports, offers = dict(store.reports), sorted(coordinator.offers)
+        stopped = find_stopped_members(store.record, store.members, reports, store.confirmed, offers)
+        # The fields that cannot change the plan are left empty, so that they do not tell states apart.
+        call = _roll_call(store)._replace(withdrawn=(), silent=(), available=0, waiting=())
+        seen = Snapshot(store.record, call, stopped)
+        yield Event("ReadRecord", store._replace(coordinator=coordinator._replace(seen=seen)), None)
+    if coordinator.offers and not store.intact:
+        yield Event("AbandonPlan", store._replace(coordinator=Coordinator()), None)
+        if not store.stalled.offers:
+            yield Event("Stall", store._replace(coordinator=Coordinator(), stalled=coordinator), "stalls")
+    if store.stalled.offers:
+        yield Event("Wake", store._replace(coordinator=store.stalled, stalled=coordinator), None)
+    if store.unpublished:
+        published = store._replace(unpublished=frozenset())
+        yield Event("Publish", published, None)
+        mail = frozenset(
+            (name, given._replace(action=planning.RETRY) if name in store.unpublished else given)
+            for name, given in store.mail
+        )
+        yield Event("LoseReply", published._replace(mail=mail, intact=frozenset()), "lost_replies")
+
+
+def _planned(rules: Rules, store: Store, seen: Snapshot) -> Iterator[Event]:
+    """Yield the coordinator's compare-and-set, unless the new round has to wait for a port."""
+    offers, withdrawn = sorted(store.coordinator.offers), store.coordinator.withdrawn
+    call = seen.call if store.record.phase in ACTIVE else None
     new_id, roster = str(store.record.round + 1), Roster(store.members, store.launches)
-    plan = planning.plan_round(rules, store.record, call, sorted(store.group), new_id, roster)
-    mail = {offer.member.node: Assignment(plan.action_of(offer)) for offer in store.group}
+    plan = planning.plan_round(rules, store.record, call, offers, new_id, roster, seen.stopped)
+    after, cost = store._replace(record=plan.record, coordinator=Coordinator()), None
+    if plan.action == planning.START:
+        free = store.free_ports
+        if store.port and rules.frees_port(seen.stopped, len(store.members)):
+            free |= {store.port}
+        if not free:
+            return
+        cost = "rounds"
+        after = after._replace(
+            members=tuple(offer.member for offer in plan.nodes),
+            reports=frozenset((name, WITHDRAWN) for name in withdrawn),
+            failures=frozenset(),
+            confirmed=frozenset(),
+            port=min(free),
+            free_ports=free - {min(free)},
+            busy_ports=store.busy_ports - free | {min(free)},
+            collapsed=False,
+            culprit="",
+            hangs=False,
+            launches=merge_launches(offer.launch for offer in plan.nodes),
+        )
+    assignments = {offer.member.node: Assignment(plan.action_of(offer)) for offer in offers}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
-        master = int(plan.nodes[0].member.node)
-        mail[offer.member.node] = Assignment(plan.action, plan.record.round, plan.record.restarts, master, ranks)
-    sent = {(name, assignment) for name, assignment in mail.items() if name not in store.withdrawn}
-    after = store._replace(record=plan.record, group=frozenset(), withdrawn=frozenset(), mail=store.mail | sent)
-    if plan.action != planning.START:
-        return Event("Plan", after, None, plan.action)
-    members, reports = tuple(it.member for it in plan.nodes), frozenset((name, WITHDRAWN) for name in store.withdrawn)
-    launches = merge_launches(offer.launch for offer in plan.nodes)
-    after = after._replace(members=members, reports=reports, collapsed=False, launches=launches)
-    return Event("Plan", after, "rounds", plan.action)
+        assignments[offer.member.node] = Assignment(
+            action=plan.action,
+            round=plan.record.round,
+            restarts=plan.record.restarts,
+            master=int(plan.nodes[0].member.node),
+            ranks=ranks,
+            members=_names(frozenset(plan.nodes)),
+            port=after.port,
+        )
+    told = {name: assignment for name, assignment in assignments.items() if name not in withdrawn}
+    mail = frozenset((dict(store.mail) | told).items())
+    yield Event("Plan", after._replace(mail=mail, unpublished=store.unpublished.union(told)), cost, plan.action)
+
+
+def _fencing_events(store: Store, held: frozenset[str]) -> Iterator[Event]:
+    """Yield the steps by which the others learn that workers have stopped: from evidence, or by waiting long enough."""
+    starting = {name: it for name, it in store.mail if it.action == planning.START and f"{name} joins" in held}
+    for member in store.members if store.record.doubt else ():
+        name, number = member.node, store.record.round
+        will_run = name in starting and starting[name].round == number
+        if not will_run and f"{name} runs round {number}" not in held:
+            settled = store._replace(record=store.record._replace(doubt=""), confirmed=store.confirmed | {name})
+            yield Event("LearnOfStop", settled, None, name)
+    for port in sorted(store.busy_ports) if store.coordinator.seen is not None and not store.free_ports else ():
+        if f"port {port}" not in held and all(assignment.port != port for assignment in starting.values()):
+            released = store._replace(free_ports=frozenset({port}), busy_ports=store.busy_ports - {port})
+            yield Event("ReleasePort", released, None, str(port))
 
 
 def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     name = worker.id
     mail = dict(store.mail).get(name, Assignment())
-    store = store._replace(mail=store.mail - {(name, mail)})
-    if mail.action == planning.START:
+    action = "" if name in store.unpublished else mail.action
+    store = _delivered(store, name)
+    if action == planning.START:
         yield Move("StartWorkers", store, Worker(name, "member", mail, RUNNING))
-    if mail.action == planning.RESUME:
+        if config.rules.blames_address(has_had_workers=bool(worker.given.round), has_waited=True):
+            record = config.rules.address_unreachable(store.record, len(store.living - {name}))
+            yield Move("AddressUnreachable", *_failed(config, store._replace(record=record), worker), "bad_addresses")
+    if action == planning.RESUME:
         yield Move("Resume", store, worker._replace(pc="member"))
-    if mail.action == planning.REFUSE:
-        yield Move("Refused", *_exited(config, store, worker, "exited"))
-    if mail.action == planning.RETRY or name not in store.intact:
-        store = store._replace(withdrawn=store.withdrawn | ({name} & _names(store.group)))
+    if action == planning.REFUSE:
+        yield Move("Refused", *_failed(config, store, worker))
+    if action == planning.RETRY or name not in store.intact:
+        store = store._replace(coordinator=store.coordinator.without(name), stalled=store.stalled.without(name))
         if round_number := mail.round or worker.given.round:
             store = _reported(store, name, round_number, WITHDRAWN)
         yield Move("Withdraw", *_stopped(store, worker, "idle"))
 
 
+def _worker_moves(store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield the ways in which the workers of a member can end or hang."""
+    name = worker.id
+    is_hanging = store.hangs and store.culprit == name
+    if worker.workers != RUNNING or worker.leaving or worker.given.round != store.record.round or is_hanging:
+        return
+    collapsed = store._replace(collapsed=True)
+    yield Move("WorkersSucceed", store, worker._replace(workers=SUCCEEDED), "finishes")
+    if store.collapsed:
+        yield Move("WorkersFailWithPeer", store, worker._replace(workers=FAILED, failure=PEER))
+    elif store.hangs:
+        yield Move("WorkersTimeOut", collapsed, worker._replace(workers=FAILED, failure=WAITED), "failures")
+    else:
+        failed = worker._replace(workers=FAILED, failure=OWN)
+        yield Move("WorkersFail", collapsed._replace(culprit=name), failed, "failures")
+        yield Move("WorkersHang", store._replace(culprit=name, hangs=True), worker, "hangs")
+
+
 def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
+    name, record = worker.id, store.record
     if not worker.leaving:
         yield Move("Signal", store, worker._replace(leaving=True), "signals")
-    if worker.workers == RUNNING and not worker.leaving and worker.given.round == store.record.round:
-        yield Move("WorkersSucceed", store, worker._replace(workers=SUCCEEDED), "finishes")
-        action, cost = ("WorkersFailWithPeer", None) if store.collapsed else ("WorkersFail", "failures")
-        yield Move(action, store._replace(collapsed=True), worker._replace(workers=FAILED), cost)
+    if int(name) not in config.host:
+        yield Move("Block", store, worker._replace(pc="blocked"), "blocks")
+    if worker.leaving and worker.workers == RUNNING:
+        yield Move("StopWorkers", *_stopped(store, worker, "member"))
+        return
+    if worker.workers == RUNNING and name not in store.living:
+        withdrawn = _reported(store, name, worker.given.round, WITHDRAWN)
+        yield Move("OutlastOutage", *_stopped(withdrawn, worker, "idle"), "outages")
+    if worker.given.round == record.round and record.phase in ACTIVE and record.probed is None:
+        neighbour = (worker.given.ranks.group_rank + 1) % len(store.members)
+        yield Move("Probe", store._replace(record=record._replace(probed=neighbour)), worker, "probes")
     if (decided := _decided(config, store, worker, time_is_up=False)) is not None:
         yield Move("Decide", *decided)
     elif (decided := _decided(config, store, worker, time_is_up=True)) is not None:
@@ -278,18 +381,29 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
 
 
 def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) -> tuple[Store, Worker] | None:
-    name, rank, is_host = worker.id, worker.given.ranks.group_rank, int(worker.id) in config.host
-    me = node.Node(name, str(worker.given.round), rank, is_host or not rank, *worker[-3:])
+    name, rank = worker.id, worker.given.ranks.group_rank
+    me = node.Node(
+        name,
+        str(worker.given.round),
+        rank,
+        serves=int(name) in config.host or rank == 0,
+        workers=worker.workers,
+        report=worker.report,
+        leaving=worker.leaving,
+    )
     broken = name not in store.intact
     newcomers = not broken and bool(store.joining) and len(store.intact) < config.rules.max_nodes
-    seen = node.Observation(store.record, broken, newcomers, time_is_up, time_is_up)
+    seen = node.Observation(store.record, broken, newcomers, grace_over=time_is_up, barrier_over=time_is_up)
     action = node.decide(config.rules, me, seen)
     if action.kind == node.CALL_ROLL:
-        action = node.decide(config.rules, me, seen._replace(call=_roll_call(store)))
+        call = _roll_call(store)._replace(evidence=_evidence(store))
+        action = node.decide(config.rules, me, seen._replace(call=call))
     match action.kind:
-        case node.WRITE:
-            return store._replace(record=action.record), worker
+        case node.WRITE:  # No decision depends on the descriptions of failures.
+            return store._replace(record=action.record._replace(root_cause=None, first_failure=None)), worker
         case node.REPORT:
+            if action.report == PRESENT and worker.failure:
+                store = store._replace(failures=store.failures | {(name, worker.failure)})
             return _reported(store, name, worker.given.round, action.report), worker._replace(report=action.report)
         case node.REGROUP:
             return _joined(config, store, worker)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from rallypoint.model.job.evidence import Failure, Finding
 from rallypoint.model.job.ranks import Offer, Ranks, order_nodes
 from rallypoint.model.job.rules import Rules
 
@@ -26,6 +27,11 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "store_host_leaves": lambda rules, record: record,
     "runs_other_command": lambda *_, **__: False,
     "why_another_job": lambda *_, **__: "",
+    "round_size": lambda rules, available: min(available, rules.max_nodes),
+    "may_follow": lambda *_: True,
+    "frees_port": lambda *_: True,
+    "keeps_heartbeat": lambda *_, **__: True,
+    "find_culprit": lambda rules, call, first: Finding(Failure(), first, is_certain=True),
 }
 
 

@@ -92,10 +92,10 @@ def the_roll_call_accounts_for_every_member(standings: list[int], standbys: int)
 
 
 def only_repeated_failures_make_a_streak(streak: int, restarts: int, is_same: bool) -> None:
-    """A streak ends when another node fails first, or the membership changes. Neither transition costs a restart."""
+    """A roll call remembers the streak, and a change of membership ends it. Neither transition costs a restart."""
     before = Record(phase=RUNNING, restarts=restarts, suspect="a", streak=streak)
     name = "a" if is_same else "b"
-    assert records.suspected(before, name) == before._replace(phase=SUSPECTED, suspect=name, streak=streak * is_same)
+    assert records.suspected(before, name) == before._replace(phase=SUSPECTED, suspect=name, last_suspect="a")
     assert records.interrupted(before) == Record(phase=INTERRUPTED, restarts=restarts, cause=records.MEMBERSHIP_CHANGE)
 
 
@@ -157,7 +157,9 @@ def a_round_starts_only_when_the_last_is_over(phase: int, standings: list[int], 
     elif running or is_attended or record.phase == REGROUPING:
         assert plan.action == planning.RETRY
     else:
-        opened = Record("new", "new", 5, RUNNING) if is_new else Record("job", "new", 5, RUNNING, restarts=2)
+        opened = (
+            Record("new", "new", 5, RUNNING, first_round=5) if is_new else Record("job", "new", 5, RUNNING, restarts=2)
+        )
         assert plan[:3] == (planning.START, opened, tuple(offers))
 
 
@@ -236,11 +238,39 @@ def a_node_that_must_go_fails_only_a_job_that_needs_it(phase: int, others: int, 
     assert not Rules(1, 1).store_host_stays(0, is_early=is_first)
 
 
+def a_finished_node_needs_no_store_unless_it_knows_of_a_failure(workers: int, phase: int, leaving: bool) -> None:
+    me = node.Node("a", "round", 0, workers=WORKERS[workers], leaving=leaving)
+    assert node.succeeds_without_store(me, Record(phase=PHASES[phase])) == (workers == 1 and phase < 2 and not leaving)
+
+
+def members_get_their_places_before_newcomers(count: int, replaces: bool) -> None:
+    """Node c had rank 0 and node b rank 1. A node that is to be replaced comes last."""
+    last = Record(round_id="last")
+    offers = [offer("a"), offer("b", known=last, last_rank=1), offer("c", known=last, last_rank=0), offer("d")]
+    chosen = ranks.choose_nodes(offers, count, "last", "c" if replaces else "")
+    assert [it.member.node for it in chosen] == list("badc" if replaces else "cbad")[:count]
+
+
+def all_nodes_need_one_unit(units: list[int]) -> None:
+    conflict = planning.find_unit_conflict([offer(NAMES[n], node_unit=unit) for n, unit in enumerate(units)])
+    assert (conflict is None) == (len(set(units)) == 1)
+    assert conflict is None or conflict[0].node_unit != conflict[1].node_unit
+
+
 _flag, _two, _three, _four = st.booleans(), st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)
 _phase = st.integers(0, len(PHASES) - 1)
 _standings = st.lists(st.integers(HERE, LOST), min_size=1, max_size=3)
 
 CONTRACTS = (
+    Contract(
+        a_finished_node_needs_no_store_unless_it_knows_of_a_failure,
+        ("succeeds_without_store",),
+        {"workers": _three, "phase": _phase, "leaving": _flag},
+    ),
+    Contract(members_get_their_places_before_newcomers, ("choose_nodes",), {"count": _four, "replaces": _flag}, False),
+    Contract(
+        all_nodes_need_one_unit, ("find_unit_conflict",), {"units": st.lists(st.integers(1, 2), min_size=1, max_size=3)}
+    ),
     Contract(
         without_a_restart_the_job_counts_on_enough_nodes,
         ("counts_on_next_round",),
@@ -351,6 +381,17 @@ _STREAK, _TEXT, _IDLE = (
 _START, _NEXT = "a_round_starts_only_when_the_last_is_over", "the_next_round_waits_for_whom_it_expects"
 _ALONE = "without_the_record_a_node_counts_for_itself"
 PLANTS = (
+    Plant(
+        node, "succeeds_without_store", "always", _ALWAYS, "a_finished_node_needs_no_store_unless_it_knows_of_a_failure"
+    ),
+    Plant(
+        ranks,
+        "choose_nodes",
+        "takes the first",
+        instead(lambda offers, count, *_: offers[:count]),
+        "members_get_their_places_before_newcomers",
+    ),
+    Plant(planning, "find_unit_conflict", "finds none", instead(lambda offers: None), "all_nodes_need_one_unit"),
     Plant(planning, "counts_on_next_round", "always", _ALWAYS, "without_a_restart_the_job_counts_on_enough_nodes"),
     Plant(identity, "runs_other_command", "never", _NEVER, "a_newcomer_runs_the_program_of_its_role"),
     Plant(identity, "host_of", "keeps the pid", instead(str), "a_host_is_free_once_its_node_has_finished_and_left"),
@@ -385,7 +426,7 @@ PLANTS = (
     ),
     Plant(records, "suspected", "forgets the streak", after(lambda it: it._replace(streak=0)), _STREAK),
     Plant(records, "interrupted", "costs a restart", after(lambda it: it._replace(restarts=it.restarts + 1)), _STREAK),
-    Plant(codec, "encode", "drops the last field", lambda right: lambda value: right(value[:-1]), _TEXT),
+    Plant(codec, "encode", "drops the later fields", lambda right: lambda value: right(value[:12]), _TEXT),
     Plant(codec, "decode", "returns a list", after(list), _TEXT),
     Plant(identity, "merge_launches", "keeps the first", instead(lambda launches: launches[:1]), _IDLE),
     Plant(identity, "why_another_job", "sees no reason", instead(lambda *_, **__: ""), _IDLE),

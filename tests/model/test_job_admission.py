@@ -28,6 +28,8 @@ def test_a_last_call_that_expects_three_nodes(phase, change, verdict):
 
 
 def test_only_other_nodes_give_way_and_only_to_members_that_regroup():
-    assert must_give_way(Record(round_id="second", phase=REGROUPING), "first")
-    assert not must_give_way(Record(round_id="second", phase=REGROUPING), "second")
-    assert not must_give_way(Record(round_id="second", phase=INTERRUPTED), "first")
+    regrouping = Record(round_id="second", phase=REGROUPING, admitted=("on the bench",))
+    assert must_give_way(regrouping, "first", "standby")
+    assert not must_give_way(regrouping, "first", "on the bench")
+    assert not must_give_way(regrouping, "second", "member")
+    assert not must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")

@@ -84,7 +84,7 @@ def test_a_newcomer_needs_the_program_of_its_role_and_a_relaunch_the_command(
     record, roster = (
         (LAST, Roster((member.member, offer("b[7]").member), launches)) if has_roster else (Record(), Roster())
     )
-    planned = planning.plan_round(Rules(1, 9), record, None, [member, newcomer], "new", roster)
+    planned = planning.plan_round(Rules(1, 9), record, None, [member, newcomer], "new", roster, [0])
     assert list(map(planned.action_of, (member, newcomer))) == (["retry", "refuse"] if is_refused else ["start"] * 2)
 
 
@@ -92,7 +92,7 @@ def test_a_member_of_an_earlier_job_is_a_newcomer_to_the_next_one():
     record, host = Record("next", "next", 1, "interrupted"), offer("a", launch=Launch("r", ("evaluate",)))
     returning = offer("b", known=LAST, launch=Launch("r", ("train",)))
     offers, roster = [host._replace(known=record), returning], Roster((host.member,), (host.launch,))
-    assert planning.plan_round(Rules(1, 9), record, None, offers, "new", roster)[::2] == ("refuse", (returning,))
+    assert planning.plan_round(Rules(1, 9), record, None, offers, "new", roster, [0])[::2] == ("refuse", (returning,))
 
 
 def test_a_newcomer_with_a_taken_rank_is_refused_alone():

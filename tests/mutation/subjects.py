@@ -182,6 +182,6 @@ SUBJECTS = {
         Subject("etcd", _etcd_spaces, ("test_etcd_cases",), ETCD_THOROUGH, TLA_MUTANTS),
         Subject("etcd3", _etcd3_spaces, ("test_etcd3_cases",)),
         Subject("dynamic", _dynamic_spaces, ("test_dynamic_cases", "test_dynamic_batch", "test_dynamic_heartbeats")),
-        Subject("job", _job_spaces, ("test_job_cases",)),
+        Subject("job", _job_spaces, ("test_job_cases", "test_job_evidence", "test_job_admission")),
     )
 }

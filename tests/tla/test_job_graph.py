@@ -6,7 +6,7 @@ import pytest
 
 from rallypoint.cli.shared import spaces
 from rallypoint.model.job.variants import VARIANTS
-from rallypoint.spec.job import INVARIANTS
+from rallypoint.spec.job import INVARIANTS, LIVENESS
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
@@ -21,7 +21,7 @@ def runs():
 
 
 def test_every_property_and_every_rule_has_a_violating_variant():
-    assert {config.expected.property for config in CONFIGS if config.without} == set(INVARIANTS)
+    assert {config.expected.property for config in CONFIGS if config.without} == {*INVARIANTS, *LIVENESS} - {"TypeOK"}
     assert {rule for config in CONFIGS for rule in config.without} == set(VARIANTS)
 
 
@@ -37,7 +37,7 @@ def test_both_sides_have_the_same_graph(runs):
         if config.expected.verdict == "holds":
             assert not compare(graph, spaces.graph(config)), config.name
             actions |= {action for _, action, _ in graph.edges}
-    assert len(actions) == 18
+    assert len(actions) == 35
 
 
 @pytest.mark.ci

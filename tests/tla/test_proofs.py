@@ -98,8 +98,12 @@ MUTANTS = {
     "job counts the other roles": ("job", "before \\cap alike", "before \\ alike", PROMISES, "PlannedUniqueInRole"),
     "job gives each node its own address": ("job", "master |-> plan.ordered[1]", "master |-> i", "Plan", "HeldAgree"),
     "job starts workers when it should resume": (
-        "job", 'store.mail[i].action = "start" /\\ Free', 'store.mail[i].action = "resume" /\\ Free',
+        "job", 'IsTold(i, "start") /\\ Free', 'IsTold(i, "resume") /\\ Free',
         "StartWorkers", "HeldUnique"),
+    "job follows a round that may still run": (
+        "job", "MayFollow(stopped) == stopped # {}", "MayFollow(stopped) == TRUE", PROMISES, "PlanIsFenced"),
+    "job reuses a port at once": (
+        "job", "== Members \\subseteq stopped", "== TRUE", "Plan", "PortsAreApart"),
 }  # fmt: skip
 
 

@@ -6,19 +6,29 @@ from dataclasses import asdict
 from functools import lru_cache
 
 from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import Record
-from rallypoint.model.job.system import Assignment, Budget, Config, History, State, Store, Worker
+from rallypoint.model.job.record import Record, RollCall
+from rallypoint.model.job.state import Assignment, Budget, Coordinator, History, Snapshot, State, Store, Worker
+from rallypoint.model.job.system import Config
 from rallypoint.model.job.variants import without
 from rallypoint.tla.tools import manifest, twin
 from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.values import Value, canonical, function
 
+_SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports")
+
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry."""
     given = config.constants
-    rules, budget = without(*config.without)(given["Min"], given["Max"]), twin.budget(Budget, given)
-    return Config(rules, given["N"], budget, given["MaxRestarts"], tuple(given["Host"]), tuple(given["Others"]))
+    return Config(
+        rules=without(*config.without)(given["Min"], given["Max"], given["Unit"]),
+        workers=given["N"],
+        budget=twin.budget(Budget, given),
+        max_restarts=given["MaxRestarts"],
+        host=tuple(given["Host"]),
+        others=tuple(given["Others"]),
+        ports=given["PortCount"],
+    )
 
 
 def tla_state(config: Config, state: State) -> tla.State:
@@ -33,6 +43,9 @@ def _record(record: Record) -> dict[str, object]:
     return {
         **{name: getattr(record, name) for name in plain},
         "suspect": int(record.suspect or -1),
+        "last_suspect": int(record.last_suspect or -1),
+        "probed": -1 if record.probed is None else record.probed,
+        "doubt": bool(record.doubt),
         "missing": set(record.missing),
         "full": record.admitted is not None,
         "admitted": set(map(int, record.admitted or ())),
@@ -40,7 +53,7 @@ def _record(record: Record) -> dict[str, object]:
 
 
 def _assignment(assignment: Assignment) -> dict[str, object]:
-    return {**assignment._asdict(), "ranks": assignment.ranks._asdict()}
+    return {**assignment._asdict(), "ranks": assignment.ranks._asdict(), "members": set(map(int, assignment.members))}
 
 
 def _offer(offer: Offer) -> Value:
@@ -48,24 +61,44 @@ def _offer(offer: Offer) -> Value:
     return canonical({"node": int(offer.member.node), **last})
 
 
+def _coordinator(coordinator: Coordinator) -> dict[str, object]:
+    seen = coordinator.seen or Snapshot(Record(), RollCall((), (), (), (), (), 0), ())
+
+    def slots(*ranks: int) -> set[int]:
+        return {int(seen.call.members[rank].node) for rank in ranks}
+
+    return {
+        "offers": set(map(_offer, coordinator.offers)),
+        "withdrawn": set(map(int, coordinator.withdrawn)),
+        "has_read": coordinator.seen is not None,
+        "record": _record(seen.record),
+        "finished": slots(*seen.call.finished),
+        "absent": slots(*seen.call.missing),
+        "stopped": slots(*seen.stopped),
+    }
+
+
 @lru_cache(maxsize=1 << 14)
 def _node(node: Worker) -> Value:
-    plain = {name: getattr(node, name) for name in ("pc", "workers", "report", "leaving")}
+    plain = {name: getattr(node, name) for name in ("pc", "workers", "report", "leaving", "failure")}
     return canonical({**plain, "given": _assignment(node.given)})
 
 
 @lru_cache(maxsize=1 << 14)
 def _store(store: Store, size: int) -> Value:
-    reports, mail = dict(store.reports), dict(store.mail)
+    reports, failures, mail = dict(store.reports), dict(store.failures), dict(store.mail)
     return canonical(
         {
             "record": _record(store.record),
             "members": [int(member.node) for member in store.members],
             "reports": {slot: reports.get(str(slot), "") for slot in range(size)},
             "mail": {slot: _assignment(mail.get(str(slot), Assignment())) for slot in range(size)},
-            "collapsed": store.collapsed,
-            **{name: set(map(int, getattr(store, name))) for name in ("living", "withdrawn", "intact")},
-            **{name: set(map(_offer, getattr(store, name))) for name in ("joining", "group")},
+            "failures": {slot: failures.get(str(slot), "") for slot in range(size)},
+            "culprit": int(store.culprit or -1),
+            "joining": set(map(_offer, store.joining)),
+            **{name: getattr(store, name) for name in ("collapsed", "hangs", "port")},
+            **{name: set(map(int, getattr(store, name))) for name in _SETS_OF_NUMBERS},
+            **{name: _coordinator(getattr(store, name)) for name in ("coordinator", "stalled")},
         }
     )
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from rallypoint.model.job.rules import Rules
-from rallypoint.model.job.system import Config, State
+from rallypoint.model.job.state import State
+from rallypoint.model.job.system import Config
 
 HEADINGS = ("node", "rendezvous", "record after it")
 

@@ -1,0 +1,31 @@
+"""Fairness for the job's liveness check: which steps must happen eventually. Faults and timeouts need never happen."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rallypoint.model import relation
+from rallypoint.model.job.state import State
+from rallypoint.model.job.system import Config
+from rallypoint.model.relation import Step
+
+NODE_ACTIONS = {
+    "Join", "StartWorkers", "Resume", "Refused", "Withdraw", "LearnOfEnd", "Decide", "StopWorkers", "GuardKillsWorkers",
+    "StopHosting",
+}  # fmt: skip
+"""What a node does by itself. The steps of each node form one fairness class, whose number is its slot."""
+
+COORDINATOR, WRITE, EXPIRY, TAKEOVER = -1, -2, -3, -4
+OTHER_CLASSES = {
+    **dict.fromkeys(("Meet", "ReadRecord", "Publish", "AbandonPlan", "ReleasePort"), COORDINATOR),
+    "Plan": WRITE,
+    "Conflict": WRITE,
+    "Expire": EXPIRY,
+    "LearnOfStop": TAKEOVER,
+}
+
+
+def steps(config: Config, state: State, ttls: bool) -> Iterator[tuple[int | None, Step]]:
+    """Yield every step with its fairness class, or with None if it need never happen."""
+    for step in relation.steps(config, state):
+        yield step.slot if step.action in NODE_ACTIONS else OTHER_CLASSES.get(step.action), step

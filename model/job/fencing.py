@@ -1,0 +1,80 @@
+"""One round at a time: what shows that the workers of a round have stopped, and which ports they may still use.
+
+Collectives need every member. So a round can make no more progress once *one* of its members has stopped its workers,
+and the next round may start. Nearly always a member says so itself, by joining again. If no member can be found, the
+other nodes write a *doubt* into the record, and wait. A member keeps its workers only for a limited time after it has
+last read the record without a doubt. So if the doubt stays for that long, all workers of the round have stopped.
+
+A single stale worker can outlive its round for that same time. Its ``MASTER_PORT`` is not used again until then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from rallypoint.model.job.ranks import Offer
+from rallypoint.model.job.record import ACTIVE, FINISHED, LEFT, WITHDRAWN, Member, Record
+
+CLOCK_RATE_MARGIN = 1.01  # The clock of a node that waits may be 1 % faster than that of a member.
+
+
+class GivenPort(NamedTuple):
+    """The address of the workers' store in one round, and the longest ``lifetime`` among that round's members."""
+
+    round: int
+    round_id: str
+    host: str
+    port: int
+    lifetime: float
+
+
+def find_stopped_members(
+    record: Record,
+    members: Sequence[Member],
+    reports: Mapping[str, str],
+    confirmed: Collection[str],
+    offers: Sequence[Offer] = (),
+) -> tuple[int, ...]:
+    """Return the ranks of the members whose workers will never run in the recorded round again.
+
+    ``reports`` are by ticket. ``confirmed`` holds the tickets of the members whose end somebody has recorded.
+    """
+    rejoined = {
+        offer.member.node for offer in offers if offer.known.round_id == record.round_id and not offer.workers_running
+    }
+    return tuple(
+        rank
+        for rank, member in enumerate(members)
+        if member.node in rejoined
+        or member.ticket in confirmed
+        or reports.get(member.ticket) in (FINISHED, LEFT, WITHDRAWN)
+    )
+
+
+def renews_lifetime(record: Record, round_id: str) -> bool:
+    """Does this record allow a member of that round to keep its workers for another ``outage_timeout``?"""
+    return record.round_id == round_id and record.phase in ACTIVE and not record.doubt
+
+
+def is_lost_round_unsettled(record: Record, offers: Sequence[Offer]) -> bool:
+    """Has the store lost a round that one of these nodes saw running, and of which no member is among them?"""
+    if record.round_id:
+        return False
+    witnessed = {offer.witnessed_round for offer in offers if offer.witnessed_round}
+    return bool(witnessed) and not any(offer.known.round_id in witnessed for offer in offers)
+
+
+def find_ports_in_use(
+    given: Mapping[GivenPort, float], round_number: int, stopped_round: str, now: float
+) -> tuple[GivenPort, ...]:
+    """Return the ports that a worker outside the round with this number may still connect to.
+
+    ``given`` says for each port since when its round is known to be superseded. ``stopped_round`` is the id of a round
+    whose members have all stopped.
+    """
+    return tuple(
+        port
+        for port, since in given.items()
+        if port.round_id != stopped_round and (port.round >= round_number or now - since < port.lifetime)
+    )

@@ -1,0 +1,139 @@
+"""The states of the job's transition relation, whose steps are in ``system.py``. Nodes are named by their slots."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.ranks import Offer, Ranks
+from rallypoint.model.job.record import Member, Record, RollCall
+
+STOPPED = "stopped"
+NO_RANKS = Ranks(0, 0, 0, 0, 0, 0)
+NO_RECORD = Record()
+ALIVE = ("idle", "joining", "member")
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """How many rounds, ends of workers and faults a run may contain. ``tla/Job.tla`` explains each."""
+
+    rounds: int = 1
+    finishes: int = 0
+    failures: int = 0
+    crashes: int = 0
+    expiries: int = 0
+    signals: int = 0
+    timeouts: int = 0
+    hangs: int = 0
+    blocks: int = 0
+    outages: int = 0
+    lost_replies: int = 0
+    stalls: int = 0
+    bad_addresses: int = 0
+    probes: int = 0
+
+
+class Assignment(NamedTuple):
+    """A node's part of a plan."""
+
+    action: str = ""
+    round: int = 0
+    restarts: int = 0
+    master: int = 0
+    """The slot of the node that serves the workers' store."""
+    ranks: Ranks = NO_RANKS
+    members: frozenset[str] = frozenset()
+    port: int = 0
+    """The port of the workers' store. Ports count from 1."""
+
+
+class Snapshot(NamedTuple):
+    """What a coordinator has read. It may be out of date when the coordinator acts on it."""
+
+    record: Record
+    call: RollCall
+    stopped: tuple[int, ...]
+    """The ranks of the members that are known to have stopped their workers."""
+
+
+class Coordinator(NamedTuple):
+    """The plan that is due after one rendezvous. Without ``offers``, there is none."""
+
+    offers: frozenset[Offer] = frozenset()
+    withdrawn: frozenset[str] = frozenset()
+    """The nodes that have given up waiting for this plan."""
+    seen: Snapshot | None = None
+
+    def without(self, name: str) -> Coordinator:
+        """Return this coordinator after a node has given up waiting for its plan."""
+        has_offered = any(offer.member.node == name for offer in self.offers)
+        return self._replace(withdrawn=self.withdrawn | {name}) if has_offered else self
+
+
+class Store(NamedTuple):
+    """The job's keys, the rendezvous, and the state of the workers' process group."""
+
+    record: Record = Record()
+    members: tuple[Member, ...] = ()
+    """The members of the recorded round, by rank."""
+    launches: tuple[Launch, ...] = ()
+    reports: frozenset[tuple[str, str]] = frozenset()
+    failures: frozenset[tuple[str, str]] = frozenset()
+    """The kinds of failure that members have reported at a roll call."""
+    confirmed: frozenset[str] = frozenset()
+    """The members of which it is recorded that their workers have stopped."""
+    port: int = 0
+    """The port of the recorded round."""
+    free_ports: frozenset[int] = frozenset()
+    busy_ports: frozenset[int] = frozenset()
+    """The ports that a worker may still use."""
+    living: frozenset[str] = frozenset()
+    """The nodes whose heartbeat has not expired."""
+    joining: frozenset[Offer] = frozenset()
+    """The offers of the nodes that wait for a rendezvous."""
+    intact: frozenset[str] = frozenset()
+    """The nodes of the last rendezvous, until one of them is gone."""
+    coordinator: Coordinator = Coordinator()
+    stalled: Coordinator = Coordinator()
+    """A slow coordinator of another rendezvous, which can wake up at any time."""
+    mail: frozenset[tuple[str, Assignment]] = frozenset()
+    unpublished: frozenset[str] = frozenset()
+    """The nodes that cannot see their mail yet."""
+    collapsed: bool = False
+    """Whether a worker of the recorded round has died, so that collectives fail."""
+    culprit: str = ""
+    """The node whose workers have failed by themselves in this round, or hang. No node can read this."""
+    hangs: bool = False
+
+
+class Worker(NamedTuple):
+    """One node."""
+
+    id: str
+    pc: str = "idle"
+    """One of ALIVE, or "blocked", "hosting", "departed", "exited", "not needed" (exit code 0) or "crashed"."""
+    given: Assignment = Assignment()
+    """The assignment with which it has last started workers."""
+    workers: str = STOPPED
+    report: str = ""
+    leaving: bool = False
+    failure: str = ""
+    """The kind of its workers' failure."""
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The round before the recorded one: its last record, and the ranks that its nodes brought along."""
+
+    record: Record = NO_RECORD
+    members: tuple[Member, ...] = ()
+    ranks: frozenset[tuple[str, int]] = frozenset()
+
+
+class State(NamedTuple):
+    store: Store
+    workers: tuple[Worker, ...]
+    left: Budget
+    history: History
