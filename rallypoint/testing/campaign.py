@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -17,7 +17,7 @@ from hypothesis.stateful import get_state_machine_test
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
-from rallypoint.testing.run import Violation, replay, shrink
+from rallypoint.testing.run import JobRun, Violation, replay, shrink
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
@@ -74,7 +74,9 @@ def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) 
     return batches
 
 
-def play_batch(batch: Batch, program: Program | None = None) -> Result:
+def play_batch(
+    batch: Batch, program: Program | None = None, on_success: Callable[[JobRun], object] | None = None
+) -> Result:
     """Play all jobs of a batch, also after a violation.
 
     hypothesis makes each job of new random bytes. Its own search would vary each job several times, which finds less.
@@ -94,6 +96,8 @@ def play_batch(batch: Batch, program: Program | None = None) -> Result:
             super().teardown()
             if sys.exc_info()[1] is None:  # Otherwise hypothesis has abandoned the job before its end.
                 result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
+                if on_success is not None and not self.has_failed:
+                    on_success(self.run)
 
     for name, value in {**SHAPES[batch.shape], "backend": batch.backend, "program": program}.items():
         setattr(Machine, name, value)

@@ -171,7 +171,7 @@ class JobMachine(RuleBasedStateMachine):
 
     @initialize(data=st.data())
     def start_job(self, data: st.DataObject) -> None:
-        count = data.draw(st.integers(self.min_size, self.max_nodes))
+        count = data.draw(st.sampled_from(range(self.min_size, self.max_nodes + 1)))
         standbys = data.draw(weighted({0: 4, 1: 3, -1: 2, 2: 2}))
         high = min(self.max_nodes, max(data.draw(weighted({2: 7, 1: 1})), count - standbys))
         low = max(1, min(count, high) - data.draw(weighted({0: 2, 1: 2, 2: 1})))
@@ -230,7 +230,7 @@ class JobMachine(RuleBasedStateMachine):
             function = data.draw(st.sampled_from(list(sites)))
             fault = self._fault(kind, node, data.draw(SECONDS))
             self.perform(
-                Fault(kind, "", fault.seconds, fault.peer, data.draw(st.integers(1, sites[function])), function)
+                Fault(kind, "", fault.seconds, fault.peer, 1 + data.draw(st.integers(0, sites[function] - 1)), function)
             )
         change = data.draw(weighted({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1}))
         if isinstance(change, FaultKind):

@@ -1,4 +1,4 @@
-"""Single mutations of the model's source: which there are, and how to plant one.
+"""Single mutations of the source of the model or of impl/: which there are, and how to plant one.
 
 A mutant is named ``module.function kind n``, such as "etcd3.worker.notice and-or 1". It is numbered within its
 function, so its name outlives changes elsewhere. Only the bodies of functions and methods are mutated.
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cache, reduce
 from importlib import import_module
 from pathlib import Path
-from types import CodeType
+from types import CodeType, ModuleType
 
 OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Eq: ast.NotEq,
@@ -33,7 +33,7 @@ OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
 
 @dataclass(frozen=True)
 class Mutant:
-    """One change of one function. ``module`` is below ``rallypoint.model``.
+    """One change of one function. ``module`` is below ``rallypoint.model``, or begins with "impl.".
 
     ``at`` is the changed node's place in ``ast.walk`` of the function, and ``lines`` are those of its statement.
     """
@@ -101,8 +101,12 @@ def _functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.Funct
             yield from _functions(node, f"{node.name}.")
 
 
+def _import(module: str) -> ModuleType:
+    return import_module(f"rallypoint.{module}" if module.startswith("impl.") else f"rallypoint.model.{module}")
+
+
 def file_of(module: str) -> str:
-    return inspect.getfile(import_module(f"rallypoint.model.{module}"))
+    return inspect.getfile(_import(module))
 
 
 @cache
@@ -144,14 +148,23 @@ def describe(mutant: Mutant) -> str:
 
 
 def compiled(mutant: Mutant) -> CodeType:
-    """Return the code of the changed function."""
+    """Return the code of the changed function. A method is compiled in a class, because it may call ``super``."""
     definition, _ = _mutated(mutant)
-    tree = ast.fix_missing_locations(ast.Module([definition], []))
-    module = compile(tree, mutant.name, "exec", flags=__future__.annotations.compiler_flag)
-    return next(code for code in module.co_consts if isinstance(code, CodeType) and code.co_name == definition.name)
+    tree = ast.parse("class Owner: pass")
+    owner = tree.body[0]
+    assert isinstance(owner, ast.ClassDef)
+    (owner if "." in mutant.function else tree).body = [definition]
+    code = compile(ast.fix_missing_locations(tree), mutant.name, "exec", flags=__future__.annotations.compiler_flag)
+    for name in ("Owner", definition.name)["." not in mutant.function :]:
+        code = next(inner for inner in code.co_consts if isinstance(inner, CodeType) and inner.co_name == name)
+    return code
 
 
-def plant(mutant: Mutant) -> None:
-    """Replace the function's code, for all that have imported it. It is not undone, so call it in a child process."""
-    function = reduce(getattr, mutant.function.split("."), import_module(f"rallypoint.model.{mutant.module}"))
-    inspect.unwrap(getattr(function, "fget", function)).__code__ = compiled(mutant)
+def plant(mutant: Mutant, module: ModuleType | None = None) -> None:
+    """Replace the function's code, for all that have imported it. It is not undone, so call it in a child process.
+
+    ``module`` is a copy of the mutant's module, such as that of the simulation.
+    """
+    function = reduce(getattr, mutant.function.split("."), module or _import(mutant.module))
+    function = getattr(function, "fget", None) or getattr(function, "func", function)
+    inspect.unwrap(getattr(function, "__func__", function)).__code__ = compiled(mutant)

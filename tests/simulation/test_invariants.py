@@ -1,0 +1,192 @@
+"""Every invariant can be violated, and a failure is shrunk, saved and repeated."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from hypothesis import Phase, settings
+from hypothesis.stateful import invariant, run_state_machine_as_test
+from scripted_jobs import C10D, ETCD3
+
+from rallypoint.cli.main import main
+from rallypoint.testing import JobMachine
+from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec, Outcome
+from rallypoint.testing.history import Incident
+from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.run import Violation, replay
+from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
+from rallypoint.testing.simulation import Program, SimulatedCluster
+from rallypoint.testing.simulation.loader import PACKAGE
+
+STEPS = Start("A"), Start("B", NodeSpec(workers=2)), Settle(), Fault(FaultKind.FAIL_WORKER, "B"), Settle(), Wait(6)
+RESTARTED = Schedule(JobSpec(ETCD3, 1, 2, 1, {"last_call_timeout": "1"}), STEPS)
+ALL = {**INVARIANTS, **POLICIES}
+
+
+class Forger:
+    """Falsifies the history of a correct job. ``old`` and ``new`` are the workers of its two rounds, by rank."""
+
+    def __init__(self):
+        run, violation = replay(RESTARTED, SimulatedCluster(RESTARTED.job))
+        assert violation is None
+        self.history, self.cluster, self.nodes = run.history, run.cluster, run.history.nodes
+        self.old, self.new = (sorted(group.workers, key=lambda worker: worker.rank) for group in run.history.rounds)
+
+    def set(self, workers, **variables):
+        for worker in workers:
+            worker.environment = {**worker.environment, **{name: str(value) for name, value in variables.items()}}
+
+    def change(self, items, **fields):
+        for item in items:
+            vars(item).update(fields)
+
+    def stand_still(self, *nodes):
+        """These nodes never exit, and 1,000 s go by."""
+        self.change(map(self.nodes.get, nodes), exited_at=float("inf"), exit_code=None)
+        self.cluster.world.now += 1000
+
+    def never_recover(self, *faults):
+        self.stand_still("A", "B")
+        self.change(self.new, connected_at=None, token="")
+        self.history.finishing_since = float("inf")
+        self.history.incidents += [Incident(1, fault) for fault in faults]
+
+    def leave_out_b(self):
+        self.change(self.new[1:], node="A")
+
+
+FORGERIES = {
+    "WorkerRanksUnique": lambda job: job.set(job.new[:1], RANK=1),
+    "WorkerRanksDense": lambda job: job.set(job.new[:1], RANK=3),
+    "WorldAgree": lambda job: job.set(job.new[:1], WORLD_SIZE=4),
+    "WorldBounds": lambda job: job.set(job.new, GROUP_WORLD_SIZE=3),
+    "SuccessIsComplete": lambda job: job.change(job.new[2:], outcome=Outcome.FAILED),
+    "JobRecovers": Forger.never_recover,
+    "NoCrash": lambda job: job.history.crashes.append("a traceback"),
+    "RoundAgrees": lambda job: job.set(job.new[:1], MASTER_PORT=1),
+    "RoleRanksDense": lambda job: job.set(job.new[:1], ROLE_RANK=1),
+    "RoundsStayApart": lambda job: job.change(job.old[:1], token=job.new[0].token),
+    "OneRoundAtATime": lambda job: job.change(job.old, ended_at=5),
+    "OnlyFailuresCost": lambda job: job.change(job.old, outcome=Outcome.LOST_PEER),
+    "EveryRestartCounted": lambda job: job.set(job.new, TORCHELASTIC_RESTART_COUNT=0),
+    "HealthyNodesGoOn": lambda job: job.change([job.nodes["B"]], exit_code=1),
+    "WorkersEndWithAgent": lambda job: job.change(job.new[:1], ended_at=100),
+    "JobEnds": lambda job: job.stand_still("B"),
+    "NoNeedlessRestart": lambda job: (job.history.incidents.clear(), job.change(job.old, outcome=Outcome.STOPPED)),
+    "NoMemberLeftBehind": Forger.leave_out_b,
+    "RecoversPromptly": Forger.never_recover,
+    "LastingFaultsBlockNobody": lambda job: job.never_recover(Fault(FaultKind.BLOCK, "B", 900)),
+    "RanksStable": lambda job: job.set(job.new[:1], GROUP_RANK=1),
+    "JobGrows": lambda job: (
+        job.never_recover(),
+        job.change(job.new[:1], token="alone", ended_at=None),
+        job.set(job.new[:1], WORLD_SIZE=1),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_each_invariant_notices_its_forgery(name):
+    job = Forger()
+    FORGERIES[name](job)
+    job.history.update_groups()
+    assert list(ALL[name](job.history))
+
+
+@pytest.fixture(scope="module")
+def wrong_ranks():
+    """Its agents take the first rank of their node for granted, as if all nodes had as many workers."""
+    file = "impl/agent/elastic_agent.py"
+    source = (PACKAGE / file).read_text()
+    planted = source.replace("ranks.first_rank +", "ranks.group_rank * group.spec.local_world_size +")
+    assert planted != source
+    return Program(sources={file: planted})
+
+
+@pytest.mark.ci
+def test_the_machine_finds_a_planted_bug_and_saves_the_smallest_job(wrong_ranks, tmp_path, capsys):
+    class Planted(JobMachine):
+        program = wrong_ranks
+        schedule_folder = tmp_path
+        only = ("WorkerRanksDense",)
+
+    with pytest.raises(Violation, match="WorkerRanksDense"):
+        run_state_machine_as_test(Planted, settings=settings(stateful_step_count=1, phases=[Phase.generate, Phase.shrink]))
+    file = tmp_path / "Planted-WorkerRanksDense.json"
+    schedule = load_schedule(file.read_text())
+    assert [step.spec.workers for step in schedule.steps if isinstance(step, Start)] == [1, 2]
+    assert simulate(schedule, wrong_ranks).invariant == "WorkerRanksDense"
+    assert main(["replay", str(file)]) == 0
+    assert " N2 | round 1: 2 nodes" in capsys.readouterr().out
+
+
+@pytest.mark.ci
+def test_a_schedule_is_shrunk_to_the_steps_that_matter(wrong_ranks):
+    noisy = replace(RESTARTED, steps=(Start("A"), Fault(FaultKind.STORE_PAUSE, seconds=1), Wait(0.1), *STEPS[1:]))
+    assert shrink_simulated(simulate(noisy, wrong_ranks), wrong_ranks).schedule.steps == STEPS[:2]
+
+
+def test_a_subclass_adds_its_own_invariant():
+    class Mine(JobMachine):
+        @invariant()
+        def nobody_trains(self):
+            assert not self.cluster.training_nodes(), "somebody trains"
+
+    with pytest.raises(AssertionError, match="somebody trains"):
+        run_state_machine_as_test(Mine, settings=settings(phases=[Phase.generate]))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        RESTARTED.dumps(),
+        f"\N{BYTE ORDER MARK}schedule: {RESTARTED.dumps()}\n",
+        f"E   Violation: JobEnds: A still runs\nE   schedule: {RESTARTED.dumps()}\nE   more\n",
+        '{"job": ["rallypoint-etcd3", 2, 2, [[1, "a", null], [2, "a", ["offer", "kill", 0]]], [["fail", 0]], true]}',
+    ],
+    ids=["plain", "as printed", "as pytest prints it", "of cf02cc5"],
+)
+def test_replay_reads_a_schedule(text, tmp_path):
+    (tmp_path / "schedule").write_text(text, encoding="utf-8")
+    assert main(["replay", str(tmp_path / "schedule"), "--json", str(tmp_path / "report")]) == 0
+    report = json.loads((tmp_path / "report").read_text())
+    assert report["verdict"] == "holds"
+    assert report["counts"]["rounds"] >= 2
+    assert report["counts"]["traps"] == text.count("offer")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ('"min_nodes": 1', '"min_nodes": 3'),
+        ('"workers": 2', '"workers": 2000'),
+        ('"seconds": 6', '"seconds": NaN'),
+        ('"seconds": 6', '"seconds": "6"'),
+        ('"wait"', '"melt"'),
+        ('"fail worker"', '"melt"'),
+        ('"only": []', '"only": ["Unheard"]'),
+        (ETCD3, "zookeeper"),
+        ('"job": {', '"job": [], "other": {'),
+    ],
+)
+def test_an_invalid_schedule_is_one_line(old, new, tmp_path, capsys):
+    (tmp_path / "schedule").write_text(RESTARTED.dumps().replace(old, new))
+    assert main(["replay", str(tmp_path / "schedule")]) == 2
+    assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+def test_a_campaign_has_all_kinds_of_jobs():
+    batches = plan_batches(4000, seed=1)
+    assert sum(batch.jobs for batch in batches) == 4000
+    assert {batch.shape for batch in batches} == {"small", "large", "long"}
+    assert len({batch.seed for batch in batches}) == len(batches)
+
+
+@pytest.mark.ci
+def test_simulate_prints_its_seed_and_its_size(tmp_path, capsys):
+    assert main(["simulate", "--jobs", "5", "--seed", "7", "--backend", C10D, "--save", str(tmp_path)]) == 0
+    printed = capsys.readouterr().out
+    assert "--seed 7" in printed
+    assert "holds: 5 jobs" in printed
