@@ -76,8 +76,8 @@ def _cannot_know_of_earlier_rounds(history: History, group: Group) -> bool:
 def rounds_stay_apart(history: History) -> Iterator[str]:
     """A worker never enters the process group of another round."""
     for group in history.groups:
-        rounds = {worker.node: worker.environment.get(ROUND) for worker in group.workers}
-        if len(set(rounds.values())) > 1:
+        rounds = sorted({(worker.node, worker.environment.get(ROUND, "")) for worker in group.workers})
+        if len({number for _, number in rounds}) > 1:
             yield f"these nodes, with their rounds, are in one process group: {rounds}"
 
 

@@ -100,7 +100,7 @@ def wrong_ranks():
     """Its agents take the first rank of their node for granted, as if all nodes had as many workers."""
     file = "impl/agent/elastic_agent.py"
     source = (PACKAGE / file).read_text()
-    planted = source.replace("ranks.first_rank +", "ranks.group_rank * group.spec.local_world_size +")
+    planted = source.replace("ranks.first_rank +", "ranks.group_rank * self.get_worker_group().spec.local_world_size +")
     assert planted != source
     return Program(sources={file: planted})
 

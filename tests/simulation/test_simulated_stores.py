@@ -1,4 +1,4 @@
-"""Random requests through the product's own clients get the same replies from the simulated stores and the real ones."""
+"""Random requests through our own clients get the same replies from the simulated stores and the real ones."""
 
 import importlib
 import random
