@@ -113,7 +113,9 @@ def test_the_machine_finds_a_planted_bug_and_saves_the_smallest_job(wrong_ranks,
         only = ("WorkerRanksDense",)
 
     with pytest.raises(Violation, match="WorkerRanksDense"):
-        run_state_machine_as_test(Planted, settings=settings(stateful_step_count=1, phases=[Phase.generate, Phase.shrink]))
+        run_state_machine_as_test(
+            Planted, settings=settings(stateful_step_count=1, phases=[Phase.generate, Phase.shrink])
+        )
     file = tmp_path / "Planted-WorkerRanksDense.json"
     schedule = load_schedule(file.read_text())
     assert [step.spec.workers for step in schedule.steps if isinstance(step, Start)] == [1, 2]

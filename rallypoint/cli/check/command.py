@@ -37,7 +37,7 @@ BOUNDARY = (
         "the protocols and the job, at small sizes: every reachable state and labelled edge of the model and of the "
         "TLA+ specification; and each step is a step of Meeting, in the configurations named x-meeting",
     ),
-    ("sampled", "the live runs: the random jobs that were generated, on this machine's processes and this etcd"),
+    ("sampled", "the random jobs that were generated, simulated or on this machine's processes and this etcd"),
     (
         "assumed",
         "etcd is linearizable for the requests we send; for progress, but not for safety, a lease expires only if its "

@@ -15,6 +15,7 @@ from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.formal import check_model, check_proof, check_tla
 from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
 from rallypoint.cli.check.rows import Checked, Row
+from rallypoint.cli.check.simulation import check_simulation
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.live.machine.registry import backends
@@ -82,6 +83,12 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
             yield Task(what, run, "live", subject, mostly_waits=True)
 
 
+def _plan_simulation(options: Options) -> Iterator[Task]:
+    for backends_of_task in (("rallypoint-c10d", "rallypoint-etcd-v2"), ("rallypoint-etcd3", "rallypoint-etcd")):
+        run = partial(check_simulation, backends_of_task, options.examples, options.seed)
+        yield Task(f"simulated jobs on {' and '.join(backends_of_task)}", run, "simulation", JOB.title)
+
+
 def _plan_tlc(options: Options) -> Iterator[Task]:
     quick = [config for config in load_manifest() if config.time == "quick"]
     yield Task("TLC", partial(check_tla, quick), "TLC")
@@ -127,6 +134,7 @@ PARTS = {
     "model": Part(_plan_model),
     "live": Part(_plan_live, _find_etcd_and_tlc),
     "tlc": Part(_plan_tlc, _find_tlc),
+    "simulation": Part(_plan_simulation),
     "proof": Part(_plan_proofs, _find_tlc),
     "torchrun": Part(_plan_torchrun, lambda: {"etcd": find_etcd().version}),
 }

@@ -37,6 +37,7 @@ KINDS = {
     "model": Kind("model-checked", "exhaustive", "every state that a few nodes can reach, with faults at every moment"),
     "TLC": Kind("model-checked", "exhaustive", "the same, found by another program in the TLA+ specification"),
     "TLC = model": Kind("TLA+ = model", "exhaustive", "both have found the same states and the same steps"),
+    "simulation": Kind("simulated", "sampled", "the real agent on a simulated clock and network, with random faults"),
     "torchrun": Kind("tested live", "sampled", "real torchrun agents form a group, and their workers run a collective"),
     "live": Kind("tested live", "sampled", "real processes on a real store, some of them killed, paused or cut off"),
 }
