@@ -19,6 +19,22 @@ def test_a_member_that_stops_more_slowly_than_the_last_call_is_waited_for(backen
         assert round_sizes(cluster) == [2, 3]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(("backend", "standbys"), [(C10D, "S"), (ETCD3, ""), (ETCD3, "S")])
+def test_a_member_keeps_its_place_for_its_whole_shutdown_timeout(backend, standbys):
+    with SimulatedCluster(JobSpec(backend, 2, 3, max_restarts=1, collectives_hang=True)) as cluster:
+        for name in "AB":
+            cluster.start_node(name)
+        cluster.start_node("C", NodeSpec(stop_s=70), shutdown_timeout=80)
+        seconds_until_training(cluster, "ABC")
+        for name in standbys:
+            cluster.start_node(name)
+        cluster.advance(3)
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        assert 70 < seconds_until_training(cluster, "ABC") < 73
+        assert round_sizes(cluster) == [3, 3]
+
+
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
 def test_a_node_that_dies_during_a_restart_costs_a_heartbeat_timeout_and_no_last_call(backend):
     with SimulatedCluster(JobSpec(backend, 2, 3, max_restarts=1, collectives_hang=True)) as cluster:
