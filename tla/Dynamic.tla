@@ -1,58 +1,206 @@
 ------------------------------ MODULE Dynamic ------------------------------
-(***************************************************************************)
-(* The dynamic rendezvous: one shared document that every node writes by   *)
-(* compare-and-set, heartbeats, and a small store for each round.          *)
-(*                                                                         *)
-(* Twin of model/dynamic/ and spec/dynamic.py: sections, actions and       *)
-(* operators bear their names, and the state graphs are compared, edge by  *)
-(* edge.  PyTorch's own handler is in DynamicPyTorch; DynamicVariants has  *)
-(* what stands in for a rule that is taken away.                           *)
-(*                                                                         *)
-(* d is a document, v a view, s a store, x a node, i its slot.             *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* The dynamic rendezvous: the protocol of the backends rallypoint-c10d and rallypoint-etcd-v2.   *)
+(* It uses the same shared state as PyTorch's c10d backend, so both kinds of node can form one    *)
+(* group.                                                                                         *)
+(*                                                                                                *)
+(* A node is one torchrun agent. The nodes share one document in a store (a TCPStore or etcd),    *)
+(* and change it only by compare-and-set. There is no leader. A round is one attempt to form a    *)
+(* group of Min to Max nodes, as in --nnodes=Min:Max. Without faults it goes like this:           *)
+(*                                                                                                *)
+(*   1. Each node reads the document (Wait), and adds itself to its participants (Enter).         *)
+(*   2. The write that adds the Max-th node also completes the round. With at least Min nodes,    *)
+(*      any participant completes it when a timer, the last call, has run out (LastCallOver,      *)
+(*      Complete). That write gives out the ranks, in the order of the nodes' names.              *)
+(*   3. Each node sees the complete round, and takes its rank. All but rank 0 say so (Confirm).   *)
+(*   4. Rank 0 waits for these confirmations (Gather), and then publishes MASTER_ADDR and         *)
+(*      MASTER_PORT for this round (Publish).                                                     *)
+(*   5. Each node reads that address (Find). It is now a member: next_rendezvous() returns.       *)
+(*   6. The agents exchange their workers' ranks (StartWorkers), wait for each other when the     *)
+(*      workers have finished (Finish, End), and close the run (Close).                           *)
+(*                                                                                                *)
+(* A node that comes too late enters itself as waiting, or as a standby if the round is full.     *)
+(* Every node in the document sends heartbeats. If they stop, the next node that writes removes   *)
+(* it. A complete round that has lost a participant is broken, and is never repaired. Its members *)
+(* leave it one by one (Rejoin, Leave), as they also do to admit a waiting node. The last one to  *)
+(* leave starts the next round, which everybody enters as in step 1.                              *)
+(*                                                                                                *)
+(* A node decides only by the document that it has just read, and never by whether its own write  *)
+(* succeeded. That is why a refused, lost or repeated write does no harm.                         *)
+(*                                                                                                *)
+(* One step of this module is one request to the store, together with the node's local work       *)
+(* before and after it. Time is not modelled: any timeout may fire at any moment. Faults are      *)
+(* steps, too, and a constant limits the number of each kind.                                     *)
+(*                                                                                                *)
+(* To read the module, begin with the types, then DecideJoinStep and the section after it, then   *)
+(* the invariants. Throughout, d is a document, v a view, s a store, r a request, x the state of  *)
+(* a node, and i its slot. DynamicPyTorch adds PyTorch's own handler, and DynamicMeeting shows    *)
+(* that this module implements Meeting. The Python model in model/dynamic/ has the same state     *)
+(* graph.                                                                                         *)
+(**************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
-    N, Min, Max,        \* nodes, bounds of the world size
-    Host,               \* the slot whose process serves the store, or {}
-    Theirs,             \* slots of plain nodes, which run PyTorch's handler
-    Others, OtherMin, OtherMax,
-                        \* slots of nodes that were started with other bounds
-    Crashes, Restarts, Pauses, Rejoins, Finishes, Failures, LostReplies, Deadlines, LostRuns, Hangs
-                        \* how many of each fault and free choice
+    N,                  \* the number of nodes. Each has a slot from 0 to N - 1, which it keeps when it is restarted
+    Min, Max,           \* the bounds of the world size
+    Host,               \* the set of the slot whose process serves the store, or {} for a store outside the job
+    Theirs,             \* the slots of the nodes that run PyTorch's handler; {} except in DynamicPyTorch
+    Others,             \* the slots of the nodes that were started with another --nnodes,
+    OtherMin, OtherMax  \* and their bounds
+
+\* How often each of these may happen in one behaviour.
+CONSTANTS
+    Crashes,            \* a node dies
+    Restarts,           \* a dead node is started again
+    Pauses,             \* a node stalls for so long that it counts as lost, and later continues
+    Rejoins,            \* an agent calls next_rendezvous() again
+    Finishes,           \* the workers of a node succeed
+    Failures,           \* the workers of a node fail, and no restart is left
+    LostReplies,        \* a write takes effect, but its reply is lost
+    Deadlines,          \* a node's rendezvous times out
+    LostRuns,           \* the store loses all its data
+    Hangs               \* the store does not answer for a while
 
 VARIABLES
-    store,              \* the document, the stores of the rounds, whose heartbeats have stopped, whether it is away
-    w,                  \* the nodes, by slot
-    left,               \* how many of each fault and free choice may still happen
-    hist                \* what requirements on the past need
+    store,              \* the shared store: see StoreType
+    w,                  \* w[i] is the state of the node in slot i: see NodeType
+    left,               \* how many faults and choices of each kind may still happen
+    hist                \* what the invariants need to know about the past: see HistoryType
 
 vars == <<store, w, left, hist>>
 
+\* The nodes are numbered by their slots.
 Slots == 0 .. (N - 1)
+
+\* No value, and also the empty sequence.
 None == <<>>
+
+\* The elements of a sequence.
 Elements(list) == {list[k] : k \in DOMAIN list}
 
-\* A node's name is <<slot, number of its process>>.
+-----------------------------------------------------------------------------
+(* Types *)
+
+\* The name of a node is <<its slot, how often it has been restarted>>.
+NodeId == Slots \X Nat
+
+\* An address is <<the node that serves the workers' store, the round that it was made for>>.
+AddressType == {None} \cup (NodeId \X Nat)
+
+\* How the job has ended, or "" if that is not known.
+OutcomeType == {"", "succeeded", "failed"}
+
+\* The shared state of the rendezvous. PyTorch's handler does not know the last three fields.
+DocumentType ==
+    [round : Int,                               \* the number of the current round, from 0
+     complete : BOOLEAN,                        \* whether the round has its ranks, and admits nobody else
+     last_call : BOOLEAN,                       \* whether the round has Min nodes, and waits a while for more
+     closed : BOOLEAN,                          \* whether the run is over
+     participants : SUBSET (NodeId \X Nat),     \* pairs <<node, rank>>; all ranks are 0 until the round is complete
+     waiting : SUBSET NodeId,                   \* the nodes that ask the members to make a new round with them
+     spares : SUBSET NodeId,                    \* the standbys, which wait behind a full round and disturb nobody
+     beating : SUBSET NodeId,                   \* the nodes that must send heartbeats: all of the above
+     size : Nat,                                \* the number of participants when the round was completed, or 0
+     outcome : OutcomeType,                     \* why the run was closed
+     bounds : {None} \cup (Nat \X Nat)]         \* the --nnodes of our nodes in the document
+
+\* Each round has keys of its own in the store. The handlers use the first ones, and the agents the last three.
+RoundType ==
+    [number : Nat,
+     confirmed : SUBSET Nat,                    \* the ranks that have seen the round complete
+     address : AddressType,                     \* what rank 0 has published
+     here : SUBSET Nat,                         \* the ranks whose agents have said how many workers they have
+     numbered : BOOLEAN,                        \* whether rank 0 has given all workers their ranks
+     done : SUBSET Nat]                         \* the ranks whose workers have finished
+
+\* The store, and what can be seen through it.
+StoreType ==
+    [document : DocumentType,
+     rounds : SUBSET RoundType,                 \* the rounds for which a key has been written
+     silent : SUBSET NodeId,                    \* the nodes of the document whose heartbeats have stopped
+     away : {"", "hung", "gone"}]               \* "" while the store answers; "gone" if its host has died
+
+\* What a node learns from a read: the document, and which nodes it takes for lost.
+ViewType == [document : DocumentType, lost : SUBSET NodeId]
+
+\* The values of pc at which our handler has a request to send. Each has an action below.
+Lines == {"wait", "foreign", "enter", "leave", "complete", "confirm", "gather", "publish", "find", "withdraw", "close"}
+
+\* The values of pc after next_rendezvous() has returned: the agent exchanges ranks, runs its workers, or waits at the
+\* exit barrier.
+Returned == {"exchange", "member", "barrier"}
+
+\* The values of pc at which a node has stopped. It is "overruled" if it wanted to close a run that goes on without it,
+\* and has a "mismatch" if the other nodes' settings do not fit its own. Only PyTorch's handler ends as "failed".
+Ended == {"closed", "overruled", "timed_out", "mismatch", "failed", "crashed"}
+
+\* The local state of a node.
+NodeType ==
+    [id : NodeId,
+     pc : STRING,                               \* what it does next
+     seen : ViewType,                           \* its last view, with which its next write compares
+     version : Int,                             \* its round, or the round that it is leaving, or -1
+     rank : Int,                                \* its rank in that round, or -1
+     world : Nat,                               \* the number of nodes in that round, or 0
+     roster : Seq(NodeId),                      \* these nodes, in the order of their ranks
+     expected : SUBSET NodeId,                  \* after a round: who must be in the next one (see AllExpected)
+     address : AddressType,                     \* the address of rank 0
+     then : STRING,                             \* its pc after it has withdrawn, or "wait" if it must rejoin
+     outcome : STRING]                          \* the outcome with which it closes the run, or has found it closed
+
+\* Each flag is set for good when the event happens. No action depends on them.
+HistoryType ==
+    [unconfirmed : BOOLEAN,                     \* an address was published before all had confirmed
+     reopened : BOOLEAN,                        \* a closed run was opened again, or completed a round
+     stray : BOOLEAN]                           \* a node that is not in the document has published an address
+
+\* The participants of the document, without their ranks.
+Inside(d) == {p[1] : p \in d.participants}
+
+\* Exactly the nodes in the document must send heartbeats, and each of our nodes has a pc of our handler.
+WellFormed ==
+    /\ LET d == store.document IN d.beating = Inside(d) \cup d.waiting \cup d.spares
+    /\ \A i \in Slots \ Theirs : w[i].pc \in Lines \cup Returned \cup (Ended \ {"failed"})
+
+\* Each variable has its type.
+TypeOK ==
+    /\ store \in StoreType
+    /\ w \in [Slots -> NodeType]
+    /\ \A kind \in DOMAIN left : left[kind] \in Nat
+    /\ hist \in HistoryType
+    /\ WellFormed
+
+\* The order of the nodes' names.
 Before(a, b) == a[1] < b[1] \/ (a[1] = b[1] /\ a[2] < b[2])
+
+\* Does this node run plain PyTorch?
 IsPlain(id) == id[1] \in Theirs
+
+\* The --nnodes of this node.
 MinOf(id) == IF id[1] \in Others THEN OtherMin ELSE Min
 MaxOf(id) == IF id[1] \in Others THEN OtherMax ELSE Max
 
 -----------------------------------------------------------------------------
-(* The document (document.py).  A participant is <<node, rank>>; ranks count once the round is complete. *)
+(* The document, and the changes that a node can make to its copy of it *)
 
+\* What a node reads before anybody has written, and after the store has lost its data.
 Nothing == [round |-> 0, complete |-> FALSE, last_call |-> FALSE, closed |-> FALSE, participants |-> {},
             waiting |-> {}, spares |-> {}, beating |-> {}, size |-> 0, outcome |-> "", bounds |-> None]
 
-Inside(d) == {p[1] : p \in d.participants}
+\* The number of participants.
 Count(d) == Cardinality(d.participants)
+
+\* The rank of a participant.
 RankOf(d, id) == (CHOOSE p \in d.participants : p[1] = id)[2]
+
+\* The participants as a sequence, ordered by rank. Equal ranks, which only a wrong protocol gives out, are ordered by
+\* name.
 ByRank(d) ==
     LET UpTo(p) == {q \in d.participants : q[2] < p[2] \/ (q[2] = p[2] /\ ~Before(p[1], q[1]))}
     IN  [k \in 1 .. Count(d) |-> (CHOOSE p \in d.participants : Cardinality(UpTo(p)) = k)[1]]
 
-\* A complete round goes on with the others, until it has none.
+\* Remove the nodes in the set gone. The last call ends if fewer than low participants stay. A complete round stays
+\* complete until its last participant is removed, which starts the next round.
 Without(d, gone, low) ==
     LET stay == {p \in d.participants : p[1] \notin gone}
         after == [d EXCEPT !.participants = stay, !.waiting = @ \ gone, !.spares = @ \ gone, !.beating = @ \ gone,
@@ -61,115 +209,164 @@ Without(d, gone, low) ==
         ELSE IF d.complete /\ stay = {} THEN [after EXCEPT !.round = @ + 1, !.complete = FALSE, !.size = 0]
         ELSE after
 
+\* Add a participant. The Min-th one starts the last call.
 Joined(d, id) ==
     [d EXCEPT !.participants = @ \cup {<<id, 0>>}, !.waiting = @ \ {id}, !.spares = @ \ {id}, !.beating = @ \cup {id},
               !.last_call = @ \/ Count(d) + 1 = MinOf(id)]
 
+\* Complete the round. The rank of a participant is the number of those whose names come before its own.
 Completed(d, size) ==
     [d EXCEPT !.complete = TRUE, !.last_call = FALSE, !.size = size,
               !.participants = {<<id, Cardinality({other \in Inside(d) : Before(other, id)})>> : id \in Inside(d)}]
 
+\* Enter a node as waiting.
 Asked(d, id) == [d EXCEPT !.waiting = @ \cup {id}, !.spares = @ \ {id}, !.beating = @ \cup {id}]
+
+\* Enter some nodes as standbys.
 Spared(d, ids) == [d EXCEPT !.waiting = @ \ ids, !.spares = @ \cup ids, !.beating = @ \cup ids]
+
+\* Close the run.
 Closed(d, outcome) == [d EXCEPT !.closed = TRUE, !.outcome = outcome]
 
 -----------------------------------------------------------------------------
-(* The store (store.py).  An address is <<the node that serves it, the round that it was made for>>. *)
+(**************************************************************************************************)
+(* The store. A request is a record, whose field "what" is one of these:                          *)
+(*                                                                                                *)
+(*   await     wait until the view differs from the one that the node has seen                    *)
+(*   swap      replace the document, if it is still the one that the node has seen                *)
+(*   confirm   add a rank to the confirmations of a round                                         *)
+(*   gather    wait until the given ranks have confirmed, or the view changes                     *)
+(*   publish   write the address of a round                                                       *)
+(*   find      wait until the round has an address, or the view changes                           *)
+(**************************************************************************************************)
 
+\* The store without any data.
 Empty == [document |-> Nothing, rounds |-> {}, silent |-> {}, away |-> ""]
 
+\* The keys of round n.
 OfRound(s, n) ==
     IF \E r \in s.rounds : r.number = n THEN CHOOSE r \in s.rounds : r.number = n
     ELSE [number |-> n, confirmed |-> {}, address |-> None, here |-> {}, numbered |-> FALSE, done |-> {}]
 
+\* The store with new keys for one round.
 WithRound(s, r) == [s EXCEPT !.rounds = {other \in @ : other.number # r.number} \cup {r}]
 
-\* Each node finds out by its own clock who is lost, so two may see it at different moments.  That includes a run in which
-\* only a leader reads the heartbeats (heartbeats.py): the views of the others have nobody as lost.
+\* A view, and the view of a node that has not read yet.
 View(d, lost) == [document |-> d, lost |-> lost]
 NoView == View([Nothing EXCEPT !.round = -1], {})
+
+\* The views that a read can give node x. Each node times the heartbeats with its own clock, so it may take any of the
+\* silent nodes for lost, or none. This also covers a large job, in which only one node reads the heartbeats.
 Views(s, x) == {View(s.document, lost \cup (x.seen.lost \cap s.silent)) : lost \in SUBSET (s.silent \ {x.id})}
 
+\* The two requests about the document.
 Await(seen) == [what |-> "await", seen |-> seen]
 Swap(seen, d) == [what |-> "swap", seen |-> seen, document |-> d]
+
+\* The requests that can change the store.
 Writes == {"swap", "confirm", "publish"}
 
+\* Are the keys there for which the request waits?
 IsFound(s, r) ==
     CASE r.what = "gather" -> r.ranks \subseteq OfRound(s, r.round).confirmed
       [] r.what = "find" -> OfRound(s, r.round).address # None
       [] OTHER -> FALSE
 
+\* Can the request return now, with the view v? A write always can.
 CanAnswer(s, r, v) ==
     CASE r.what = "await" -> r.seen # v
       [] r.what \in Writes -> TRUE
       [] OTHER -> r.seen \in {NoView, v} => IsFound(s, r)
 
+\* The store after the request.
 Apply(s, r) ==
-    CASE r.what = "swap" /\ r.seen = s.document -> [s EXCEPT !.document = r.document, !.silent = @ \cap r.document.beating]
+    CASE r.what = "swap" /\ r.seen = s.document ->
+            [s EXCEPT !.document = r.document, !.silent = @ \cap r.document.beating]
       [] r.what = "confirm" -> WithRound(s, [OfRound(s, r.round) EXCEPT !.confirmed = @ \cup {r.rank}])
       [] r.what = "publish" -> WithRound(s, [OfRound(s, r.round) EXCEPT !.address = r.address])
       [] OTHER -> s
 
-\* s: the store after the request.
+\* The reply, where s is the store after the request. It does not say whether a swap has succeeded.
 Reply(s, r, v) ==
-    [view |-> View(s.document, v.lost \cap s.document.beating), found |-> IsFound(s, r),
+    [view |-> View(s.document, v.lost \cap s.document.beating),
+     found |-> IsFound(s, r),
      address |-> IF r.what = "find" THEN OfRound(s, r.round).address ELSE None]
 
------------------------------------------------------------------------------
-(* The rules (class Rules of worker.py).  Without any one of them a property fails. *)
-
+\* Is the round of node x over, or has it lost a participant? The last case needs a loss of the store, after which a
+\* batch (see DynamicBatch) has entered the node in a larger round with the same number.
 IsBroken(x, d) ==
-    \/ ~d.complete \/ d.round # x.version \/ ~(Elements(x.roster) \subseteq Inside(d))
-    \/ 0 < Len(x.roster) /\ Len(x.roster) < Count(d)     \* after a loss of the store, a batch has named it again
+    \/ ~d.complete
+    \/ d.round # x.version
+    \/ ~(Elements(x.roster) \subseteq Inside(d))
+    \/ 0 < Len(x.roster) /\ Len(x.roster) < Count(d)
 
-\* Only nodes with the same bounds meet.  Plain nodes do not say theirs.
+-----------------------------------------------------------------------------
+(**************************************************************************************************)
+(* The rules in which our handler differs from PyTorch's. Each is an operator of its own, so that *)
+(* a cfg file can replace it with one from DynamicVariants. Without any one of them, a property   *)
+(* fails.                                                                                         *)
+(**************************************************************************************************)
+
+\* A node joins only nodes that have the same --nnodes. PyTorch's nodes do not say what theirs is.
 BoundsAgreed(x, d) == d.bounds \in {None, <<MinOf(x.id), MaxOf(x.id)>>} \/ \A id \in d.beating \ {x.id} : IsPlain(id)
 
-\* Nobody takes a place in a round that has lost a participant since it was completed.  Plain nodes write no size.
+\* A node takes its rank only if the round still has all its participants. If PyTorch's handler has completed the round,
+\* its size is unknown, and only a gap in the ranks or too few nodes can show a loss.
 Roster(x, d) ==
     IF d.size > 0 THEN Count(d) = d.size
     ELSE Count(d) >= MinOf(x.id) /\ \A p \in d.participants : p[2] < Count(d)
 
-\* Rank 0 gives its round an address once these ranks have seen it complete.
+\* Rank 0 publishes its address only when these ranks have confirmed. PyTorch's nodes never confirm.
 Confirmed(x) == {rank \in 1 .. (Len(x.roster) - 1) : ~IsPlain(x.roster[rank + 1])}
 
-\* The address that a member takes along into the next round.
+\* A member takes no address into the next round, because new workers would find the keys of dead ones there.
 AddressPerRound(x) == None
 
-\* Nobody waits for the others of a round that is broken.
+\* A node stops waiting for its peers when its round is broken.
 Watch(x, d) == IsBroken(x, d)
 
-\* The members of a broken round meet again.
+\* A member is told to rejoin when its round is broken.
 TellLoss(x, d) == IsBroken(x, d)
 
-\* So does a member whose exchange of ranks was broken off.
+\* A member whose exchange of ranks was interrupted must rejoin, even if its round is not broken.
 LetGo(x) == [x EXCEPT !.then = "wait"]
 
-\* For how many others the members meet again: only if there is room.
+\* The number of waiting nodes that a member reports. A full round reports none, so a standby restarts nobody.
 Spares(x, d) == IF Count(d) < MaxOf(x.id) THEN Cardinality(d.waiting) ELSE 0
 
-\* No last call is waited out when everybody who can come is in.
+\* A former member skips the last call when all nodes that it expects have entered, and no other node waits.
 AllExpected(x, d) == x.expected # {} /\ x.expected \subseteq Inside(d) /\ d.waiting \cup d.spares = {}
 
-\* Who gives up closes nothing.
+\* A node that has given up does nothing more. PyTorch's agent would close the run for everybody.
 Leaves(x) == x
 
 -----------------------------------------------------------------------------
-(* A node (worker.py): which request it wants next, and what a reply makes of it. *)
+(* How a node decides. These operators change no variable: they compute a node's next state, or a new document. *)
 
+\* A node that knows only its name, its pc and a view.
 At(id, pc, seen) == [id |-> id, pc |-> pc, seen |-> seen, version |-> -1, rank |-> -1, world |-> 0, roster |-> None,
                      expected |-> {}, address |-> None, then |-> "", outcome |-> ""]
 
+\* A node that has just been started.
 Fresh(id) == At(id, "wait", NoView)
+
+\* The node gives up. It will remove itself from the document, and end with the pc then.
 Withdrawing(x, v, then) == [At(x.id, "withdraw", v) EXCEPT !.then = then]
+
+\* The node has found the run closed.
 SawClosed(x, d) == [At(x.id, "closed", NoView) EXCEPT !.outcome = d.outcome]
+
+\* The node takes its rank and the world size from a complete round.
 Placed(x, d) == [x EXCEPT !.version = d.round, !.rank = RankOf(d, x.id), !.world = Count(d), !.roster = ByRank(d)]
 
-\* Whoever writes next removes the lost.
+\* The document without the nodes that x takes for lost. Each decision and each write of the handler starts from this.
 WithoutLost(x, v) == Without(v.document, v.lost \ {x.id}, MinOf(x.id))
+
+\* The document without node x.
 WithoutMe(x, d) == Without(d, {x.id}, MinOf(x.id))
 
-\* The document that names the node: it takes part, or waits to be let in, or waits behind a full round.
+\* The document with node x where it belongs. Behind a complete round, it waits if there is room, and is a standby if
+\* there is none. Otherwise it is a participant, and the Max-th one completes the round.
 WithNode(x, now) ==
     LET d == IF x.id \in now.beating THEN now ELSE [now EXCEPT !.bounds = <<MinOf(x.id), MaxOf(x.id)>>]
     IN  IF x.id \in Inside(d) THEN d
@@ -177,28 +374,80 @@ WithNode(x, now) ==
         ELSE IF Count(d) + 1 = MaxOf(x.id) THEN Completed(Joined(d, x.id), MaxOf(x.id))
         ELSE Joined(d, x.id)
 
-\* Whom it expects in the next round.  Nodes of ours ask as they leave; plain ones are away for a moment.
+\* The former members that node x must remember, to expect them in the next round. Our nodes stay in the document as
+\* they leave a round, but PyTorch's nodes disappear from it for a moment.
 ExpectedNodes(x, members) == {x.id} \cup {id \in members : IsPlain(id)}
 
+\* The node sets out for the next round. It remembers its old round, so that it takes no rank there again.
 MeetingAgain(x) ==
-    [Fresh(x.id) EXCEPT !.version = x.version, !.expected = ExpectedNodes(x, Elements(x.roster)), !.address = AddressPerRound(x)]
+    [Fresh(x.id) EXCEPT !.version = x.version,
+                        !.expected = ExpectedNodes(x, Elements(x.roster)),
+                        !.address = AddressPerRound(x)]
 
-\* On the way into a round.
+\* The central decision: what a node without a rank does next, after it has got the view v.
 DecideJoinStep(x, v) ==
     LET d == WithoutLost(x, v)
         here == [At(x.id, "wait", v) EXCEPT !.version = IF d.complete THEN x.version ELSE -1,
                                             !.expected = x.expected \ v.lost, !.address = x.address]
     IN  IF d.closed THEN SawClosed(x, d)
+        \* Nodes with another --nnodes are there. They may be dead, so it waits.
         ELSE IF ~BoundsAgreed(x, d) THEN At(x.id, "foreign", v)
+        \* It is in a complete round. It takes its rank if the round is new and whole, and otherwise leaves it.
         ELSE IF d.complete /\ x.id \in Inside(d) THEN
             IF d.round # x.version /\ Roster(x, d)
             THEN [Placed(here, d) EXCEPT !.pc = IF RankOf(d, x.id) = 0 THEN "gather" ELSE "confirm", !.expected = {}]
             ELSE [here EXCEPT !.pc = "leave", !.expected = ExpectedNodes(x, @ \cup Inside(d))]
+        \* The document does not have the node where it belongs, or still has a lost node.
         ELSE IF WithNode(x, d) # v.document THEN [here EXCEPT !.pc = "enter"]
+        \* Nobody else is expected, so the last call is not needed.
         ELSE IF ~d.complete /\ Count(d) >= MinOf(x.id) /\ AllExpected(here, d) THEN [here EXCEPT !.pc = "complete"]
         ELSE here
 
-\* Rank 0 has gathered all, or a node has found the address: but only in a round that is whole.
+-----------------------------------------------------------------------------
+(**************************************************************************************************)
+(* The handler's requests. For each value of pc, this section has the request that the node       *)
+(* sends, and what the node does with the reply. Want and Step at its end select them by pc.      *)
+(**************************************************************************************************)
+
+\* The node's compare-and-set: write d, unless the document has changed since the node's last view.
+SwapSeen(x, d) == Swap(x.seen.document, d)
+
+\* The document of the node's last view, without the lost nodes.
+Known(x) == WithoutLost(x, x.seen)
+
+(* Getting into a round. After each of these four requests, DecideJoinStep decides anew. *)
+
+\* At "wait" and "foreign", the node waits for any change. Its first request returns at once.
+WaitRequest(x) == Await(x.seen)
+
+\* At "enter", it writes itself into the document.
+EnterRequest(x) == SwapSeen(x, WithNode(x, Known(x)))
+
+\* At "leave", it leaves its round and asks for the next one in a single write, so that its peers can count on it.
+LeaveRequest(x) == SwapSeen(x, WithNode(x, WithoutMe(x, Known(x))))
+
+\* At "complete", it completes the round with the participants that it has seen.
+CompleteRequest(x) == SwapSeen(x, Completed(Known(x), Count(Known(x))))
+
+(* Agreeing on the address. Rank 0 goes through "gather", "publish" and "find", the others "confirm" and "find". *)
+
+\* At "confirm", the node says that it has taken its rank.
+ConfirmRequest(x) == [what |-> "confirm", round |-> x.version, rank |-> x.rank]
+
+\* At "gather", rank 0 waits for the confirmations.
+GatherRequest(x) == [what |-> "gather", round |-> x.version, ranks |-> Confirmed(x), seen |-> x.seen]
+
+\* Before it publishes, rank 0 starts a store for the workers of this round.
+Addressed(x) == IF x.pc = "publish" /\ x.address = None THEN [x EXCEPT !.address = <<x.id, x.version>>] ELSE x
+
+\* At "publish", rank 0 writes the address of that store.
+PublishRequest(x) == [what |-> "publish", round |-> x.version, address |-> x.address]
+
+\* At "find", the node waits for the address.
+FindRequest(x) == [what |-> "find", round |-> x.version, seen |-> x.seen]
+
+\* After "gather" or "find". If the round is broken, the node gives up its rank and rejoins. Otherwise it goes on when
+\* it has what it waited for.
 OnRoundKeys(x, reply) ==
     LET d == WithoutLost(x, reply.view)
     IN  IF d.closed THEN SawClosed(x, d)
@@ -207,7 +456,19 @@ OnRoundKeys(x, reply) ==
         ELSE IF x.pc = "gather" THEN [x EXCEPT !.pc = "publish"]
         ELSE [x EXCEPT !.pc = "member", !.seen = NoView, !.address = reply.address]
 
-\* A run is closed once, but for a failure.  A member has no say in a job that goes on without it.
+(* Giving up, and closing the run *)
+
+\* At "withdraw", the node removes itself from the document.
+WithdrawRequest(x) == SwapSeen(x, WithoutMe(x, Known(x)))
+
+\* After "withdraw", it tries again if the document still has it.
+OnWithdrawal(x, v) == IF x.id \in v.document.beating THEN [x EXCEPT !.seen = v] ELSE At(x.id, x.then, NoView)
+
+\* At "close", the node closes the run with its outcome.
+CloseRequest(x) == SwapSeen(x, Closed(Known(x), x.outcome))
+
+\* After "close". The node is done if the run is closed, except that a failure overwrites another outcome. If its round
+\* is broken and enough other nodes are there, the job goes on without it. Otherwise it tries again.
 Closing(x, v) ==
     LET d == WithoutLost(x, v)
     IN  IF d.closed /\ (x.outcome = "failed" => d.outcome = "failed") THEN SawClosed(x, d)
@@ -215,52 +476,63 @@ Closing(x, v) ==
              THEN Withdrawing(x, v, "overruled")
         ELSE [x EXCEPT !.seen = v]
 
+\* The node's next request. A node without a view reads first.
 Want(x) ==
-    LET d == WithoutLost(x, x.seen)
-    IN  IF x.pc \in {"wait", "foreign"} \/ x.seen = NoView THEN Await(x.seen)
-        ELSE CASE x.pc = "enter" -> Swap(x.seen.document, WithNode(x, d))
-               [] x.pc = "leave" -> Swap(x.seen.document, WithNode(x, WithoutMe(x, d)))
-               [] x.pc = "complete" -> Swap(x.seen.document, Completed(d, Count(d)))
-               [] x.pc = "withdraw" -> Swap(x.seen.document, WithoutMe(x, d))
-               [] x.pc = "close" -> Swap(x.seen.document, Closed(d, x.outcome))
-               [] x.pc = "confirm" -> [what |-> "confirm", round |-> x.version, rank |-> x.rank]
-               [] x.pc = "gather" -> [what |-> "gather", round |-> x.version, ranks |-> Confirmed(x), seen |-> x.seen]
-               [] x.pc = "publish" -> [what |-> "publish", round |-> x.version, address |-> x.address]
-               [] x.pc = "find" -> [what |-> "find", round |-> x.version, seen |-> x.seen]
+    IF x.pc \in {"wait", "foreign"} \/ x.seen = NoView THEN WaitRequest(x)
+    ELSE CASE x.pc = "enter" -> EnterRequest(x)
+           [] x.pc = "leave" -> LeaveRequest(x)
+           [] x.pc = "complete" -> CompleteRequest(x)
+           [] x.pc = "withdraw" -> WithdrawRequest(x)
+           [] x.pc = "close" -> CloseRequest(x)
+           [] x.pc = "confirm" -> ConfirmRequest(x)
+           [] x.pc = "gather" -> GatherRequest(x)
+           [] x.pc = "publish" -> PublishRequest(x)
+           [] x.pc = "find" -> FindRequest(x)
 
+\* The node's state after the reply to that request.
 Step(x, reply) ==
     CASE x.pc \in {"confirm", "publish"} -> [x EXCEPT !.pc = "find"]
       [] x.pc \in {"gather", "find"} -> OnRoundKeys(x, reply)
       [] x.pc = "close" -> Closing(x, reply.view)
-      [] x.pc = "withdraw" ->
-            IF x.id \in reply.view.document.beating THEN [x EXCEPT !.seen = reply.view] ELSE At(x.id, x.then, NoView)
+      [] x.pc = "withdraw" -> OnWithdrawal(x, reply.view)
       [] OTHER -> DecideJoinStep(x, reply.view)
 
-\* What the clock and the agent do to a node.
+-----------------------------------------------------------------------------
+(* The handler's timers, and the calls that the agent makes to it *)
 
-Addressed(x) == IF x.pc = "publish" /\ x.address = None THEN [x EXCEPT !.address = <<x.id, x.version>>] ELSE x
-
+\* Is node x a participant of a round in its last call?
 InLastCall(x, d) == ~d.complete /\ d.last_call /\ x.id \in Inside(d)
+
+\* Each waiting participant runs a timer for the last call. It counts the participants itself, because a node with a
+\* lower Min may have removed one and left the last call running.
 OwnsLastCall(x) == x.pc = "wait" /\ InLastCall(x, x.seen.document) /\ Count(x.seen.document) >= MinOf(x.id)
 
-\* Nodes with other bounds may be dead; a plain rank 0 may keep an earlier address, and publish none.
+\* Does the node wait for something that may never come? Nodes with another --nnodes may be alive, and PyTorch's rank 0
+\* may reuse an earlier address without publishing it.
 AwaitsOthers(x) == IF x.pc = "find" THEN IsPlain(x.roster[1]) ELSE x.pc = "foreign"
+
+\* The node gives up. It withdraws first, unless it never entered because of another --nnodes.
 GivingUp(x, then) == IF x.pc = "foreign" THEN [x EXCEPT !.pc = "mismatch"] ELSE Withdrawing(x, x.seen, then)
 
+\* The node after a timeout. If the withdrawal times out, too, it just stops.
 Deadline(x) == IF x.pc = "withdraw" THEN At(x.id, x.then, NoView) ELSE GivingUp(x, "timed_out")
+
+\* Has the node stopped trying to join?
 IsLeaving(x) == x.pc \in {"withdraw", "close"}
 
+\* The node after its agent has called next_rendezvous() again.
 Reenter(x) == IF x.pc = "member" THEN MeetingAgain(x) ELSE Fresh(x.id)
 
+\* The node after its agent has asked it to close the run. Without an outcome it cannot be overruled.
 StartClosing(x, outcome) ==
     [At(x.id, "close", NoView) EXCEPT !.version = x.version, !.outcome = outcome,
                                       !.roster = IF outcome = "" THEN None ELSE x.roster]
 
-\* What a member makes of a view.
-
+\* Was the run closed for this member's own round, and not for a failure? Then its workers may finish.
 MayFinish(x, d) == d.closed /\ d.outcome # "failed" /\ d.round = x.version /\ x.id \in Inside(d)
 
-\* num_nodes_waiting: more than 0 tells the agent to meet again.
+\* What num_nodes_waiting() returns to a member. Any number above 0 makes its agent stop the workers and rejoin. A peer
+\* counts as lost here only once it is removed from the document, so that a paused peer learns of that, too.
 MembershipStatus(x, v) ==
     LET d == v.document
     IN  IF d.outcome = "failed" \/ x.then = "wait" THEN 1
@@ -268,26 +540,38 @@ MembershipStatus(x, v) ==
         ELSE IF d.closed \/ TellLoss(x, d) THEN 1
         ELSE Spares(x, d)
 
-ShouldAbortWait(x, v) == x.then = "wait" \/ IF v.document.closed THEN ~MayFinish(x, v.document) ELSE Watch(x, v.document)
+\* Should the agent stop waiting for its peers, in the exchange of ranks or at the exit barrier?
+ShouldAbortWait(x, v) ==
+    \/ x.then = "wait"
+    \/ IF v.document.closed THEN ~MayFinish(x, v.document) ELSE Watch(x, v.document)
 
-\* The document as a member owes it to the others: without the lost, and who waits behind a full round is a spare.
+\* The document as a member keeps it in the background: lost nodes are removed, and those who wait behind a full round
+\* become standbys.
 Upkeep(x, v) ==
     LET d == WithoutLost(x, v)
-    IN  IF d.closed THEN v.document ELSE IF d.complete /\ Spares(x, d) = 0 THEN Spared(d, d.waiting) ELSE d
+    IN  IF d.closed THEN v.document
+        ELSE IF d.complete /\ Spares(x, d) = 0 THEN Spared(d, d.waiting)
+        ELSE d
 
 -----------------------------------------------------------------------------
-(* Steps (system.py).  A node's step is atomic at its request. *)
+(* What the actions are made of *)
 
-Lines == {"wait", "foreign", "enter", "leave", "complete", "confirm", "gather", "publish", "find", "withdraw", "close"}
-Returned == {"exchange", "member", "barrier"}     \* the handler has returned
-Ended == {"closed", "overruled", "timed_out", "mismatch", "failed", "crashed"}
-
+\* Node i has not stopped, and is not paused.
 Runs(i) == w[i].pc \notin Ended /\ w[i].id \notin store.silent
+
+\* Node i runs, and the store answers.
 Reaches(i) == Runs(i) /\ store.away = ""
+
+\* The view of a node that has noticed every silent node.
 FullView(x) == View(store.document, store.silent \ {x.id})
+
+\* The member would be told to rejoin if it asked now.
 Told(x) == MembershipStatus(x, FullView(x)) > 0
+
+\* The store after a node's heartbeats have stopped.
 Silenced(id) == [store EXCEPT !.silent = (@ \cup {id}) \cap store.document.beating]
 
+\* The history after a step that leads to the store s.
 Remember(s) ==
     LET d == store.document
         completed == s.document.complete /\ (d.complete => d.round # s.document.round)
@@ -297,118 +581,241 @@ Remember(s) ==
          reopened |-> hist.reopened \/ (d.closed /\ s.document # Nothing /\ (completed \/ ~s.document.closed)),
          stray |-> hist.stray \/ \E r \in published : r.address[1] \notin d.beating]
 
+\* The step uses up one of the allowed faults or choices of this kind.
 Pay(cost) == left[cost] > 0 /\ left' = [left EXCEPT ![cost] = @ - 1]
+
+\* The step may happen any number of times.
 Free == UNCHANGED left
+
+\* The store becomes s, and node i becomes x.
 Move(i, s, x) == store' = s /\ w' = [w EXCEPT ![i] = x] /\ hist' = Remember(store')
+
+\* The store becomes s, and no node notices yet.
 Happen(s) == store' = s /\ UNCHANGED <<w, hist>>
 
-\* When the handler returns, the agent says how many workers it has, and waits for their ranks.
+\* Like Move. But if next_rendezvous() returns in this step, the agent at once begins the exchange of ranks.
 Arrive(i, s, x) ==
     IF x.pc # "member" THEN Move(i, s, x)
     ELSE Move(i, WithRound(s, [OfRound(s, x.version) EXCEPT !.here = @ \cup {x.rank}]), [x EXCEPT !.pc = "exchange"])
 
-\* (TLC computes what \E binds once, and what LET names each time.)
+\* Node i sends its next request r, the store becomes s, and the node handles the reply. Here "\E x \in {e}" means "LET
+\* x == e", but makes TLC compute e only once.
 Perform(i) ==
-    /\ Reaches(i) /\ Free
+    /\ Reaches(i)
+    /\ Free
     /\ \E x \in {Addressed(w[i])} : \E r \in {Want(x)}, v \in Views(store, x) :
           /\ CanAnswer(store, r, v)
           /\ \E s \in {Apply(store, r)} : \E after \in {Step(x, Reply(s, r, v))} : Arrive(i, s, after)
 
+\* Node i runs our handler, and has this pc.
 IsAt(i, pc) == w[i].pc = pc /\ i \notin Theirs
 
+-----------------------------------------------------------------------------
+(* The handler's actions. The first eleven are the requests above, under the names that a counterexample shows. *)
+
+\* The node reads the document for the first time, or sees a change.
 Wait(i) == IsAt(i, "wait") /\ Perform(i)
+
+\* A node that has found nodes with another --nnodes sees a change.
 AwaitOthers(i) == IsAt(i, "foreign") /\ Perform(i)
+
+\* The node tries to enter as a participant, as waiting, or as a standby.
 Enter(i) == IsAt(i, "enter") /\ Perform(i)
+
+\* The node tries to move from its old or broken round to the next one.
 Leave(i) == IsAt(i, "leave") /\ Perform(i)
+
+\* The node tries to complete a round that is not full.
 Complete(i) == IsAt(i, "complete") /\ Perform(i)
+
+\* A node other than rank 0 confirms that it has its rank.
 Confirm(i) == IsAt(i, "confirm") /\ Perform(i)
+
+\* Rank 0 sees that all have confirmed, or that its view has changed.
 Gather(i) == IsAt(i, "gather") /\ Perform(i)
+
+\* Rank 0 publishes the address of the round.
 Publish(i) == IsAt(i, "publish") /\ Perform(i)
+
+\* The node gets the address and becomes a member, or sees that its view has changed.
 Find(i) == IsAt(i, "find") /\ Perform(i)
+
+\* A node that has given up tries to remove itself from the document.
 Withdraw(i) == IsAt(i, "withdraw") /\ Perform(i)
+
+\* The node reads the document in order to close the run, or tries to close it.
 Close(i) == IsAt(i, "close") /\ Perform(i)
-PlainRequest(i) == i \in {}    \* see DynamicPyTorch
 
-LastCallOver(i) == Runs(i) /\ OwnsLastCall(w[i]) /\ Free /\ Move(i, store, [w[i] EXCEPT !.pc = "complete"])
-OthersStay(i) == Runs(i) /\ i \notin Theirs /\ AwaitsOthers(w[i]) /\ Free /\ Move(i, store, GivingUp(w[i], "mismatch"))
+\* A request of PyTorch's handler. It never happens here; DynamicPyTorch replaces this action.
+PlainRequest(i) == i \in {}
 
+\* The node's timer for the last call runs out.
+LastCallOver(i) ==
+    /\ Runs(i)
+    /\ OwnsLastCall(w[i])
+    /\ Free
+    /\ Move(i, store, [w[i] EXCEPT !.pc = "complete"])
+
+\* The nodes whose settings do not fit have outlived a heartbeat timeout. They are alive, so this node gives up.
+OthersStay(i) ==
+    /\ Runs(i)
+    /\ i \notin Theirs
+    /\ AwaitsOthers(w[i])
+    /\ Free
+    /\ Move(i, store, GivingUp(w[i], "mismatch"))
+
+\* A member removes lost nodes from the document, or turns waiting nodes into standbys.
 Tend(i) ==
-    /\ w[i].pc \in Returned /\ Reaches(i) /\ Free
+    /\ w[i].pc \in Returned
+    /\ Reaches(i)
+    /\ Free
     /\ \E d \in {Upkeep(w[i], FullView(w[i]))} \ {store.document} : Move(i, Apply(store, Swap(store.document, d)), w[i])
 
+\* A member notices that a peer has closed the run, and that its own workers may finish.
 SeeClosed(i) ==
-    IsAt(i, "member") /\ Reaches(i) /\ MayFinish(w[i], store.document) /\ Free /\ Move(i, store, [w[i] EXCEPT !.pc = "closed"])
+    /\ IsAt(i, "member")
+    /\ Reaches(i)
+    /\ MayFinish(w[i], store.document)
+    /\ Free
+    /\ Move(i, store, [w[i] EXCEPT !.pc = "closed"])
 
-CloseForAll(i) == i \notin Theirs /\ Leaves(w[i]) # w[i] /\ Free /\ Move(i, store, Leaves(w[i]))
+\* A node that has given up starts to close the run. This happens only if the rule Leaves is replaced.
+CloseForAll(i) ==
+    /\ i \notin Theirs
+    /\ Leaves(w[i]) # w[i]
+    /\ Free
+    /\ Move(i, store, Leaves(w[i]))
 
-\* torchrun's agent (agent.py): it exchanges ranks, runs its workers, and waits at a barrier for the others' end.
+-----------------------------------------------------------------------------
+(**************************************************************************************************)
+(* The actions of PyTorch's agent. They are here because the agent waits for its peers, too, and  *)
+(* a peer may die meanwhile. Job specifies rallypoint's own agent.                                *)
+(**************************************************************************************************)
 
+\* The keys of the round of node i.
 RoundOf(i) == OfRound(store, w[i].version)
 
+\* The agent's wait is over. At the barrier it waits for all ranks. In the exchange, rank 0 waits for all ranks, and the
+\* others wait for rank 0.
 AllCame(i) ==
     /\ store.away = ""
     /\ IF w[i].pc = "barrier" THEN Cardinality(RoundOf(i).done) >= w[i].world
        ELSE IF w[i].rank = 0 THEN 0 .. (w[i].world - 1) \subseteq RoundOf(i).here
        ELSE RoundOf(i).numbered
 
+\* The exchange of ranks ends, and the agent starts its workers.
 StartWorkers(i) ==
-    /\ w[i].pc = "exchange" /\ Runs(i) /\ AllCame(i) /\ Free
+    /\ w[i].pc = "exchange"
+    /\ Runs(i)
+    /\ AllCame(i)
+    /\ Free
     /\ Move(i, WithRound(store, [RoundOf(i) EXCEPT !.numbered = TRUE]), [w[i] EXCEPT !.pc = "member"])
 
+\* The node's workers succeed, and its agent enters the exit barrier.
 Finish(i) ==
-    /\ w[i].pc = "member" /\ Reaches(i) /\ Pay("finishes")
+    /\ w[i].pc = "member"
+    /\ Reaches(i)
+    /\ Pay("finishes")
     /\ Move(i, WithRound(store, [RoundOf(i) EXCEPT !.done = @ \cup {w[i].rank}]), [w[i] EXCEPT !.pc = "barrier"])
 
-End(i) == w[i].pc = "barrier" /\ Runs(i) /\ AllCame(i) /\ Free /\ Move(i, store, StartClosing(w[i], "succeeded"))
+\* All agents have reached the barrier, and this one starts to close the run.
+End(i) ==
+    /\ w[i].pc = "barrier"
+    /\ Runs(i)
+    /\ AllCame(i)
+    /\ Free
+    /\ Move(i, store, StartClosing(w[i], "succeeded"))
 
-\* The store that our handler hands out ends a wait that is in vain.
+\* Our handler interrupts the agent's wait, because the peers will not come or the store does not answer.
 BreakOff(i) ==
-    /\ w[i].pc \in {"exchange", "barrier"} /\ i \notin Theirs /\ Runs(i) /\ ~AllCame(i) /\ Free
+    /\ w[i].pc \in {"exchange", "barrier"}
+    /\ i \notin Theirs
+    /\ Runs(i)
+    /\ ~AllCame(i)
+    /\ Free
     /\ ~ShouldAbortWait(w[i], FullView(w[i])) => store.away # ""
-    /\ Move(i, store, IF w[i].pc = "barrier" THEN StartClosing(w[i], "succeeded") ELSE LetGo([w[i] EXCEPT !.pc = "member"]))
+    /\ Move(i, store, IF w[i].pc = "barrier" THEN StartClosing(w[i], "succeeded")
+                      ELSE LetGo([w[i] EXCEPT !.pc = "member"]))
 
-\* Its workers have failed, or it is told to meet again, or it tries again after its time was up.
-Rejoin(i) == ((w[i].pc = "member" /\ Runs(i)) \/ IsAt(i, "timed_out")) /\ Pay("rejoins") /\ Move(i, store, Reenter(w[i]))
+\* The agent calls next_rendezvous() again, because its workers have failed, it was told to, or it has timed out.
+Rejoin(i) ==
+    /\ (w[i].pc = "member" /\ Runs(i)) \/ IsAt(i, "timed_out")
+    /\ Pay("rejoins")
+    /\ Move(i, store, Reenter(w[i]))
 
-FailForGood(i) == w[i].pc = "member" /\ Runs(i) /\ Pay("failures") /\ Move(i, store, StartClosing(w[i], "failed"))
+\* The node's workers fail with no restart left, and its agent starts to close the run as failed.
+FailForGood(i) ==
+    /\ w[i].pc = "member"
+    /\ Runs(i)
+    /\ Pay("failures")
+    /\ Move(i, store, StartClosing(w[i], "failed"))
 
-\* Faults.
+-----------------------------------------------------------------------------
+(* Faults *)
 
-\* The write is carried out, and the node will repeat it.
+\* The store carries out a write, but the node gets no reply. It keeps its pc, and so will repeat the request.
 LoseReply(i) ==
-    /\ Pay("lost_replies") /\ Reaches(i) /\ w[i].pc \notin Returned
+    /\ Pay("lost_replies")
+    /\ Reaches(i)
+    /\ w[i].pc \notin Returned
     /\ LET x == Addressed(w[i]) IN Want(x).what \in Writes /\ Move(i, Apply(store, Want(x)), x)
 
+\* Node i handles a timeout. If that stops it, its heartbeats stop, too.
 GiveUp(i) ==
-    Runs(i) /\ \E x \in {Deadline(w[i])} \ {w[i]} : Move(i, IF x.pc \in Ended THEN Silenced(x.id) ELSE store, x)
+    /\ Runs(i)
+    /\ \E x \in {Deadline(w[i])} \ {w[i]} : Move(i, IF x.pc \in Ended THEN Silenced(x.id) ELSE store, x)
 
+\* A timeout fires, whatever the node is doing.
 TimeOut(i) == Pay("deadlines") /\ GiveUp(i)
 
-\* The store ends with the process of its host, and comes back empty.
+\* The node's process dies, or the host exits after it has stopped. The store and its data go with their host.
 Crash(i) ==
     /\ Pay("crashes")
     /\ Runs(i) \/ (i \in Host /\ w[i].pc \in Ended \ {"crashed"})
     /\ Move(i, IF i \in Host THEN [Empty EXCEPT !.away = "gone"] ELSE Silenced(w[i].id), At(w[i].id, "crashed", NoView))
 
+\* A dead node is started again, under a new name. If it is the host, the store comes back empty.
 Restart(i) ==
-    w[i].pc = "crashed" /\ Pay("restarts") /\ Move(i, IF i \in Host THEN Empty ELSE store, Fresh(<<i, w[i].id[2] + 1>>))
+    /\ w[i].pc = "crashed"
+    /\ Pay("restarts")
+    /\ Move(i, IF i \in Host THEN Empty ELSE store, Fresh(<<i, w[i].id[2] + 1>>))
 
-Pause(i) == Pay("pauses") /\ Reaches(i) /\ w[i].id \in store.document.beating /\ Happen(Silenced(w[i].id))
-Resume(i) == w[i].pc \notin Ended /\ ~Runs(i) /\ Free /\ Happen([store EXCEPT !.silent = @ \ {w[i].id}])
+\* The node stalls, or is cut off, for longer than the heartbeat timeout.
+Pause(i) ==
+    /\ Pay("pauses")
+    /\ Reaches(i)
+    /\ w[i].id \in store.document.beating
+    /\ Happen(Silenced(w[i].id))
 
+\* A paused node continues before anybody has removed it. One that was removed is no longer silent, and just goes on.
+Resume(i) ==
+    /\ w[i].pc \notin Ended
+    /\ ~Runs(i)
+    /\ Free
+    /\ Happen([store EXCEPT !.silent = @ \ {w[i].id}])
+
+\* The store loses all its data, while the nodes go on.
 LoseRun == Pay("lost_runs") /\ store.away = "" /\ store # Empty /\ Happen(Empty)
+
+\* The store stops answering.
 Hang == Pay("hangs") /\ store.away = "" /\ Happen([store EXCEPT !.away = "hung"])
+
+\* The store answers again, and has all its data.
 AnswerAgain == store.away = "hung" /\ Free /\ Happen([store EXCEPT !.away = ""])
 
 -----------------------------------------------------------------------------
+(* The specification *)
+
+\* The store is empty, and no node has read it yet.
 Init ==
     /\ store = Empty
     /\ w = [i \in Slots |-> Fresh(<<i, 0>>)]
-    /\ left = [crashes |-> Crashes, restarts |-> Restarts, pauses |-> Pauses, rejoins |-> Rejoins, finishes |-> Finishes,
-               failures |-> Failures, lost_replies |-> LostReplies, deadlines |-> Deadlines, lost_runs |-> LostRuns,
-               hangs |-> Hangs]
+    /\ left = [crashes |-> Crashes, restarts |-> Restarts, pauses |-> Pauses, rejoins |-> Rejoins,
+               finishes |-> Finishes, failures |-> Failures, lost_replies |-> LostReplies, deadlines |-> Deadlines,
+               lost_runs |-> LostRuns, hangs |-> Hangs]
     /\ hist = [unconfirmed |-> FALSE, reopened |-> FALSE, stray |-> FALSE]
 
+\* The steps that node i takes by itself, without a timer.
 Progress(i) ==
     \/ Wait(i)
     \/ AwaitOthers(i)
@@ -430,6 +837,7 @@ Progress(i) ==
     \/ BreakOff(i)
     \/ Resume(i)
 
+\* The faults of node i, and what its workers cause. None of these has to happen.
 Mishap(i) ==
     \/ Finish(i)
     \/ Rejoin(i)
@@ -440,6 +848,7 @@ Mishap(i) ==
     \/ Restart(i)
     \/ Pause(i)
 
+\* A step of a node, of a timer, or of the store.
 Next ==
     \/ \E i \in Slots : Progress(i)
     \/ \E i \in Slots : LastCallOver(i)
@@ -449,70 +858,100 @@ Next ==
     \/ Hang
     \/ AnswerAgain
 
+\* All behaviours, without fairness.
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* What must hold (spec/dynamic.py).  In a mixed group, only the nodes of ours are judged. *)
+(* Safety. `rallypoint prove dynamic` proves RankUnique, RanksDense, WorldAgree and WorldBounds for any N. *)
 
+\* The nodes that the properties are about. In a mixed group, these are only ours.
 Judged == IF Theirs = Slots THEN Slots ELSE Slots \ Theirs
+
+\* The nodes for which next_rendezvous() has returned, and those of them that the properties are about.
 AllMembers == {i \in Slots : w[i].pc \in Returned}
 Members == AllMembers \cap Judged
 
-\* The store has forgotten everything, so rounds are counted anew: their numbers no longer tell them apart.
-Lost == left.lost_runs < LostRuns \/ \E i \in Host : w[i].pc = "crashed" \/ w[i].id[2] > 0
-
-\* And a rank 0 that it does not know has published an address.
-Strayed == Lost /\ hist.stray
-
+\* The nodes that have taken a rank, whether or not they have the address yet.
 Ranked == {i \in Slots : w[i].pc \in {"confirm", "gather", "publish", "find"} \cup Returned}
 
+\* The store has lost its data at some time. It then counts rounds from 0 again, so two rounds can have one number.
+Lost == left.lost_runs < LostRuns \/ \E i \in Host : w[i].pc = "crashed" \/ w[i].id[2] > 0
+
+\* The store has lost its data, and a rank 0 that was not in the document has published an address.
+Strayed == Lost /\ hist.stray
+
+\* Nodes i and j are in the same round. After a loss of the store, that is claimed only of the round in the document: a
+\* member of the lost round keeps its rank until it next asks, and a node of the new round may have the same one.
 InOneRound(i, j) == w[j].version = w[i].version /\ (Lost => \A k \in {i, j} : ~IsBroken(w[k], store.document))
 
+\* The other members of the round of node i.
 Peers(i) == {j \in AllMembers \ {i} : InOneRound(i, j)}
 
+\* The different groups in which these nodes believe themselves to be.
 Worlds(slots) == {<<w[i].version, w[i].roster>> : i \in slots}
 
-TypeOK ==
-    /\ LET d == store.document IN d.beating = Inside(d) \cup d.waiting \cup d.spares
-    /\ \A i \in Slots \ Theirs : w[i].pc \in Lines \cup Returned \cup (Ended \ {"failed"})
-
+\* No two nodes of one round have the same rank.
 RankUnique == \A i \in Ranked \cap Judged : \A j \in Ranked \ {i} : InOneRound(i, j) => w[i].rank # w[j].rank
 
+\* Each member's rank is below its world size.
 RanksDense == \A i \in Members : w[i].rank \in 0 .. (w[i].world - 1)
 
+\* The members of one round have the same world size.
 WorldAgree == \A i \in Members : \A j \in Peers(i) : w[i].world = w[j].world
 
+\* Each member's world size is within its own --nnodes.
 WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i].id) .. MaxOf(w[i].id)
 
+\* Each member has the address of its own rank 0. This can fail if the store is lost just as rank 0 publishes.
 NeverStrayAddress == \A i \in Members : w[i].address[1] = w[i].roster[1]
 
+\* Except in that case, each member has the address of its own rank 0.
 AddressOfRank0 == Strayed \/ NeverStrayAddress
 
+\* Each member's address was made for its round, so that its workers find no keys of earlier workers there.
 StoreIsFresh == \A i \in Members : w[i].address[2] = w[i].version
 
+\* Our rank 0 publishes its address only after all our nodes in the round have confirmed, with the same exception.
 FinalAllConfirmed == Strayed \/ ~hist.unconfirmed
 
+\* At most one group is live. The members of any other are told to rejoin as soon as they ask.
 OneLiveVersion == Cardinality(Worlds({i \in Members : ~Told(w[i])})) <= 1
 
+\* No node opens a closed run again, or completes a round in it.
 ClosedIsFinal == ~hist.reopened
 
+\* The run is closed only after some workers have finished or failed. A timeout does not close it.
 OnlyMembersDecide == store.document.closed => left.finishes < Finishes \/ left.failures < Failures
 
+\* When the job has failed, each member whose workers still run is told so.
 FailureIsTold == store.document.outcome = "failed" => \A i \in Members : w[i].pc = "member" => Told(w[i])
 
 -----------------------------------------------------------------------------
-(* When time is fair (fair.py).  A node need not come.  Time passes only while nobody has anything to do. *)
+(**************************************************************************************************)
+(* Fairness. A node that can take a step eventually does, and a member that is told to rejoin     *)
+(* does so. Timers are slow compared with requests, so one fires only while no node can take a    *)
+(* step. A node need not be started at all, and no fault has to happen.                           *)
+(**************************************************************************************************)
 
+\* Node i has not been started yet.
 IsOff(i) == w[i].id \notin store.document.beating /\ w[i] = Fresh(w[i].id)
 
-\* A round for each node that comes, comes back, or goes.
+\* Each node that arrives, returns or goes is a reason for one more round.
 MostRounds == N - 1 + Crashes + Restarts + 2 * Pauses + Rejoins + Deadlines + LostRuns + Hangs
+
+\* There have been more rounds than reasons.
 TooManyRounds == store.document.round > MostRounds
 
+\* A member that is told to rejoin does so. The limit on the rounds keeps the state space of a wrong protocol finite.
 MeetAgain(i) ==
-    w[i].pc = "member" /\ Reaches(i) /\ Told(w[i]) /\ ~TooManyRounds /\ Free /\ Move(i, store, Reenter(w[i]))
+    /\ w[i].pc = "member"
+    /\ Reaches(i)
+    /\ Told(w[i])
+    /\ ~TooManyRounds
+    /\ Free
+    /\ Move(i, store, Reenter(w[i]))
 
-\* Progress(i) or MeetAgain(i) can be taken.  (With ENABLED, TLC's count of actions does not get started.)
+\* This is ENABLED (Progress(i) \/ MeetAgain(i)), written out because TLC's coverage does not start with ENABLED.
 Awake(i) ==
     LET x == w[i]
         ours == i \notin Theirs
@@ -524,35 +963,46 @@ Awake(i) ==
              \/ IF x.pc = "member" THEN (ours /\ MayFinish(x, store.document)) \/ (Told(x) /\ ~TooManyRounds)
                 ELSE AllCame(i) \/ (ours /\ ShouldAbortWait(x, FullView(x)))
 
+\* The store does not hang, and no node that has been started can take a step.
 Quiet == store.away # "hung" /\ \A i \in Slots : ~IsOff(i) => ~Awake(i)
 
-\* Without ttls, time passes in the first round only: later nobody is to wait for a last call.
+\* A timer may fire now. If ttls is FALSE, timers fire only in the first round.
 TimePasses(ttls) == (store.document.round > 0 => ttls) /\ Quiet
 
+\* The two timers, under that condition.
 LastCallEnds(i, ttls) == OwnsLastCall(w[i]) /\ TimePasses(ttls) /\ LastCallOver(i)
 OthersHaveStayed(i, ttls) == AwaitsOthers(w[i]) /\ TimePasses(ttls) /\ OthersStay(i)
 
+\* The steps of node i that must eventually happen.
 Calm(i, ttls) == Progress(i) \/ MeetAgain(i) \/ LastCallEnds(i, ttls) \/ OthersHaveStayed(i, ttls)
 
+\* These steps, and the faults.
 FairNext(ttls) == (\E i \in Slots : Calm(i, ttls) \/ Mishap(i)) \/ LoseRun \/ Hang \/ AnswerAgain
 
+\* A store that hangs answers again, and each node that has been started keeps going.
 Fairness(ttls) == WF_vars(AnswerAgain) /\ \A i \in Slots : WF_vars(~IsOff(i) /\ Calm(i, ttls))
 
+\* The specification for the liveness properties.
 Fair == Init /\ [][FairNext(TRUE)]_vars /\ Fairness(TRUE)
 
+\* The same without timers after the first round. It shows that a restart need not wait for a last call.
 FairWithoutTtl == Init /\ [][FairNext(FALSE)]_vars /\ Fairness(FALSE)
 
 -----------------------------------------------------------------------------
-(* What must come to pass: none of these lasts. *)
+(* Liveness. Each property says that a bad condition does not last forever. *)
 
+\* The run is closed, or the host of its store is dead. No new round is owed then.
 Over == store.document.closed \/ store.away = "gone"
 
+\* Some member has a peer in its roster that is not a member of its round.
 LacksAMember ==
-    ~Over /\ \E i \in Members : ~(Elements(w[i].roster) \subseteq {w[j].id : j \in {k \in AllMembers : w[k].version = w[i].version}})
+    LET MembersOf(version) == {w[j].id : j \in {k \in AllMembers : w[k].version = version}}
+    IN  ~Over /\ \E i \in Members : ~(Elements(w[i].roster) \subseteq MembersOf(w[i].version))
 
+\* There are members of two groups.
 TwoWorlds == ~Over /\ Cardinality(Worlds(Members)) > 1
 
-\* Somebody is on its way though enough are there, and it is no spare of a full round.
+\* Enough nodes are there, but one of them has not started its workers, and is not a standby of a full round.
 SomebodyWaits ==
     LET trying == {i \in Slots : w[i].pc \notin Ended \cup Returned /\ ~IsLeaving(w[i]) /\ ~IsOff(i)}
         running == {i \in AllMembers : w[i].pc # "exchange"}
@@ -561,28 +1011,51 @@ SomebodyWaits ==
         /\ \E i \in Judged \cap (trying \cup (AllMembers \ running)) :
               Cardinality(running) < Max \/ w[i].id \notin store.document.spares
 
+\* An agent waits at the exit barrier, although no workers of its round run any more.
 BarrierStands ==
-    \E i \in Members : w[i].pc = "barrier" /\ \A j \in Slots : w[j].pc \in {"member", "closed"} => w[j].version # w[i].version
+    \E i \in Members :
+        /\ w[i].pc = "barrier"
+        /\ \A j \in Slots : w[j].pc \in {"member", "closed"} => w[j].version # w[i].version
 
+\* No member goes on forever with a peer missing.
 MembersWhole == []<>~LacksAMember
 
+\* Two groups do not exist side by side forever.
 OneWorld == []<>~TwoWorlds
 
+\* If enough nodes are there, each one starts its workers, or becomes a standby of a full round.
 NobodyWaits == []<>~SomebodyWaits
 
+\* No agent waits forever at the exit barrier for a peer that will not come.
 BarrierEnds == []<>~BarrierStands
 
+\* The nodes do not make one round after another without a reason.
 RestartsEnd == []<>~TooManyRounds
 
 -----------------------------------------------------------------------------
-(* Must be violated: each is a state that the checks above are about. *)
+(* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)
 
+\* Violated when a later round has more than one node.
 NeverGrown == \A i \in Slots : w[i].pc = "member" /\ w[i].version > 0 => w[i].world = 1
+
+\* Violated when a node becomes a standby.
 NeverSpare == store.document.spares = {}
+
+\* Violated when members of an old and of a new round exist at once.
 NeverTwoVersions == ~TwoWorlds
+
+\* Violated when an exchange of ranks is interrupted.
 NeverLetGo == \A i \in Slots : w[i].then # "wait"
+
+\* Violated when a node gives up because the others' settings do not fit.
 NeverMismatch == \A i \in Slots : w[i].pc # "mismatch"
+
+\* Violated when a job goes on without a member that wanted to close it.
 NeverOverruled == \A i \in Slots : w[i].pc # "overruled"
+
+\* Violated when a job fails while it still has a member.
 NeverFailureHeard == store.document.outcome = "failed" => Members = {}
+
+\* Violated when two nodes are members of one round after a loss of the store.
 NeverMetAnew == Lost => \A i \in Members : Peers(i) = {}
 =============================================================================

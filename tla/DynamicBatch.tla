@@ -1,12 +1,11 @@
 ---------------------------- MODULE DynamicBatch ----------------------------
-(***************************************************************************)
-(* Dynamic with one more step: a node that enters or leaves takes others   *)
-(* along in the same write.  Twin of model/dynamic/batch.py.               *)
-(*                                                                         *)
-(* Safety must not depend on who is in a batch, so the others need not     *)
-(* even have asked.  The writer stays where it is, as after a lost reply,  *)
-(* and so a batch draws on that budget.                                    *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* Dynamic with one more action: a node that enters or leaves a round writes the same change for  *)
+(* other nodes, too. A large job needs far fewer writes that way.                                 *)
+(*                                                                                                *)
+(* Safety must not depend on who is in a batch, so here the others need not even have asked. The  *)
+(* writer keeps its pc, as after a lost reply, and LostReplies limits the number of batches.      *)
+(**************************************************************************************************)
 EXTENDS DynamicVariants
 
 \* How many nodes of a batch may enter a round that is not complete.

@@ -1,11 +1,10 @@
 --------------------------- MODULE DynamicMeeting ---------------------------
-(***************************************************************************)
-(* Dynamic implements Meeting, as long as the store forgets nothing: each  *)
-(* of its steps is one of Meeting's, or changes nothing that Meeting       *)
-(* speaks of.  M says what stands for what: round n is version n + 1, and  *)
-(* rank 0 confirms by publishing its address.  The variables below only    *)
-(* remember; they do not change what can happen.                           *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* Dynamic implements Meeting, as long as the store loses no data: each of its steps is a step of *)
+(* Meeting, or changes none of Meeting's variables. M is the refinement mapping. Round n is       *)
+(* version n + 1, and rank 0 confirms by publishing its address. The two variables below are      *)
+(* history variables, which do not restrict the steps.                                            *)
+(**************************************************************************************************)
 EXTENDS DynamicVariants
 
 VARIABLES

@@ -34,6 +34,7 @@ Types ==
 
 Doc == store.document
 
+\* Each node has its own slot and a known pc, and completes only a round that it has seen incomplete.
 Orderly ==
     /\ left.lost_runs \in 0 .. LostRuns
     /\ \A i \in Slots :
@@ -42,9 +43,11 @@ Orderly ==
           /\ w[i].pc = "withdraw" => w[i].then \in Ended
           /\ w[i].pc = "complete" => ~w[i].seen.document.complete
 
+\* In a complete round, the ranks are below its size, and each belongs to one node.
 WrittenDense == Doc.complete => \A p \in Doc.participants : p[2] \in 0 .. (Doc.size - 1)
 WrittenUnique == Doc.complete => \A p, q \in Doc.participants : p[2] = q[2] <=> p[1] = q[1]
 
+\* A node's rank is below its world size, and the node is in its own roster.
 TakenDense == \A i \in Ranked : w[i].rank \in 0 .. (w[i].world - 1)
 InOwnRoster == \A i \in Ranked : w[i].id \in Elements(w[i].roster)
 
@@ -60,6 +63,7 @@ WhileCurrent ==
         /\ w[i].version = Doc.round =>
               Doc.complete /\ Doc.size = w[i].world /\ \A p \in Doc.participants : p[2] = w[i].rank => p[1] = w[i].id
 
+\* Until the store is lost, the nodes of one round have different ranks and the same world size.
 TakenAgree ==
     ~Lost => \A i, j \in Ranked : i # j /\ w[i].version = w[j].version => w[i].rank # w[j].rank /\ w[i].world = w[j].world
 
@@ -82,6 +86,7 @@ CompletesEnough ==
         IN  /\ w[i].pc = "wait" => NobodyLost(w[i])
             /\ w[i].pc = "complete" => NobodyLost(w[i]) /\ w[i].id \in Inside(d) /\ Count(d) >= MinOf(w[i].id)
 
+\* The size of a round is within the bounds of each participant: in each view, in the store, and in each node.
 Suits(d) == \A id \in Inside(d) : IF d.complete THEN d.size \in MinOf(id) .. MaxOf(id) ELSE Count(d) < MaxOf(id)
 SeenSuits == \A i \in Slots : Suits(w[i].seen.document)
 WrittenSuits == Suits(Doc)

@@ -1,14 +1,13 @@
 --------------------------- MODULE DynamicPyTorch ---------------------------
-(***************************************************************************)
-(* PyTorch's own handler on the same document, with the same agent and the *)
-(* same faults: the nodes in the slots Theirs run it.  Twin of             *)
-(* model/dynamic/pytorch.py.                                               *)
-(*                                                                         *)
-(* It runs operations: each reads the document, drops who seems dead,      *)
-(* changes its copy, and writes it back if nobody else has written.  A     *)
-(* node's `then` is its operation ("late": a join whose time is over), its *)
-(* `pc` the change that it is about to write, or what it waits for.        *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* PyTorch's own handler for the dynamic rendezvous. The nodes in the slots Theirs run it, on the *)
+(* same document and with the same agent and faults as ours.                                      *)
+(*                                                                                                *)
+(* The handler runs operations: "exit", "join", "close", and "late", which is a join that has     *)
+(* timed out. Each operation reads the document, removes the nodes that seem dead, changes its    *)
+(* copy, and writes that back by compare-and-set. A node's field `then` is its operation. Its pc  *)
+(* is the change that it is about to write, or what it waits for.                                 *)
+(**************************************************************************************************)
 EXTENDS Dynamic
 
 CONSTANT

@@ -65,7 +65,7 @@ Wrong(e) ==
           [] OTHER -> {}
 
 Broken ==
-    Unless(TypeOK, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
+    Unless(WellFormed, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
     \cup Unless(WorldAgree, "WorldAgree") \cup Unless(WorldBounds, "WorldBounds")
     \cup Unless(AddressOfRank0, "AddressOfRank0") \cup Unless(StoreIsFresh, "StoreIsFresh")
     \cup Unless(FinalAllConfirmed, "FinalAllConfirmed") \cup Unless(OneLiveVersion, "OneLiveVersion")

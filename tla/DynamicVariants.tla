@@ -1,9 +1,9 @@
 -------------------------- MODULE DynamicVariants --------------------------
-(***************************************************************************)
-(* What stands in for a rule of Dynamic that is taken away: PyTorch's way, *)
-(* or nothing.  manifest_dynamic.toml says which operator replaces which.  *)
-(* Twin of model/dynamic/variants.py.                                      *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* What a node does without one of the rules of Dynamic. A cfg file puts one of these operators   *)
+(* in the place of a rule, as in `Roster <- Yes`, and a property then fails. [variants] in        *)
+(* manifest_dynamic.toml lists the replacements.                                                  *)
+(**************************************************************************************************)
 EXTENDS Dynamic
 
 Yes(x, d) == TRUE

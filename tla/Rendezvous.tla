@@ -1,119 +1,235 @@
 ----------------------------- MODULE Rendezvous -----------------------------
-(***************************************************************************)
-(* Our rendezvous on etcd's v2 API, request by request, with crashes, lost *)
-(* replies and expiring leases as ordinary steps.  Twin of model/etcd/:    *)
-(* actions and operators bear its names, and the state graphs are          *)
-(* compared, edge by edge.                                                 *)
-(*                                                                         *)
-(* A worker's step is one request: etcd applies it and the worker sees the *)
-(* reply.  LoseReply applies the request and leaves the worker where it    *)
-(* is, so that it repeats it, as an HTTP layer does.                       *)
-(*                                                                         *)
-(* Steps that are merged, and why nothing is lost:                         *)
-(*  - A request with what its worker computes before and after it: nobody  *)
-(*    else sees that, and etcd orders workers by their requests alone.  A  *)
-(*    lost request is a later one: no step.                                *)
-(*  - A watch with the read after it.  A watch says "look again", no more; *)
-(*    what happens between the two is seen by the read.  So the pair is a  *)
-(*    read, enabled once what it waits for has happened; being woken for   *)
-(*    nothing is WakeEarly.  (A watch on the whole directory, too.)  What  *)
-(*    an event tells is as good as a read at its instant, if the worker    *)
-(*    has asked nothing since then.                                        *)
-(*  - A write with the reading of what was written, where the reply is     *)
-(*    used.                                                                *)
-(*  - The renewal of a key changes nothing that anybody reads.  That it    *)
-(*    came too late is LoseLease, or ExpireDocument in a last call.        *)
-(*  - An outage is no step of ours: requests are repeated and leases       *)
-(*    renewed after it.  Outage is a step where something changes.         *)
-(*  - Time is no variable.  What a clock ends may end at any moment; that  *)
-(*    it does not while somebody can act is said in Fair only.             *)
-(*                                                                         *)
-(* Who leads.  The first participant with an owner lets in all who have a  *)
-(* keep-alive in the version's directory, and makes the version final when *)
-(* each of the others has said in its keep-alive that it has seen it       *)
-(* frozen: one write for all, so that the writes do not grow with N.  That *)
-(* needs no election: a version cannot become final without each of its    *)
-(* participants, this one among them, and is void when its lease is gone.  *)
-(* To have a lease is not to have confirmed: the dead have one, too, for a *)
-(* while.                                                                  *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* The rendezvous on etcd's v2 API: the protocol of the backend rallypoint-etcd. It uses the same *)
+(* keys as PyTorch's etcd backend, so both kinds of node can form one group.                      *)
+(*                                                                                                *)
+(* A node is one torchrun agent. A round, here called a version, is one attempt to form a group   *)
+(* of Min to Max nodes. The nodes share one document, which they change only by compare-and-swap. *)
+(* Each node also has a keep-alive: a key that expires unless the node renews it. Without faults  *)
+(* it goes like this:                                                                             *)
+(*                                                                                                *)
+(*   1. A node that finds no document creates a placeholder, with the status "setup" (Create). It *)
+(*      takes the next number from the version counter (ReadCounter, Bump), writes its keep-alive *)
+(*      (Register), and makes the version "joinable", with itself in it (Publish).                *)
+(*   2. Each other node writes its keep-alive (Register), which asks for admission.               *)
+(*   3. The first of our participants is the leader. With one write, it admits all nodes that     *)
+(*      have asked (AwaitPeers, Join). A participant's position in the list is its rank.          *)
+(*   4. The version becomes "frozen" with the Max-th node, or with at least Min nodes at the end  *)
+(*      of a timer, the last call (LastCallOver, Freeze).                                         *)
+(*   5. Each other participant acknowledges the frozen list in its own keep-alive (Ready). The    *)
+(*      leader then confirms for all with one write, and the version is "final" (Confirm).        *)
+(*   6. Each participant sees the final document (AwaitFinal), and is a member: next_rendezvous() *)
+(*      returns.                                                                                  *)
+(*                                                                                                *)
+(* So the number of writes to the document does not grow with the number of nodes. The leader     *)
+(* needs no election, because a version cannot become final without each of its participants. A   *)
+(* keep-alive alone would not do as an acknowledgement: a dead node's key lives on for a while.   *)
+(*                                                                                                *)
+(* A node that comes too late writes a waiter's key, and adds itself to the document's waiters    *)
+(* (Queue, Announce). If there is room, that tells the members to rejoin, and each deletes its    *)
+(* keep-alive (Leave). Any node that finds a participant's keep-alive gone deletes the document   *)
+(* (Destroy), and all start again at step 1. The status "closed" ends the run.                    *)
+(*                                                                                                *)
+(* A node decides by the document that it has just read, in which it finds its own name. That is  *)
+(* why a repeated write does no harm.                                                             *)
+(*                                                                                                *)
+(* The module abstracts from the following:                                                       *)
+(*                                                                                                *)
+(*   - One step is one etcd request, together with the node's local work before and after it. A   *)
+(*     lost request is retried, so it needs no step. A lost reply is the step LoseReply.          *)
+(*   - A watch and the read after it are one step, which is enabled once the watched keys have    *)
+(*     changed. A watch that returns without a change is WakeEarly.                               *)
+(*   - Renewing a key changes nothing that a node reads. A renewal that comes too late is         *)
+(*     LoseLease or ExpireDocument.                                                               *)
+(*   - Time is not modelled: any timeout may fire at any moment. Liveness assumes that timeouts   *)
+(*     fire only when no node can act.                                                            *)
+(*                                                                                                *)
+(* Faults are steps, too, and a constant limits the number of each kind. To read the module,      *)
+(* begin with the types, then Dispatch, Want and Apply, then the actions and the invariants.      *)
+(* Throughout, d is a document, r a request, x the state of a node, and i its slot. Some rules    *)
+(* are tiny operators of their own, so that a cfg file can replace them (see RendezvousVariants). *)
+(* RendezvousPyTorch adds PyTorch's own handler, and RendezvousMeeting shows that this module     *)
+(* implements Meeting. The Python model in model/etcd/ has the same state graph.                  *)
+(**************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
-    N,                  \* number of workers
-    Min, Max,           \* bounds of the world size
-    Others,             \* slots that were started with other bounds:
-    OtherMin, OtherMax,
-    Bootstrap,          \* members also agree on the address of rank 0
-    Crashes, Restarts, LostReplies, Expiries, LostLeases,
-    Rejoins, Closes, Deadlines, EarlyWakes, Outages, LostRuns
-                        \* how many of each fault or free choice a run may contain
+    N,                  \* the number of nodes. Each has a slot from 0 to N - 1, which it keeps when it is restarted
+    Min, Max,           \* the bounds of the world size, as in --nnodes=Min:Max
+    Others,             \* the slots of the nodes that were started with another --nnodes,
+    OtherMin, OtherMax, \* and their bounds
+    Bootstrap           \* whether the members also agree on the address of rank 0
+
+\* How often each of these may happen in one behaviour.
+CONSTANTS
+    Crashes,            \* a node dies
+    Restarts,           \* a dead node is started again
+    LostReplies,        \* a write takes effect, but its reply is lost
+    Expiries,           \* a document with a TTL expires
+    LostLeases,         \* the key of a live node expires
+    Rejoins,            \* an agent calls next_rendezvous() again
+    Closes,             \* a node starts to close the run
+    Deadlines,          \* a node's rendezvous times out
+    EarlyWakes,         \* a watch returns without a change
+    Outages,            \* a node cannot reach etcd for a while
+    LostRuns            \* all keys of the run are deleted
 
 ASSUME Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax
 
 VARIABLES
-    store,              \* etcd: document, its TTL mark, counter, directories, leased keys, which of them say "ready"
-    w,                  \* the workers, by slot
-    left,               \* how many of each fault may still happen
-    hist                \* what happened, as far as a requirement speaks of the past
+    store,              \* the keys in etcd: see StoreType
+    w,                  \* w[i] is the state of the node in slot i: see NodeType
+    left,               \* how many faults and choices of each kind may still happen
+    hist                \* what the invariants need to know about the past: see HistoryType
 
 vars == <<store, w, left, hist>>
 
+\* The nodes are numbered by their slots.
 Slots == 0 .. (N - 1)
+
+\* No value, and also the empty sequence.
 None == <<>>
 
+\* The --nnodes of node x.
 MinOf(x) == IF x.id[1] \in Others THEN OtherMin ELSE Min
 MaxOf(x) == IF x.id[1] \in Others THEN OtherMax ELSE Max
 
 -----------------------------------------------------------------------------
-(* The document (model/etcd/document.py) *)
+(* Types *)
 
+\* The name of a node is <<its slot, how often it has rejoined or been restarted>>.
+NodeId == Slots \X Nat
+
+\* A key with a TTL is <<its kind, its version, its node>>. PyTorch's nodes name a keep-alive by their rank instead.
+KeyType == ({"alive", "waiter"} \X Nat \X NodeId) \cup ({"rank"} \X Nat \X Int)
+
+\* The shared document. PyTorch's handler does not know its last five fields.
+DocumentType ==
+    [status : {"absent", "setup", "joinable", "frozen", "final", "closed"},
+     version : Nat,                             \* the number of the version, or 0
+     size : Nat,                                \* the number of participants
+     frozen : BOOLEAN,                          \* whether it has been frozen, even if it is final or closed by now
+     keeps : Seq(KeyType),                      \* the keep-alives of the participants that have confirmed
+     waiting : Int,                             \* how many nodes have announced that they wait; -1 until it is final
+     bounds : {None} \cup (Nat \X Nat),         \* the --nnodes of its creator
+     owners : Seq({None} \cup NodeId),          \* the participants in the order of their ranks; None for PyTorch's
+     creator : {None} \cup NodeId,              \* the author of a placeholder
+     waiters : Seq(NodeId),                     \* our nodes among those that wait
+     outcome : {"", "succeeded", "failed"}]     \* why the run was closed
+
+\* The keys of the run.
+StoreType ==
+    [doc : DocumentType,
+     ttl : BOOLEAN,                             \* whether the document can expire
+     count : Int,                               \* the version counter, or -1 if there is none
+     dirs : SUBSET Nat,                         \* the versions that have a directory
+     keys : SUBSET KeyType,                     \* the keep-alives and the waiters' keys
+     ready : SUBSET KeyType,                    \* the keep-alives that acknowledge a frozen version
+     addresses : SUBSET Nat,                    \* the versions whose rank 0 has published its address
+     floor : Nat]                               \* the highest count so far. etcd's index is never below it
+
+\* The local state of a node.
+NodeType ==
+    [id : NodeId,
+     pc : STRING,                               \* what it does next; each value has an action, or is in Ended
+     seen : DocumentType,                       \* the document with which its next write or watch compares
+     version : Nat,                             \* the number of the version that it is in or waits behind, or 0
+     rank : Int,                                \* its rank in that version, or -1
+     world : Nat,                               \* the number of members, or 0
+     lease : {None} \cup KeyType,               \* the key that it renews
+     guests : Seq(NodeId),                      \* the nodes that it is about to admit, as the leader
+     mixed : BOOLEAN,                           \* whether it is a member together with one of PyTorch's nodes
+     outcome : STRING]                          \* the outcome with which it closes the run, or has found it closed
+
+\* What has happened to the document. No action depends on it.
+HistoryType ==
+    [published : Nat,                           \* the highest number of a version
+     reused : BOOLEAN,                          \* a new version had a number that was not higher
+     closed : BOOLEAN]                          \* the run was closed, and that document has not expired
+
+\* The document has a known status, the counter is not above etcd's index, and each node's fields are in range.
+WellFormed ==
+    /\ store.doc.status \in {"absent", "setup", "joinable", "frozen", "final", "closed"}
+    /\ store.count \in -1 .. store.floor
+    /\ store.ready \subseteq store.keys
+    /\ \A i \in Slots :
+          /\ w[i].id \in {i} \X Nat
+          /\ w[i].rank >= -1
+          /\ w[i].outcome \in {"", "succeeded", "failed"}
+
+\* Each variable has its type.
+TypeOK ==
+    /\ store \in StoreType
+    /\ w \in [Slots -> NodeType]
+    /\ \A kind \in DOMAIN left : left[kind] \in Nat
+    /\ hist \in HistoryType
+    /\ WellFormed
+
+-----------------------------------------------------------------------------
+(* The document, and the changes that a node can make to its copy of it *)
+
+\* What a node reads if there is no document.
 NoDoc == [status |-> "absent", version |-> 0, size |-> 0, bounds |-> None, owners |-> None,
           frozen |-> FALSE, keeps |-> None, waiting |-> -1,
           creator |-> None, waiters |-> None, outcome |-> ""]
 
+\* The elements of a sequence.
 Elements(seq) == {seq[k] : k \in DOMAIN seq}
 
-\* What a worker signs its place and a new version with, to find them again after a lost reply.
+\* A node signs its place and its placeholder with its name, so that it finds them again after a lost reply.
 Owner(x) == x.id
 
-\* What it writes into a version that it opens, for others to compare.
+\* A node writes its --nnodes into a version that it opens, for the others to compare.
 Bounds(x) == <<MinOf(x), MaxOf(x)>>
 
+\* The placeholder, which keeps other nodes from opening a version while node x takes a number.
 Setup(x) == [NoDoc EXCEPT !.status = "setup", !.creator = Owner(x)]
+
+\* A new version without participants.
 Joinable(v, bounds) == [NoDoc EXCEPT !.status = "joinable", !.version = v, !.bounds = bounds]
+
+\* The version admits nobody else, and its participants must confirm it.
 Frozen(d) == [d EXCEPT !.status = "frozen", !.frozen = TRUE]
+
+\* All have confirmed the version. From now on it counts the nodes that wait behind it.
 Final(d) == [d EXCEPT !.status = "final", !.waiting = 0]
 
+\* Add one participant. The Max-th one freezes the version.
 Admitted(d, id, x) ==
     LET j == [d EXCEPT !.size = @ + 1, !.owners = Append(@, id)]
     IN  IF j.size = MaxOf(x) THEN Frozen(j) ELSE j
 
-\* The same as Admitted for one after the other.
+\* Add a sequence of participants.
 AllAdmitted(d, ids, x) ==
     LET j == [d EXCEPT !.size = @ + Len(ids), !.owners = @ \o ids]
     IN  IF MaxOf(x) \in (d.size + 1) .. j.size THEN Frozen(j) ELSE j
 
+\* The document after node x has admitted its guests or, if it has none, itself.
 Joined(d, x) == IF x.guests # <<>> THEN AllAdmitted(d, x.guests, x) ELSE Admitted(d, Owner(x), x)
 
-\* Its creator is in a version from the start, and so leads it.
+\* The version as its creator opens it. The creator is the first participant, and so the leader.
 Opened(x) == Joined(Joinable(x.version, Bounds(x)), x)
 
-\* The document may expire: others may join, or are to confirm.
+\* Does the document need a TTL? It does in the last call and while it is frozen, so that it cannot block the run.
 Hurried(d, x) == d.status = "frozen" \/ (d.status = "joinable" /\ d.size >= MinOf(x))
 
+\* Does the document list a different keep-alive for each participant?
 Covered(d) == Cardinality(Elements(d.keeps)) = d.size
 
+\* Add these keep-alives as confirmations, each only once. The last one makes the version final.
 ConfirmedBy(d, keys) ==
     LET IsNew(key) == key \notin Elements(d.keeps)
         c == [d EXCEPT !.keeps = @ \o SelectSeq(keys, IsNew)]
     IN  IF Covered(c) THEN Final(c) ELSE c
 
+\* Add node x as a waiter, but only once.
 Announced(d, x) ==
     IF x.id \in Elements(d.waiters) THEN d ELSE [d EXCEPT !.waiting = @ + 1, !.waiters = Append(@, x.id)]
 
+\* Close the run.
 ClosedOf(d, outcome) == [d EXCEPT !.status = "closed", !.outcome = outcome]
 
+\* The rank of the first place that this node has signed, or -1.
 RankOf(d, id) ==
     IF id \in Elements(d.owners)
     THEN (CHOOSE k \in DOMAIN d.owners :
@@ -121,61 +237,83 @@ RankOf(d, id) ==
              /\ \A m \in DOMAIN d.owners : d.owners[m] = id => k <= m) - 1
     ELSE -1
 
+\* Is this place signed? PyTorch's nodes do not sign theirs.
 IsId(owner) == owner # None
+
+\* The names of our participants, in the order of their ranks.
 Owned(d) == SelectSeq(d.owners, IsId)
 
-\* Some places have no owner: workers of another kind take part.
+\* Does one of PyTorch's nodes take part?
 IsMixed(d) == None \in Elements(d.owners)
 
+\* The first of our participants leads the version.
 Leader(d) == IF Owned(d) = <<>> THEN None ELSE Head(Owned(d))
 Leads(x, d) == Leader(d) = x.id
 
 -----------------------------------------------------------------------------
-(* Keys with a lease *)
+(* Keep-alives and waiters' keys. Each has a TTL, and lies in the directory of its version. *)
 
+\* The keep-alive of a participant of version v, and the key of a node that waits behind it.
 AliveKey(v, id) == <<"alive", v, id>>
 WaiterKey(v, id) == <<"waiter", v, id>>
 
-\* Named by its id, so that a worker has one before it has a place: others notice if it dies.
+\* A keep-alive bears the node's name, not its rank. So a node has one before it has a place, and a dead participant is
+\* always noticed.
 KeepAliveKey(x, v) == AliveKey(v, x.id)
 
-\* For whom the leader confirms.
+\* The keep-alives that the leader lists when it confirms: those of all our participants.
 Vouched(x, d) == [k \in DOMAIN Owned(d) |-> AliveKey(d.version, Owned(d)[k])]
 
-\* Until the version is final the leader looks after the leases of the others.
+\* The keep-alives whose loss node x notices. Until the version is final, only the leader watches all of them, and the
+\* others watch the leader's and their own.
 Watched(x, d) ==
     IF d.status = "final" THEN Elements(d.keeps)
     ELSE IF Leader(d) \notin {None, x.id} THEN {AliveKey(d.version, Leader(d)), x.lease} \ {None}
     ELSE {AliveKey(d.version, id) : id \in Elements(Owned(d))} \cup Elements(d.keeps)
 
 -----------------------------------------------------------------------------
-(* Requests, and what etcd makes of one (model/etcd/store.py): the store after it, and whether it was done *)
+(* Requests, and what etcd does with them *)
 
-\* prev, new: documents, compared with and written; m, n: the same for numbers.
+\* A request about the document. A write replaces prev with new, and ttl says whether the new document can expire.
 OfDoc(op, prev, new, ttl) == [op |-> op, on |-> "doc", prev |-> prev, new |-> new, ttl |-> ttl]
+
+\* A request about the version counter. A compare-and-swap replaces m with n.
 OfCount(op, m, n) == [op |-> op, on |-> "count", m |-> m, n |-> n]
+
+\* A request about the directory of version v.
 OfDir(op, v) == [op |-> op, on |-> "dir", n |-> v]
+
+\* A request about the address of rank 0 in version v.
 OfAddress(op, v) == [op |-> op, on |-> "address", n |-> v]
+
+\* A request about a keep-alive or a waiter's key.
 OfKey(op, key) == [op |-> op, on |-> "key", key |-> key, ttl |-> op \in {"put", "cas"}]
 
+\* Can the request change the store?
 IsWrite(r) == r.op \notin {"get", "await", "list", "none"}
 
-NoCount == -1  \* there is no version counter
+\* The value of store.count if there is no version counter.
+NoCount == -1
 
+\* The result of a request that etcd carries out, and of one that it refuses.
 Yes(s) == [store |-> s, ok |-> TRUE]
 No == [store |-> store, ok |-> FALSE]
 
+\* Write the version counter.
 Counted(n) == [store EXCEPT !.count = n, !.floor = IF n > @ THEN n ELSE @]
 
-\* Writing a key makes its version's directory, if it is gone.
+\* Write a key with a TTL. That also creates its version's directory, if it is missing.
 Leased(key) == [store EXCEPT !.keys = @ \cup {key}, !.dirs = @ \cup {key[2]}]
 
+\* Delete a key.
 Without(key) == [store EXCEPT !.keys = @ \ {key}, !.ready = @ \ {key}]
 
-\* Not a plain write: that would bring back a keep-alive that others have seen gone.
+\* Mark a keep-alive as ready. This is a compare-and-swap, because a plain write could bring back a key that others have
+\* seen expire.
 Readied(key) ==
     IF key \in store.keys \ store.ready THEN Yes([store EXCEPT !.ready = @ \cup {key}]) ELSE No
 
+\* The store after the request, and whether etcd has carried it out.
 Apply(r) ==
     IF ~IsWrite(r) THEN Yes(store)
     ELSE CASE r.on = "doc" -> IF store.doc = r.prev THEN Yes([store EXCEPT !.doc = r.new, !.ttl = r.ttl]) ELSE No
@@ -187,74 +325,100 @@ Apply(r) ==
            [] r.on = "key" /\ r.op = "delete" -> Yes(Without(r.key))
 
 -----------------------------------------------------------------------------
-(* What a worker makes of a document (model/etcd/worker.py) *)
+(* How a node decides. These operators change no variable: they compute a node's next state. *)
 
-\* id: the slot, and how often its worker has started over; pc: the line of its table at which it stands; seen: the
-\* document that its next write compares with; rank, world: its place, and the size of its group; lease: the key that it
-\* keeps alive; guests: whom it is about to let in; mixed: PyTorch's workers are in its version; outcome: of its job.
+\* A node that knows only its name.
 Blank(id) == [id |-> id, pc |-> "create", seen |-> NoDoc, version |-> 0, rank |-> -1,
               world |-> 0, lease |-> None, guests |-> <<>>, mixed |-> FALSE, outcome |-> ""]
 
+\* The node at another pc. It keeps only its name, and no longer renews a key.
 Idle(x, pc) == [Blank(x.id) EXCEPT !.pc = pc]
+
+\* The node at another pc. It keeps its name and its key.
 At(x, pc) == [Idle(x, pc) EXCEPT !.lease = x.lease]
+
+\* Like At, and it remembers the document d and its version.
 Seeing(x, pc, d) == [At(x, pc) EXCEPT !.seen = d, !.version = d.version]
+
+\* Like Seeing, and it keeps its rank.
 Placed(x, pc, d) == [Seeing(x, pc, d) EXCEPT !.rank = x.rank]
+
+\* Like At, and it keeps its version and its rank.
 Phase(x, pc) == [At(x, pc) EXCEPT !.version = x.version, !.rank = x.rank]
 
+\* A node that has just been started. It reads the document first.
 Fresh(id) == At(Blank(id), "read")
 
-\* Nobody is to see a lease of this worker any more.
+\* The node has found the run closed, and stops renewing its key.
 ClosedAs(x, outcome) == [Idle(x, "closed") EXCEPT !.outcome = outcome]
 
-\* Who has a lease gives it up first, at pc: nobody is to wait for its TTL.
+\* A node that has a key goes to pc to delete it, so that its peers need not wait for the TTL. Any other node goes
+\* straight on.
 Leaving(x, pc, otherwise) == At(x, IF x.lease = None THEN otherwise ELSE pc)
 
+\* The node sets out for a new version.
 Enter(x) == Leaving(x, "leave", "create")
+
+\* The node gives up.
 TimedOut(x) == Leaving(x, "withdraw", "timed_out")
 
-\* A member starts over, under the same id or another.
+\* A member sets out for the next version. In a group with PyTorch's nodes it only stops renewing its keep-alive,
+\* so that it has time to announce itself: nothing else would tell them to rejoin.
 Reenter(x) == IF x.mixed \/ x.lease = None THEN Idle(x, "read") ELSE Enter(x)
 
+\* Is this the node's own version, with this status?
 Expected(x, d, status) == d.status = status /\ d.version = x.version
 
+\* The rank of node x in d, or -1. A place counts only while the node renews its keep-alive for that version.
 Rank(x, d) == IF x.lease = AliveKey(d.version, x.id) THEN RankOf(d, x.id) ELSE -1
 
+\* Does the document list the node's keep-alive as a confirmation?
 HasConfirmed(x, d) == KeepAliveKey(x, x.version) \in Elements(d.keeps)
+
+\* Does it list the keep-alives of all participants, this node among them?
 AllConfirmed(x, d) == Covered(d) /\ HasConfirmed(x, d)
 
-\* The version was opened for other numbers of workers.
+\* Was the version opened with another --nnodes?
 Foreign(x, d) == d.bounds \notin {None, Bounds(x)}
 
-\* A worker's keep-alive asks the leader to let it in; where there is none, it joins by itself.
+\* The next pc of a node that wants into a joinable version. Its keep-alive asks the leader to admit it. If there is no
+\* leader, it joins by itself.
 ToJoin(x, d, missing) ==
     IF x.lease = None THEN "register"
     ELSE IF Leader(d) = None THEN "join"
     ELSE IF missing # {} THEN "destroy" ELSE "peers"
 
-\* All say that they have seen the version frozen, and the leader writes it down when all have.
+\* The next pc of a participant of a frozen version. The leader waits for the others, which first say that they are
+\* ready.
 ToConfirm(x, d) ==
     IF Leads(x, d) THEN (IF Len(Owned(d)) > 1 THEN "wait_final" ELSE "confirm")
     ELSE IF x.pc = "wait_final" THEN "wait_final" ELSE "ready"
 
-\* Who waits has a lease, so that it counts no longer when it is gone.
+\* The next pc of a node behind a final version. It writes its key first, so that it stops counting when it dies.
 ToAnnounce(x) == IF x.lease = None THEN "queue" ELSE "announce"
 
-\* A member goes on to agree on the address of rank 0.
+\* If Bootstrap is set, a new member first publishes or waits for the address of rank 0.
 Introduce(x) == IF Bootstrap THEN [x EXCEPT !.pc = IF x.rank = 0 THEN "publish_address" ELSE "await_address"] ELSE x
 
+\* A participant sees its version final. It is a member if all have confirmed, and otherwise deletes the version.
 Met(x, d) ==
     IF AllConfirmed(x, d) THEN Introduce([Phase(x, "member") EXCEPT !.world = d.size, !.mixed = IsMixed(d)])
     ELSE Seeing(x, "destroy", d)
 
+\* What a node does that is not a participant of d.
 Outside(x, d, missing) ==
     LET key == IF d.status = "final" THEN WaiterKey(d.version, x.id) ELSE KeepAliveKey(x, d.version)
-    IN  IF x.lease \in missing \/ x.lease \notin {None, key} THEN Enter(x)
+    IN  \* Its own key has expired or is the wrong one, so it starts over.
+        IF x.lease \in missing \/ x.lease \notin {None, key} THEN Enter(x)
+        \* The version is final although not all have confirmed it.
         ELSE IF d.status = "final" /\ ~Covered(d) THEN Seeing(x, "destroy", d)
+        \* It cannot join, so it checks whether the participants are alive.
         ELSE IF d.status = "final" \/ (Foreign(x, d) /\ d.size # 0) THEN Seeing(x, "alive", d)
         ELSE IF d.status = "joinable" /\ d.size < MaxOf(x) /\ ~Foreign(x, d) THEN Seeing(x, ToJoin(x, d, missing), d)
         ELSE [At(x, "wait") EXCEPT !.seen = d]
 
-\* Decide by what the document says now, whatever led here.
+\* The central decision: what a node does next, after it has read the document d. The set missing has the watched
+\* keep-alives that it has seen expire.
 Dispatch(x, d, missing) ==
     IF d = NoDoc THEN Enter(x)
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
@@ -267,18 +431,22 @@ Dispatch(x, d, missing) ==
              ELSE Placed(inside, IF HasConfirmed(inside, d) THEN "wait_final" ELSE ToConfirm(x, d), d)
 
 -----------------------------------------------------------------------------
-(* What it waits for *)
+(* What a node waits for *)
 
+\* The values of pc at which a node watches the document.
 Waits == {"wait", "peers", "wait_final", "monitor", "foreign"}
 
+\* Has the document changed since the node saw it?
 Changed(x) == store.doc # x.seen
+
+\* The watched keep-alives that are gone, while the document is unchanged.
 Missing(x) == IF Changed(x) THEN {} ELSE Watched(x, x.seen) \ store.keys
 
-\* Who asks the leader to let it in, as a set of ids.
+\* The nodes that have a keep-alive for the version, but no place in it yet.
 Guests(x) ==
     {key[3] : key \in {k \in store.keys : k[1] = "alive" /\ k[2] = x.seen.version}} \ Elements(x.seen.owners)
 
-\* Those are there for whom the leader waits.
+\* Does leader x have something to write? It does if a node asks for admission, or if all participants are ready.
 Gathered(x) ==
     /\ Leads(x, x.seen)
     /\ ~Changed(x)
@@ -289,35 +457,41 @@ Gathered(x) ==
                 /\ \A id \in Elements(Tail(Owned(x.seen))) : AliveKey(x.version, id) \in store.ready
          [] OTHER -> FALSE
 
+\* A set of names as a sorted sequence.
 InOrder(ids) ==
     LET Place(a) == Cardinality({b \in ids : b[1] < a[1] \/ (b[1] = a[1] /\ b[2] <= a[2])})
     IN  [k \in 1 .. Cardinality(ids) |-> CHOOSE a \in ids : Place(a) = k]
 
+\* As many of these names as there is room for.
 Fitting(ids, room) == SubSeq(ids, 1, IF Len(ids) < room THEN Len(ids) ELSE room)
 
+\* The leader decides to confirm a frozen version, or to admit the guests of a joinable one.
 Lead(x) ==
     IF x.seen.status = "frozen" THEN Placed(x, "confirm", x.seen)
     ELSE [Placed(x, "join", x.seen) EXCEPT !.guests = Fitting(InOrder(Guests(x)), MaxOf(x) - x.seen.size)]
 
+\* Has rank 0 of the node's version published its address?
 HasAddress(x) == x.version \in store.addresses
 
-\* Who waits for the address of rank 0 notices if its version is over.
+\* A wait for the address ends when it is there, and also when the version changes or loses a node.
 Addressed(x) == HasAddress(x) \/ Changed(x) \/ Missing(x) # {}
 
-\* Etcd would answer its request now.
+\* Would etcd answer the node's request now? Only a watch can block.
 Answered(x) ==
     IF x.pc = "wait" THEN Changed(x)
     ELSE IF x.pc \in Waits THEN Changed(x) \/ Missing(x) # {} \/ Gathered(x)
     ELSE x.pc = "await_address" => Addressed(x)
 
 -----------------------------------------------------------------------------
-(* What it asks at each line of its table (model/etcd/worker.py: TABLE) *)
+(* The requests that a node sends *)
 
+\* The compare-and-swap that replaces the document that node x has seen with d.
 Rewrite(x, d) == OfDoc("cas", x.seen, d, Hurried(d, x))
 
-\* The mark "closed" runs out, so that the run's id can be used again.
+\* A closed document expires, so that the run's id can be used again.
 ClosedTtl == TRUE
 
+\* The node's next request, for each value of pc.
 Want(x) ==
     CASE x.pc \in Waits -> OfDoc("await", x.seen, NoDoc, FALSE)
       [] x.pc \in {"read", "close_read"} -> OfDoc("get", NoDoc, NoDoc, FALSE)
@@ -343,37 +517,40 @@ Want(x) ==
       [] OTHER -> OfKey("none", None)
 
 -----------------------------------------------------------------------------
-(* What a member learns when it asks (model/etcd/membership.py) *)
+(* What a member learns when its agent asks *)
 
-\* How many wait behind d: the dead do not count.
+\* How many nodes wait behind d. A waiter whose key has expired does not count.
 Waiting(d) ==
     LET n == d.waiting - Cardinality({id \in Elements(d.waiters) : WaiterKey(d.version, id) \notin store.keys})
     IN  IF n < 0 THEN 0 ELSE n
 
-\* Its version is closed, and not for a failure.
+\* Was the run closed in this member's own version, and not for a failure?
 IsDone(x) == Expected(x, store.doc, "closed") /\ store.doc.outcome # "failed"
 
-\* Once it has seen that, nothing calls it back to meet again, also when the mark has run out.
+\* Then its workers may finish. Once it has seen that, it is never told to rejoin, even if the closed document expires.
 MayFinish(x) == x.pc = "member" /\ IsDone(x)
 
-\* The version is another one of its number.
+\* The document does not give the member its rank, so it is another version with the same number.
 IsSetBack(x) == RankOf(store.doc, x.id) # x.rank
 
+\* Is the member's version over, or has it lost a member?
 Stale(x) ==
     IF Expected(x, store.doc, "final") THEN ~(Elements(store.doc.keeps) \subseteq store.keys) \/ IsSetBack(x)
     ELSE ~IsDone(x)
 
-\* Who waits behind a version without room is a spare: the members are not told.
+\* A full version reports no waiting nodes, so a standby restarts nobody.
 HasRoom(x) == store.doc.size < MaxOf(x)
 
-\* What num_nodes_waiting() answers to member x.
+\* What num_nodes_waiting() returns to a member. Any number above 0 makes its agent stop the workers and rejoin.
 MembershipStatus(x) == IF Stale(x) THEN 1 ELSE IF store.doc.status = "final" /\ HasRoom(x) THEN Waiting(store.doc) ELSE 0
 
 -----------------------------------------------------------------------------
-(* Steps (model/etcd/system.py) *)
+(* What the actions are made of *)
 
+\* Is the number of this new version not higher than all before it?
 IsReused(d) == d.version <= hist.published
 
+\* The history after a step that leads to the store s.
 Remember(s) ==
     IF s.doc = store.doc THEN hist
     ELSE IF s.doc = NoDoc
@@ -384,180 +561,205 @@ Remember(s) ==
                            !.reused = @ \/ IsReused(s.doc)]
     ELSE hist
 
+\* Node i becomes x, without a request.
 Become(i, x) == w' = [w EXCEPT ![i] = x] /\ UNCHANGED <<store, hist>>
 
-\* A step that costs nothing, and that nobody else sees.
+\* The same, in a step that may happen any number of times.
 Look(i, x) == Become(i, x) /\ UNCHANGED left
 
-\* Worker i sees the reply to its request, and becomes one or the other.
+\* Node i gets its reply. It becomes done if etcd has carried out the request, and refused if not.
 Replied(i, ok, done, refused) == w' = [w EXCEPT ![i] = IF ok THEN done ELSE refused]
 
+\* The store becomes that of the result a.
 CarriedOut(a) == store' = a.store /\ hist' = Remember(a.store) /\ UNCHANGED left
 
+\* Node i sends its next write. Here "\E r \in {e}" means "LET r == e", but makes TLC compute e only once.
 Write(i, done, refused) == \E r \in {Want(w[i])} : \E a \in {Apply(r)} : CarriedOut(a) /\ Replied(i, a.ok, done, refused)
+
+\* The same, where the node becomes x in both cases.
 Put(i, x) == Write(i, x, x)
+
+\* Node i reads, and becomes x.
 Get(i, x) == UNCHANGED <<store, left, hist>> /\ Replied(i, TRUE, x, x)
 
-\* "= TRUE": TLC would count a step for each disjunct.
+\* The watch of node i returns, and the node becomes x. Without "= TRUE", TLC would count a step for each disjunct.
 Await(i, x) == Answered(w[i]) = TRUE /\ Get(i, x)
 
-\* Whether a compare-and-swap was carried out or refused: its reply tells what is there now.
+\* The node after a compare-and-swap. Whether or not it has succeeded, the reply has the current document to decide by.
 Swapped(x) == Dispatch(Phase(x, "read"), store'.doc, {})
 
-\* One action for each line of the worker's table, with the function of the model that it stands for.
+-----------------------------------------------------------------------------
+(* The actions of a node: one for each value of pc, and then its timers *)
 
-\* worker._on_read.
+\* The node reads the document.
 Read(i) == w[i].pc = "read" /\ Get(i, Dispatch(w[i], store.doc, {}))
 
-\* worker._on_read.
+\* A node that cannot join the current document sees it change.
 Wait(i) == w[i].pc = "wait" /\ Await(i, Dispatch(w[i], store.doc, {}))
 
-\* worker._on_create.
+\* The node tries to create the placeholder. If there is a document already, it reads that.
 Create(i) == w[i].pc = "create" /\ Write(i, At(w[i], "counter"), At(w[i], "read"))
 
-\* It remembers the counter in the place of a document.
+\* The node is about to take the number after last. It keeps the counter's value in seen.version, to compare with.
 Bumping(x, last) == [At(x, "bump") EXCEPT !.seen.version = store.count, !.version = last + 1]
 
-\* Somebody may have made the counter anew, from 0; numbers that were used before that are not above floor.
+\* The node chooses a number above all that were ever used, even if the counter was lost or has restarted from 0.
 OnCounter(x) ==
     IF store.count = NoCount THEN [At(x, "recount") EXCEPT !.version = store.floor]
     ELSE Bumping(x, IF store.floor > store.count THEN store.floor ELSE store.count)
 
-\* worker._on_counter.
+\* The creator of the placeholder reads the version counter.
 ReadCounter(i) == w[i].pc = "counter" /\ Get(i, OnCounter(w[i]))
 
-\* worker._on_recount.
+\* The creator makes a missing counter, and starts it at etcd's index.
 Recount(i) == w[i].pc = "recount" /\ Put(i, At(w[i], "counter"))
 
-Numbered(x) == Phase(x, "register")     \* the creator has its keep-alive before the version is open
-Overtaken(x) == At(x, "read")           \* a lost race is nobody's fault: look again
+\* The creator has its number. It writes its keep-alive before it opens the version.
+Numbered(x) == Phase(x, "register")
 
-\* worker._on_bump.
+\* Losing the race for the counter is no error: the node reads the document again.
+Overtaken(x) == At(x, "read")
+
+\* The creator tries to advance the version counter.
 Bump(i) == w[i].pc = "bump" /\ Write(i, Numbered(w[i]), Overtaken(w[i]))
 
-\* worker._on_swap.
+\* The creator tries to replace its placeholder with the new version.
 Publish(i) == w[i].pc = "publish" /\ Put(i, Swapped(w[i]))
 
-\* worker._on_register.
+\* The node writes its keep-alive for the version that it opens or wants to join.
 Register(i) ==
     /\ w[i].pc = "register"
     /\ LET x == [w[i] EXCEPT !.lease = KeepAliveKey(w[i], w[i].version)]
        IN  Put(i, [x EXCEPT !.pc = IF x.seen = NoDoc THEN "publish" ELSE ToJoin(x, x.seen, {})])
 
-\* It need not remember its place, nor that it has confirmed: the document tells, also after a lost reply.
+\* A node need not remember that it has joined or confirmed. The document says so, even if the reply was lost.
 OnJoin(x) == Swapped(x)
 OnConfirm(x) == Swapped(x)
 
-\* worker._on_join.
+\* The leader tries to admit its guests, or a node tries to join a version without a leader.
 Join(i) == w[i].pc = "join" /\ Write(i, OnJoin(w[i]), Swapped(w[i]))
 
+\* What a node does when its watch returns before the version is final.
 Woken(x) == IF Gathered(x) THEN Lead(x) ELSE Dispatch(x, store.doc, Missing(x))
 
-\* worker._on_wake.
+\* A node in or before a joinable version sees a change: the document, a lost keep-alive or, as the leader, a guest.
 AwaitPeers(i) == w[i].pc = "peers" /\ Await(i, Woken(w[i]))
 
-\* worker._on_swap.
+\* After the last call, the node tries to freeze the version.
 Freeze(i) == w[i].pc = "freeze" /\ Put(i, Swapped(w[i]))
 
-\* worker._on_ready.
+\* A participant acknowledges the frozen version in its keep-alive.
 Ready(i) == w[i].pc = "ready" /\ Put(i, [w[i] EXCEPT !.pc = "wait_final"])
 
-\* worker._on_confirm.
+\* The leader tries to confirm for all our participants.
 Confirm(i) == w[i].pc = "confirm" /\ Write(i, OnConfirm(w[i]), Swapped(w[i]))
 
-\* worker._on_wake.
+\* A participant of a frozen version sees a change: the document, a lost keep-alive or, as the leader, that all are
+\* ready.
 AwaitFinal(i) == w[i].pc = "wait_final" /\ Await(i, Woken(w[i]))
 
-\* worker._on_publish_address.
+\* Rank 0 publishes its address, and is a member.
 PublishAddress(i) == w[i].pc = "publish_address" /\ Put(i, [w[i] EXCEPT !.pc = "member"])
 
+\* With the address, the node is a member. Without it, the node keeps waiting unless its version is over.
 OnAddress(x, d) ==
     IF HasAddress(x) THEN [x EXCEPT !.pc = "member", !.seen = NoDoc]
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
     ELSE IF Expected(x, d, "final") /\ Missing(x) = {} THEN [x EXCEPT !.seen = d]
     ELSE Reenter(x)
 
-\* worker._on_await_address.
+\* A node sees the address of rank 0, or a change of its version.
 AwaitAddress(i) == w[i].pc = "await_address" /\ Await(i, OnAddress(w[i], store.doc))
 
+\* The next pc of a node that has checked the keep-alives of a version that it cannot join.
 ToWait(x, d) ==
     IF ~(Watched(x, d) \subseteq store.keys) THEN "destroy"
     ELSE IF Foreign(x, d) THEN "foreign"
     ELSE IF x.id \in Elements(d.waiters) THEN "monitor" ELSE ToAnnounce(x)
 
-\* worker._on_alive.
+\* A node that cannot join the version checks whether all of its participants are alive.
 CheckAlive(i) == w[i].pc = "alive" /\ Get(i, [w[i] EXCEPT !.pc = ToWait(w[i], w[i].seen)])
 
-\* worker._on_queue.
+\* A node behind a final version writes its waiter's key.
 Queue(i) == w[i].pc = "queue" /\ Put(i, [w[i] EXCEPT !.pc = "announce", !.lease = WaiterKey(w[i].version, w[i].id)])
 
-\* worker._on_announce.
+\* The node tries to add itself to the document's waiters.
 Announce(i) == w[i].pc = "announce" /\ Write(i, Seeing(w[i], "monitor", store'.doc), Swapped(w[i]))
 
+\* A waiter deletes a version that has lost a member, and checks the keep-alives again after any other change to it.
 OnMonitor(x, d) ==
     IF Expected(x, d, "final") THEN Seeing(x, IF Missing(x) # {} THEN "destroy" ELSE "alive", d) ELSE Dispatch(x, d, {})
 
-\* worker._on_monitor.
+\* A waiter sees the document change, or a member's keep-alive expire.
 Monitor(i) == w[i].pc = "monitor" /\ Await(i, OnMonitor(w[i], store.doc))
 
+\* A version with another --nnodes is deleted if it has lost a participant.
 OnForeign(x, d) == IF Missing(x) # {} THEN Seeing(x, "destroy", d) ELSE Dispatch(x, d, {})
 
-\* worker._on_foreign.
+\* A node behind a version with another --nnodes sees the document change, or a keep-alive expire.
 AwaitOthers(i) == w[i].pc = "foreign" /\ Await(i, OnForeign(w[i], store.doc))
 
-\* worker._on_destroy.
+\* The node tries to delete a version that has lost a participant.
 Destroy(i) == w[i].pc = "destroy" /\ Put(i, Swapped(w[i]))
 
-\* worker._on_leave.
+\* The node deletes its old key, and starts over.
 Leave(i) == w[i].pc = "leave" /\ Put(i, Idle(w[i], "read"))
 
-\* worker._on_withdraw.
+\* A node that has timed out deletes its key, and stops.
 Withdraw(i) == w[i].pc = "withdraw" /\ Put(i, Idle(w[i], "timed_out"))
 
 \* A run can be closed before it has a document.
 NothingToClose(x) == [x EXCEPT !.pc = "close_create"]
 
+\* What a node that wants to close the run does after a read. It is overruled if the others have formed a version
+\* without it.
 ReadToClose(x, d) ==
     IF d = NoDoc THEN NothingToClose(x)
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
     ELSE IF x.version # 0 /\ d.status = "final" /\ d.version # x.version THEN Idle(x, "overruled")
     ELSE [x EXCEPT !.pc = "close", !.seen = d]
 
-\* worker._on_close_read.
+\* A node that wants to close the run reads the document.
 CloseRead(i) == w[i].pc = "close_read" /\ Get(i, ReadToClose(w[i], store.doc))
 
+\* Node i writes the closed document. If etcd refuses, the node reads again.
 Marks(i) == Write(i, ClosedAs(w[i], w[i].outcome), [w[i] EXCEPT !.pc = "close_read", !.seen = NoDoc])
 
-\* worker._on_close.
+\* The node tries to close the document that it has read.
 Close(i) == w[i].pc = "close" /\ Marks(i)
 
-\* worker._on_close.
+\* The node tries to create a closed document, because there was none.
 CloseCreate(i) == w[i].pc = "close_create" /\ Marks(i)
 
+\* The Min-th participant runs the timer for the last call.
 OwnsLastCall(x) == x.pc = "peers" /\ x.rank = MinOf(x) - 1
 
-\* worker.last_call_over.
+\* The timer for the last call runs out.
 LastCallOver(i) == OwnsLastCall(w[i]) /\ Look(i, Placed(w[i], "freeze", w[i].seen))
 
-\* worker.others_stay.
+\* The nodes with another --nnodes have outlived a TTL. They are alive, so this node gives up.
 OthersStay(i) == w[i].pc = "foreign" /\ Look(i, Seeing(w[i], "mismatch", w[i].seen))
 
-\* worker.notice.
+\* A member notices that a peer has closed the run, and that its own workers may finish.
 SeeClosed(i) == MayFinish(w[i]) /\ Look(i, [At(w[i], "closed") EXCEPT !.version = w[i].version])
 
 -----------------------------------------------------------------------------
-(* Faults and free choices *)
+(* Faults, what agents and users decide, and what etcd does by itself *)
 
+\* The values of pc at which a node has no request to send. "fatal" is an exception, which only PyTorch's handler
+\* raises.
 Ended == {"member", "closed", "overruled", "timed_out", "mismatch", "fatal", "crashed"}
 
-\* At a line that is not part of the wait for a rendezvous.
+\* Is the node deleting its key or closing the run, and so not waiting for a round?
 IsBetween(x) == x.pc \in {"leave", "withdraw", "close_read", "close", "close_create"}
 
+\* The step uses up one of the allowed faults or choices of this kind.
 Pay(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
 
+\* A node takes a new name when it rejoins or is restarted.
 NextId(x) == <<x.id[1], x.id[2] + 1>>
 
-\* system._request_moves; of the HTTP client, which repeats its request.
+\* etcd carries out a write, but the node gets no reply. It keeps its pc, and so will repeat the request.
 LoseReply(i) ==
     /\ Pay("lost_replies")
     /\ store' = Apply(Want(w[i])).store
@@ -565,53 +767,54 @@ LoseReply(i) ==
     /\ hist' = Remember(store')
     /\ UNCHANGED w
 
-\* worker.crash; of no line: anywhere.
+\* The node's process dies. Its key stays until it expires.
 Crash(i) ==
     /\ w[i].pc \notin Ended \/ w[i].pc = "member"
     /\ Pay("crashes")
     /\ Become(i, Idle(w[i], "crashed"))
 
-\* worker.fresh.
+\* A dead node is started again, under a new name.
 Restart(i) ==
     /\ w[i].pc = "crashed"
     /\ Pay("restarts")
     /\ Become(i, Fresh(NextId(w[i])))
 
+\* A member starts over, under a new name.
 MeetsAgain(i) == Become(i, Reenter([w[i] EXCEPT !.id = NextId(w[i])]))
 
-\* worker.reenter.
+\* The agent calls next_rendezvous() again, for example because its workers have failed.
 Rejoin(i) ==
     /\ w[i].pc = "member"
     /\ Pay("rejoins")
     /\ MeetsAgain(i)
 
-\* worker.start_closing.
+\* A member, or a node that has found no document, starts to close the run without an outcome.
 StartClosing(i) ==
     /\ w[i].pc \in {"member", "create"}
     /\ Pay("closes")
     /\ Become(i, At(w[i], "close_read"))
 
-\* Only a member decides about its job: who gives up closes nothing.
+\* Only a member decides that the job is over. A node that gives up does not close the run.
 Decides(x) == x.pc = "member"
 
+\* Node i starts to close the run with an outcome.
 Decide(i, outcome) ==
     /\ Pay("closes")
     /\ Become(i, [At(w[i], "close_read") EXCEPT !.version = w[i].version, !.outcome = outcome])
 
-\* worker.outcomes.
+\* The job has succeeded.
 Succeed(i) == Decides(w[i]) /\ Decide(i, "succeeded")
 
-\* worker.outcomes.
+\* The job has failed, and no restart is left.
 FailForGood(i) == Decides(w[i]) /\ Decide(i, "failed")
 
-\* worker.deadline.
+\* The node's rendezvous times out.
 Deadline(i) ==
     /\ Pay("deadlines")
     /\ w[i].pc \notin Ended /\ ~IsBetween(w[i])
     /\ Become(i, TimedOut(w[i]))
 
-\* A watch ends although nothing has changed: timed out, its history cleared, or woken by something else.
-\* system._request_moves.
+\* A watch returns although nothing has changed, because it has timed out or etcd has cleared its history.
 WakeEarly(i) ==
     /\ Pay("early_wakes")
     /\ w[i].pc \in Waits /\ ~Answered(w[i])
@@ -619,43 +822,46 @@ WakeEarly(i) ==
     /\ Replied(i, TRUE, IF w[i].pc = "monitor" THEN OnMonitor(w[i], store.doc) ELSE Dispatch(w[i], store.doc, {}), w[i])
     /\ w' # w
 
-\* Etcd cannot be reached for a while, and some request fails: it is repeated, and so is a renewal.
+\* An outage of etcd does not change one of our nodes: it repeats its request, and goes on renewing its key.
 CutOff(x) == x
 
-\* worker.cut_off.
+\* etcd cannot be reached for a while. This is a step only for a node that reacts to it, as PyTorch's do.
 Outage(i) ==
     /\ Pay("outages")
     /\ w[i].pc \notin Ended \ {"member"} /\ ~IsBetween(w[i])
     /\ Become(i, CutOff(w[i]))
     /\ w' # w
 
+\* The key that node x renews.
 HeldBy(x) == x.lease
+
+\* Does a live node renew this key?
 Held(key) == \E i \in Slots : key = HeldBy(w[i])
 
+\* The key expires, and no node notices yet.
 Drop(key) == store' = Without(key) /\ UNCHANGED <<w, hist>>
 
-\* system.environment; of etcd.
+\* A key that nobody renews expires.
 ExpireKey == \E key \in store.keys : ~Held(key) /\ Drop(key) /\ UNCHANGED left
 
-\* system.environment; of etcd.
+\* The key of a live node expires, because the node was paused or cut off for longer than the TTL.
 LoseLease == \E key \in store.keys : Held(key) /\ Pay("lost_leases") /\ Drop(key)
 
+\* A document with a TTL expires.
 DocumentExpires ==
     /\ store.ttl
     /\ store' = [store EXCEPT !.doc = NoDoc, !.ttl = FALSE]
     /\ hist' = Remember(store')
     /\ UNCHANGED w
 
-\* system.environment; of etcd.
+\* As a fault, that can happen at any moment.
 ExpireDocument == Pay("expiries") /\ DocumentExpires
 
-\* doc, ttl: the document, and whether it may expire; count: the version counter; dirs: the directories of versions; keys:
-\* those with a lease; ready: which of them say "ready"; addresses: of rank 0, by version; floor: what etcd's index exceeds.
+\* The store without any key of the run.
 Empty(floor) == [doc |-> NoDoc, ttl |-> FALSE, count |-> NoCount, dirs |-> {}, keys |-> {}, ready |-> {},
                  addresses |-> {}, floor |-> floor]
 
-\* The run's directory expires, or somebody removes it. What remains is etcd's index, which is at least floor.
-\* system.environment; of etcd.
+\* The run's directory expires, or somebody deletes it. Only etcd's index remains.
 LoseRun ==
     /\ store # Empty(store.floor)
     /\ Pay("lost_runs")
@@ -664,6 +870,9 @@ LoseRun ==
     /\ UNCHANGED w
 
 -----------------------------------------------------------------------------
+(* The specification *)
+
+\* etcd is empty, and no node has read it yet.
 Init ==
     /\ store = Empty(0)
     /\ w = [i \in Slots |-> Fresh(<<i, 0>>)]
@@ -673,22 +882,32 @@ Init ==
                outages |-> Outages, lost_runs |-> LostRuns]
     /\ hist = [published |-> 0, reused |-> FALSE, closed |-> FALSE]
 
+\* The steps that open a version, or wait for one.
 Opening(i) == Read(i) \/ Wait(i) \/ Create(i) \/ ReadCounter(i) \/ Recount(i) \/ Bump(i) \/ Publish(i)
+
+\* The steps that lead from a joinable version to its members.
 Gathering(i) ==
     \/ Register(i) \/ Join(i) \/ AwaitPeers(i) \/ Freeze(i) \/ Ready(i) \/ Confirm(i) \/ AwaitFinal(i)
     \/ PublishAddress(i) \/ AwaitAddress(i)
+
+\* The steps of a node behind a version that it cannot join.
 Queueing(i) == CheckAlive(i) \/ Queue(i) \/ Announce(i) \/ Monitor(i) \/ AwaitOthers(i) \/ Destroy(i)
+
+\* The steps that leave a version, or close the run.
 Ending(i) == Leave(i) \/ Withdraw(i) \/ CloseRead(i) \/ Close(i) \/ CloseCreate(i) \/ SeeClosed(i)
 
+\* The steps that node i takes by itself, without a timer.
 Progress(i) == Opening(i) \/ Gathering(i) \/ Queueing(i) \/ Ending(i)
 
+\* A member decides that the job is over.
 Decision(i) == Succeed(i) \/ FailForGood(i)
 
-\* Faults of single workers, and what their users do.
+\* The faults of node i, and what its agent or its user decides. None of these has to happen.
 Mishap(i) ==
     \/ LoseReply(i) \/ Crash(i) \/ Deadline(i) \/ WakeEarly(i) \/ Outage(i)
     \/ Restart(i) \/ StartClosing(i) \/ Decision(i)
 
+\* A step of a node, of a timer, or of etcd.
 Next ==
     \/ \E i \in Slots : Progress(i)
     \/ \E i \in Slots : LastCallOver(i)
@@ -700,41 +919,31 @@ Next ==
     \/ ExpireDocument
     \/ LoseRun
 
+\* All behaviours, without fairness.
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* What must hold (spec/etcd.py) *)
+(* Safety. RendezvousProof says which of these invariants `rallypoint prove etcd` proves for any N. *)
 
+\* The nodes for which next_rendezvous() has returned.
 Members == {i \in Slots : w[i].pc = "member"}
 
-TypeOK ==
-    /\ store.doc.status \in {"absent", "setup", "joinable", "frozen", "final", "closed"}
-    /\ store.doc.size \in Nat
-    /\ store.ttl \in BOOLEAN
-    /\ store.count \in NoCount .. store.floor
-    /\ store.ready \subseteq store.keys
-    /\ \A i \in Slots :
-          /\ w[i].id \in {i} \X Nat
-          /\ w[i].pc \in STRING
-          /\ w[i].version \in Nat
-          /\ w[i].rank \in Nat \cup {-1}
-          /\ w[i].world \in Nat
-          /\ w[i].mixed \in BOOLEAN
-          /\ w[i].outcome \in {"", "succeeded", "failed"}
-    /\ \A b \in DOMAIN left : left[b] \in Nat
-    /\ hist \in [published : Nat, reused : BOOLEAN, closed : BOOLEAN]
-
+\* No two members of one version have the same rank.
 RankUnique ==
     \A i, j \in Members :
         i # j => <<w[i].version, w[i].rank>> # <<w[j].version, w[j].rank>>
 
+\* Each member's rank is below its world size.
 RanksDense == \A i \in Members : w[i].rank \in 0 .. (w[i].world - 1)
 
+\* The members of one version have the same world size.
 WorldAgree == \A i, j \in Members : w[i].version = w[j].version => w[i].world = w[j].world
 
+\* Each member's world size is within its own --nnodes.
 WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i]) .. MaxOf(w[i])
 
-\* The participants that lead nobody have each said so in their keep-alive: a confirmation stands for nobody else's.
+\* A final version has exactly one confirmation for each participant. Each of our participants but the leader has itself
+\* said that it is ready, unless its keep-alive is gone.
 FinalAllConfirmed ==
     store.doc.status = "final" =>
         /\ Covered(store.doc)
@@ -744,19 +953,26 @@ FinalAllConfirmed ==
                   LET key == AliveKey(store.doc.version, Owned(store.doc)[k])
                   IN  key \in store.keys => key \in store.ready
 
+\* If there are members of two versions, those of the older one are told to rejoin as soon as they ask.
 OneLiveVersion ==
     \A i, j \in Members : w[i].version < w[j].version => MembershipStatus(w[i]) > 0
 
+\* Each version has a higher number than all before it.
 VersionNeverReused == ~hist.reused
 
-\* The mark may run out, but no worker replaces it or is about to delete it.
+\* A closed document may expire, but no node replaces it or is about to delete it.
 ClosedIsFinal ==
     /\ hist.closed => store.doc.status = "closed"
     /\ \A i \in Slots : w[i].pc = "destroy" => w[i].seen.status # "closed"
 
+\* Does the node wait behind a version?
 IsBehind(x) == x.pc \in {"alive", "queue", "announce", "monitor", "destroy"}
+
+\* The nodes that wait behind version v.
 WaitingWorkers(v) == {i \in Slots : w[i].version = v /\ IsBehind(w[i])}
 
+\* The reported number of waiting nodes counts each live node that has announced itself. It is no higher than the number
+\* of nodes that wait, or that of the waiters' keys.
 CountMatchesWaiters ==
     store.doc.status = "final" =>
         LET live == Cardinality(WaitingWorkers(store.doc.version))
@@ -765,97 +981,120 @@ CountMatchesWaiters ==
                                           w[i].pc = "monitor" /\ w[i].lease \in store.keys \cup {None}})
         IN  Waiting(store.doc) \in announced .. (IF live > leased THEN live ELSE leased)
 
-\* To whom the promises about MembershipStatus are made.
+\* The members that the properties of num_nodes_waiting() are about. In a mixed group, these are only ours.
 Promised == Members
 
-\* A member that is told of waiting workers has room for one, or its version is over anyway.
+\* The members of a healthy version are told to rejoin only if there is room for another node.
 ToldIfRoom ==
     \A i \in Promised :
         MembershipStatus(w[i]) > 0 /\ store.doc.status = "final" /\ store.doc.version = w[i].version
         /\ Elements(store.doc.keeps) \subseteq store.keys => store.doc.size < MaxOf(w[i])
 
+\* How many names the nodes in the slots 0 to k have had so far.
 RECURSIVE Attempts(_)
 Attempts(k) == IF k < 0 THEN 0 ELSE w[k].id[2] + 1 + Attempts(k - 1)
 
+\* No node has two places in a version.
 OneSlotEach ==
     /\ store.doc.size <= Attempts(N - 1)
     /\ \A k, m \in DOMAIN store.doc.owners :
           k # m => store.doc.owners[k] = None \/ store.doc.owners[k] # store.doc.owners[m]
 
+\* Without a lost lease or lost keys, each member's keep-alive exists.
 LeaseKept ==
     left.lost_leases = LostLeases /\ left.lost_runs = LostRuns =>
         \A i \in Members : KeepAliveKey(w[i], w[i].version) \in store.keys
 
+\* No node ends with an exception.
 NoFatalRace == \A i \in Slots : w[i].pc # "fatal"
 
-\* Who gives up closes nothing, and nobody decides about a version that others have formed without it.
+\* A timeout does not close the run, and no member closes a version that the others have formed without it.
 OnlyMembersDecide ==
     /\ left.closes = Closes => store.doc.status # "closed"
     /\ \A i \in Slots :
           w[i].pc = "close" /\ w[i].outcome # "" /\ w[i].seen.status = "final" => w[i].seen.version = w[i].version
 
-\* Nobody works on for a job that has failed.
+\* When the job has failed, each member is told so.
 FailureIsTold == store.doc.outcome = "failed" => \A i \in Promised : MembershipStatus(w[i]) > 0
 
 -----------------------------------------------------------------------------
-(* What must come to pass (spec/etcd.py).      Time passes only while nobody has anything to do: a last call and a   *)
-(* document's TTL are long against a request.  A member that is told may meet again; nobody counts on it.            *)
+(**************************************************************************************************)
+(* Fairness. A node that can take a step eventually does, and a key that nobody renews expires.   *)
+(* The last call and the document's TTL are long compared with a request, so they end only while  *)
+(* no node can take a step. No fault has to happen.                                               *)
+(**************************************************************************************************)
 
+\* Can the node take a step of Progress?
 Awake(x) == IF x.pc \in Ended THEN MayFinish(x) ELSE Answered(x)
 
+\* No node can take such a step.
 Quiet == \A i \in Slots : ~Awake(w[i])
 
-\* fair.steps; of time.
+\* The last call ends when nothing else can happen.
 LastCallEnds(i) == Quiet /\ LastCallOver(i)
 
-\* fair.steps; of time, when every lease of the dead has run out.
+\* A node gives up on a version with another --nnodes only after the keys of all dead nodes have expired.
 OthersHaveStayed(i) == Quiet /\ (\A key \in store.keys : Held(key)) /\ OthersStay(i)
 
-\* membership.leases, of those who wait.
+\* Does the node renew the document's TTL? The owner of the last call does, and so does the leader of a group of ours.
 KeepsDocument(x) ==
     \/ OwnsLastCall(x)
     \/ x.pc \in {"peers", "wait_final"} /\ x.rank # -1 /\ Leads(x, x.seen) /\ Len(Owned(x.seen)) = x.seen.size
 
-\* fair.steps; of time.
+\* A document that nobody renews expires when nothing else can happen.
 RunOut == Quiet /\ (\A i \in Slots : ~KeepsDocument(w[i])) /\ DocumentExpires /\ UNCHANGED left
 
-\* fair.steps; of the agent, which calls next_rendezvous again.
+\* A member that is told to rejoin may do so. It need not, because its agent may not ask for a long time.
 MeetAgain(i) == w[i].pc = "member" /\ MembershipStatus(w[i]) > 0 /\ MeetsAgain(i) /\ UNCHANGED left
 
+\* The steps of node i that must eventually happen.
 Calm(i) == Progress(i) \/ LastCallEnds(i) \/ OthersHaveStayed(i)
 
+\* The steps that need not happen.
 Unfair == (\E i \in Slots : Mishap(i) \/ Rejoin(i) \/ MeetAgain(i)) \/ LoseLease \/ ExpireDocument \/ LoseRun
 
+\* Each node keeps going.
 CalmFairness == \A i \in Slots : WF_vars(Calm(i))
 
+\* A key or a document that nobody renews expires.
 TtlsRunOut == ExpireKey \/ RunOut
 
+\* The specification for the liveness properties.
 Fair == Init /\ [][(\E i \in Slots : Calm(i)) \/ Unfair \/ TtlsRunOut]_vars /\ CalmFairness /\ WF_vars(TtlsRunOut)
 
-\* The same where no TTL runs out: nobody is to wait for one.
+\* The same, but nothing ever expires by itself. It shows that without a crash no node has to wait for a TTL.
 FairWithoutTtl == Init /\ [][(\E i \in Slots : Calm(i)) \/ Unfair]_vars /\ CalmFairness
 
+-----------------------------------------------------------------------------
+(* Liveness *)
+
+\* The run is closed.
 IsClosed == store.doc.status = "closed"
 
+\* The node is on its way into a version.
 Trying(x) == x.pc \notin Ended \cup {"withdraw", "close_read", "close", "close_create"}
+
+\* The node is on its way into a version, or is a member.
 Live(x) == Trying(x) \/ x.pc = "member"
 
-\* Tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long.
+\* The node can be counted on. A member that has been told to rejoin cannot, because its agent may be slow to ask.
 Present(x) == Trying(x) \/ (x.pc = "member" /\ MembershipStatus(x) = 0)
 
-\* Somebody tries to meet, and enough are present.
+\* The run is open, some node tries to join, and at least Min nodes are present.
 EnoughTry ==
     /\ ~IsClosed
     /\ \E i \in Slots : Trying(w[i])
     /\ Cardinality({i \in Slots : Present(w[i])}) >= Min
 
+\* At least Min nodes are members of the current version.
 MinAreMembers ==
     /\ store.doc.status = "final"
     /\ Cardinality({i \in Members : w[i].version = store.doc.version}) >= Min
 
+\* If enough nodes keep trying, they form a group.
 EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 
-\* Somebody's version is over, or lacks a member.
+\* Some member's version is over or lacks a member, and that member would not be told to rejoin.
 SomebodyUntold ==
     /\ ~IsClosed
     /\ \E i \in Members :
@@ -863,9 +1102,10 @@ SomebodyUntold ==
           /\ \/ w[i].version < hist.published /\ w[i].version # store.doc.version
              \/ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
 
+\* Such a member is eventually told to rejoin.
 EventuallyTold == SomebodyUntold ~> ~SomebodyUntold
 
-\* The document lists somebody whom nobody is.
+\* The document has a place that belongs to no live node, or counts more waiters than there are.
 DeadInDocument(d) ==
     \/ \E k \in 1 .. d.size :
           \A i \in Slots : Live(w[i]) =>
@@ -875,36 +1115,65 @@ DeadInDocument(d) ==
        /\ Waiting(d)
              > Cardinality({i \in Slots : Trying(w[i]) /\ w[i].version = d.version /\ w[i].rank = -1})
 
+\* A dead node has left a key or an entry in the document, while the run is open and some node is present.
 DeadEntry ==
     /\ ~IsClosed
     /\ \E i \in Slots : Present(w[i])
     /\ \/ \E key \in store.keys : ~Held(key)
        \/ DeadInDocument(store.doc)
 
+\* What a dead node has left is eventually removed.
 EventuallyFree == DeadEntry ~> ~DeadEntry
 
-\* A closed run can be used again one day.
+\* The id of a closed run can eventually be used again.
 ClosedEnds == IsClosed ~> ~IsClosed
 
 -----------------------------------------------------------------------------
-(* Must be violated: each is a state that the checks above are about. *)
+(* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)
 
+\* Violated when a version becomes final.
 NeverFinal == store.doc.status # "final"
+
+\* Violated when a last call ends.
 NeverLastCall == \A i \in Slots : w[i].pc # "freeze"
+
+\* Violated when a node waits behind a final version.
 NeverWaiting == \A i \in Slots : w[i].pc # "monitor"
+
+\* Violated when a waiting node is counted.
 NeverCounted == store.doc.status = "final" => Waiting(store.doc) = 0
+
+\* Violated when a node is about to delete a version.
 NeverVoid == \A i \in Slots : w[i].pc # "destroy"
+
+\* Violated when members of an old and of a new version exist at once.
 NeverTwoVersions == \A i, j \in Members : w[i].version = w[j].version
+
+\* Violated when the counter has moved on before a creator has opened its version.
 NeverOvertaken == \A i \in Slots : w[i].pc = "publish" => store.count = w[i].version
+
+\* Violated when a creator repeats a write that has already opened its version.
 NeverFoundOwnSlot == \A i \in Slots : w[i].pc = "publish" => RankOf(store.doc, w[i].id) = -1
+
+\* Violated when a node that has a key times out.
 NeverWithdrawing == \A i \in Slots : w[i].pc # "withdraw"
+
+\* Violated when a node gives up because of another --nnodes.
 NeverMismatch == \A i \in Slots : w[i].pc # "mismatch"
+
+\* Violated when one of our nodes is a member together with one of PyTorch's.
 NeverMixed == \A i \in Slots : ~w[i].mixed
+
+\* Violated when a new version is opened after the closed document has expired.
 NeverReopened ==
     \/ left.closes = Closes
     \/ hist.closed
     \/ store.doc.status # "joinable"
     \/ \E i \in Slots : w[i].pc \in {"close_read", "close", "close_create"}
+
+\* Violated when rank 0 publishes its address.
 NeverAddressed == store.addresses = {}
+
+\* Violated when a job goes on without a member that wanted to close it.
 NeverOverruled == \A i \in Slots : w[i].pc # "overruled"
 =============================================================================

@@ -1,73 +1,217 @@
 ---------------------------- MODULE Rendezvous3 ----------------------------
-(***************************************************************************)
-(* The rendezvous on etcd's v3 API: a lease for each worker, one document  *)
-(* that only its leader writes, versions numbered by etcd's revision.      *)
-(* Twin of model/etcd3/ and spec/etcd3.py:                                 *)
-(* actions and operators bear their names, and the state graphs are        *)
-(* compared, edge by edge.                                                 *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* The rendezvous on etcd's v3 API: the protocol of the backend rallypoint-etcd3. PyTorch's nodes *)
+(* cannot take part in it.                                                                        *)
+(*                                                                                                *)
+(* A node is one torchrun agent. It has one etcd lease, and all keys that it writes expire with   *)
+(* that lease, so a dead node leaves nothing behind. A round, here called a version, is one       *)
+(* attempt to form a group of Min to Max nodes. It has a document, which only its leader writes.  *)
+(* Without faults it goes like this:                                                              *)
+(*                                                                                                *)
+(*   1. Each node gets a lease (Grant) and registers a key (Join). The first one also creates the *)
+(*      document, with the status "joinable", and so is the leader and rank 0.                    *)
+(*   2. The leader watches the registrations (Gather). When Max nodes are there, or Min nodes at  *)
+(*      the end of a timer, the last call, it writes the list of members, in the order of their   *)
+(*      registration. The document is now "frozen" (Freeze).                                      *)
+(*   3. Each other node on the list sees that (Wait), and confirms this very list (Confirm).      *)
+(*   4. When all have confirmed, the leader makes the document "final" (Finalise). If it loses    *)
+(*      one of them before that, it makes the document joinable again (Thaw).                     *)
+(*   5. Each node on the list sees the final document, and is a member: next_rendezvous() returns *)
+(*      its position on the list as its rank.                                                     *)
+(*                                                                                                *)
+(* A node that comes too late stays registered. The leader tells the members how many nodes wait, *)
+(* and deletes the document when a member is lost (Tend). To rejoin, a member revokes its lease   *)
+(* (Leave) and starts again at step 1. The document expires with the leader's lease, and the next *)
+(* node to register opens a new version. The number of a version is the etcd revision that        *)
+(* created its document, so no number is used twice. A key with a lease of its own, the closed    *)
+(* mark, ends the run and says how the job has ended.                                             *)
+(*                                                                                                *)
+(* One step of this module is one request to etcd, together with the node's local work before and *)
+(* after it. A write whose reply is lost stays in flight, and may arrive at any later time. Time  *)
+(* is not modelled: any timeout may fire at any moment. Faults are steps, too, and a constant     *)
+(* limits the number of each kind.                                                                *)
+(*                                                                                                *)
+(* To read the module, begin with the types, then Apply (etcd), Dispatch (any node) and Lead (the *)
+(* leader), then the actions and the invariants. Throughout, d is a document, s a store, v a view *)
+(* of it, r a request, x the state of a node, and i its slot. Rendezvous3Meeting shows that this  *)
+(* module implements Meeting. The Python model in model/etcd3/ has the same state graph.          *)
+(**************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
-    N, Min, Max,        \* workers, bounds of the world size
-    Others, OtherMin, OtherMax,
-                        \* slots of workers that were started with other bounds
-    Crashes, Restarts, LostReplies, Expiries, LostLeases, Rejoins, Closes, Deadlines, Compactions, LostRuns
-                        \* how many of each fault and free choice
+    N,                  \* the number of nodes. Each has a slot from 0 to N - 1, which it keeps when it is restarted
+    Min, Max,           \* the bounds of the world size, as in --nnodes=Min:Max
+    Others,             \* the slots of the nodes that were started with another --nnodes,
+    OtherMin, OtherMax  \* and their bounds
+
+\* How often each of these may happen in one behaviour.
+CONSTANTS
+    Crashes,            \* a node dies
+    Restarts,           \* a dead node is started again
+    LostReplies,        \* a write gets no reply, and stays in flight
+    Expiries,           \* the closed mark expires
+    LostLeases,         \* the lease of a live node expires
+    Rejoins,            \* an agent calls next_rendezvous() again
+    Closes,             \* a node starts to close the run
+    Deadlines,          \* a node's rendezvous times out
+    Compactions,        \* etcd cancels a watch, because it has compacted its history
+    LostRuns            \* all keys of the run are deleted
 
 VARIABLES
-    store,              \* etcd: revision of the document's last write, document, closed mark (its lease, the job's
-                        \* outcome, the version), workers by create revision, which of them have asked since the
-                        \* document was created, what they have confirmed, leases
-    late,               \* writes that are still under way
-    w,                  \* the workers, by slot
-    left,               \* how many of each fault and free choice may still happen
-    hist                \* what requirements on the past need
+    store,              \* the keys and leases in etcd: see StoreType
+    late,               \* the set of writes that are still in flight: see RequestType
+    w,                  \* w[i] is the state of the node in slot i: see NodeType
+    left,               \* how many faults and choices of each kind may still happen
+    hist                \* what the invariants need to know about the past: see HistoryType
 
 vars == <<store, late, w, left, hist>>
 
 ASSUME Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax
 
+\* The nodes are numbered by their slots.
 Slots == 0 .. (N - 1)
+
+\* No value, and also the empty sequence.
 None == <<>>
+
+\* The elements of a sequence, its first n elements, and the position of an element in it.
 Elements(s) == {s[k] : k \in DOMAIN s}
 First(s, n) == IF Len(s) <= n THEN s ELSE SubSeq(s, 1, n)
 PlaceOf(s, id) == CHOOSE k \in DOMAIN s : s[k] = id
 
+\* The --nnodes of this node.
 MinOf(id) == IF id[1] \in Others THEN OtherMin ELSE Min
 MaxOf(id) == IF id[1] \in Others THEN OtherMax ELSE Max
+
+\* Do two nodes have the same --nnodes? Only then may they form a group.
 Agree(id, other) == MinOf(id) = MinOf(other) /\ MaxOf(id) = MaxOf(other)
 
+\* The values of pc at which a node has no request to send. It is "overruled" if it wanted to close a run that goes on
+\* without it, and has a "mismatch" if the leader has another --nnodes.
 Ended == {"member", "closed", "overruled", "timed_out", "mismatch", "crashed"}
+
+\* The values of pc at which a node gives up its lease or closes the run, and so is not waiting for a round.
 Between == {"leave", "close_read", "close_grant", "close"}
 
-\* created, modified: etcd's revisions, counted by writes of the document.
-NoDoc == [status |-> "absent", created |-> 0, modified |-> 0, leader |-> None, members |-> <<>>, waiting |-> 0]
-Number(d) == d.created
+-----------------------------------------------------------------------------
+(* Types *)
+
+\* The name of a node is <<its slot, how often it has rejoined or been restarted>>. It also names the node's lease.
+NodeId == Slots \X Nat
+
+\* The lease of a closed mark is named by its author's name, with a 0 appended.
+MarkLease == Slots \X Nat \X {0}
+
+\* The document of a version. Revisions count only the writes to the document, because no decision needs the others.
+DocumentType ==
+    [status : {"absent", "joinable", "frozen", "final", "unseen"},      \* "unseen" occurs only in NoView
+     created : Nat,                             \* the revision at which it was created
+     modified : Nat,                            \* the revision of its last write
+     leader : {None} \cup NodeId,
+     members : Seq(NodeId),                     \* the members in the order of their ranks; empty while it is joinable
+     waiting : Nat]                             \* how many nodes wait to be admitted
+
+\* The closed mark is <<its lease, the job's outcome, the version in which the job has ended>>.
+MarkType == {None} \cup (MarkLease \X STRING \X Int)
+
+\* The keys and leases of the run.
+StoreType ==
+    [rev : Nat,                                 \* etcd's current revision
+     doc : DocumentType,
+     closed : MarkType,
+     workers : Seq(NodeId),                     \* the registered nodes, in the order of their registration
+     asked : SUBSET NodeId,                     \* those that have registered since the document was created
+     confirmed : SUBSET (NodeId \X Nat),        \* pairs <<node, the revision of the list that it has confirmed>>
+     leases : SUBSET (NodeId \cup MarkLease)]
+
+\* A write. "join" registers a node, "write" and "drop" replace and delete the document, "confirm" confirms its list,
+\* "revoke" ends a lease, and "close" writes the closed mark.
+RequestType ==
+    [what : {"join", "write", "drop", "confirm", "revoke", "close"},
+     by : {None} \cup NodeId,                   \* the node whose lease it uses
+     rev : Nat,                                 \* the revision that the document must still have
+     doc : DocumentType,                        \* the new document
+     outcome : STRING]                          \* the outcome for the closed mark
+
+\* The local state of a node.
+NodeType ==
+    [id : NodeId,
+     pc : STRING,                               \* what it does next; each value has an action, or is in Ended
+     seen : [doc : DocumentType, workers : Seq(NodeId), asked : SUBSET NodeId, confirmed : SUBSET (NodeId \X Nat)],
+                                                \* the keys that it watches, as it saw them last
+     version : Nat,                             \* the number of the version that it is in or waits behind, or 0
+     rank : Int,                                \* its rank as a member, or -1
+     world : Nat,                               \* the number of members, or 0
+     lease : {None} \cup NodeId,                \* the lease that it renews
+     then : STRING,                             \* its pc after "leave"
+     outcome : STRING]                          \* the outcome with which it closes the run, or has found it closed
+
+\* What has happened when versions became final. No action depends on it.
+HistoryType ==
+    [published : Nat,                           \* the highest number of a final version
+     reused : BOOLEAN,                          \* a final version had a number that was not higher
+     unconfirmed : BOOLEAN,                     \* a version became final before all had confirmed
+     reopened : BOOLEAN]                        \* a version became final in a closed run
+
+\* A document has members exactly if it is frozen or final, and its leader is the first. Each node's fields are in
+\* range.
+WellFormed ==
+    /\ store.doc.status \in {"absent", "joinable", "frozen", "final"}
+    /\ store.doc.modified <= store.rev
+    /\ store.doc.status \in {"frozen", "final"} <=> store.doc.members # <<>>
+    /\ store.doc.members # <<>> => store.doc.members[1] = store.doc.leader
+    /\ \A i \in Slots :
+          /\ w[i].id \in {i} \X Nat
+          /\ w[i].rank >= -1
+          /\ w[i].outcome \in {"", "succeeded", "failed"}
+
+\* Each variable has its type.
+TypeOK ==
+    /\ store \in StoreType
+    /\ late \subseteq RequestType
+    /\ w \in [Slots -> NodeType]
+    /\ \A kind \in DOMAIN left : left[kind] \in Nat
+    /\ hist \in HistoryType
+    /\ WellFormed
 
 -----------------------------------------------------------------------------
-(* etcd (model/etcd3/store.py). A request: what, by whom, the revision that it compares with, the document that it writes. *)
+(* What etcd does with a request *)
 
-Closing(id) == Append(id, 0)    \* the lease of the closed mark
-Untold == "untold"              \* the outcome, if an older release closes the run; its version is then -1
+\* What a node reads if there is no document.
+NoDoc == [status |-> "absent", created |-> 0, modified |-> 0, leader |-> None, members |-> <<>>, waiting |-> 0]
 
+\* The number of a version.
+Number(d) == d.created
+
+\* The lease of the closed mark that this node writes.
+Closing(id) == Append(id, 0)
+
+\* The outcome in a closed mark that says neither how the job has ended nor in which version. See MarkingUnseen.
+Untold == "untold"
+
+\* A write request: see RequestType.
 Request(what, by, rev, doc) == [what |-> what, by |-> by, rev |-> rev, doc |-> doc, outcome |-> Untold]
 
+\* The lease of the closed mark, if there is one.
 MarkBy(s) == IF s.closed = None THEN None ELSE s.closed[1]
 
+\* Add a node's key, unless it is there. If there is a document, the node has now asked to be in that version.
 Register(s, id) ==
     [s EXCEPT !.workers = IF id \in Elements(@) THEN @ ELSE Append(@, id),
               !.asked = IF s.doc = NoDoc THEN @ ELSE @ \cup {id}]
 
+\* Write the document, and give it its revisions.
 PutDoc(s, d) ==
     [s EXCEPT !.rev = @ + 1,
               !.doc = [d EXCEPT !.created = IF s.doc = NoDoc THEN s.rev + 1 ELSE s.doc.created, !.modified = s.rev + 1]]
 
+\* Delete the document.
 DropDoc(s) == [s EXCEPT !.doc = NoDoc, !.asked = {}]
 
-\* The document goes when its leader does.
+\* The document is written under its leader's lease, so a dead leader blocks nobody.
 DocumentLease(leader) == leader
 
+\* A lease expires or is revoked, and etcd deletes all keys that were written under it.
 EndLease(s, lease) ==
     LET after == [s EXCEPT !.leases = @ \ {lease},
                            !.workers = SelectSeq(@, LAMBDA id : id # lease),
@@ -76,13 +220,20 @@ EndLease(s, lease) ==
                            !.closed = IF MarkBy(s) = lease THEN None ELSE @]
     IN  IF DocumentLease(s.doc.leader) = lease THEN DropDoc(after) ELSE after
 
-\* A version is opened only if there is none, and written only as its author has seen it, while the run is not closed.
+\* There is no document, so a node may create one.
 Vacant(s) == s.doc = NoDoc
+
+\* The run is not closed.
 Open(s) == s.closed = None
+
+\* The document is still the one that the author of the request has seen.
 Unchanged(s, r) == s.doc.modified = r.rev
+
+\* The revision with which the leader's writes compare.
 Rev(d) == d.modified
 
-\* The compares of a request.
+\* Does the condition of the request's transaction hold? A failure may overwrite a closed mark, but no other outcome
+\* may.
 Holds(s, r) ==
     CASE r.what = "join" -> Vacant(s) /\ Open(s)
       [] r.what = "write" -> Unchanged(s, r) /\ Open(s)
@@ -90,7 +241,7 @@ Holds(s, r) ==
       [] r.what = "close" /\ r.outcome # Untold -> s.doc.modified = r.rev /\ (r.outcome = "failed" \/ s.closed = None)
       [] OTHER -> TRUE
 
-\* It names a lease that does not exist.
+\* Does the request fail because it writes under a lease that no longer exists?
 NoLease(s, r) ==
     CASE r.what = "join" -> r.by \notin s.leases
       [] r.what = "confirm" -> Holds(s, r) /\ r.by \notin s.leases
@@ -98,6 +249,7 @@ NoLease(s, r) ==
       [] r.what = "close" -> Holds(s, r) /\ Closing(r.by) \notin s.leases
       [] OTHER -> FALSE
 
+\* The store after the request.
 Apply(s, r) ==
     IF NoLease(s, r) THEN s
     ELSE CASE r.what = "revoke" -> EndLease(s, r.by)
@@ -111,55 +263,69 @@ Apply(s, r) ==
                 IF Holds(s, r) THEN [s EXCEPT !.confirmed = {c \in @ : c[1] # r.by} \cup {<<r.by, r.rev>>}] ELSE s
 
 -----------------------------------------------------------------------------
-(* What a worker decides (model/etcd3/worker.py) *)
+(* How a node decides. These operators change no variable. *)
 
-\* What it waits to change: the document, and for a leader all that is there.
+\* What the leader watches: the document, and the keys of all nodes.
 View(s) == [doc |-> s.doc, workers |-> s.workers, asked |-> s.asked, confirmed |-> s.confirmed]
+
+\* What the other nodes watch: only the document.
 RunView(s) == [doc |-> s.doc, workers |-> <<>>, asked |-> {}, confirmed |-> {}]
+
+\* The view of a node that must read before it waits.
 NoView == RunView([doc |-> [NoDoc EXCEPT !.status = "unseen"]])
 
-\* id: the slot, and how often its worker has started over; pc: the line of its table at which it stands; seen: the keys as
-\* it was told them last; rank, world: its place, and the size of its group; lease: with which its key ends; then: the line
-\* after "leave"; outcome: of its job.
+\* A node that has just been started, or starts over.
 Fresh(id) == [id |-> id, pc |-> "grant", seen |-> NoView, version |-> 0, rank |-> -1, world |-> 0,
               lease |-> None, then |-> "", outcome |-> ""]
 
+\* A node takes a new name when it rejoins or is restarted.
 NextId(x) == <<x.id[1], x.id[2] + 1>>
 
+\* The node at another pc. It keeps only its name and its lease.
 At(x, pc) == [Fresh(x.id) EXCEPT !.pc = pc, !.lease = x.lease]
 
-\* It gives up its lease first: nobody is to wait for the TTL.
+\* The node goes on at the pc then. It revokes its lease first, so that its peers need not wait for the TTL.
 Leaving(x, then) == IF x.lease = None THEN At(x, then) ELSE [At(x, "leave") EXCEPT !.then = then]
 
-\* What an attempt learns from the closed mark.
+\* The outcome of the job, as the closed mark has it.
 Told(s) == IF s.closed[2] = Untold THEN "" ELSE s.closed[2]
+
+\* The node has found the run closed.
 FoundClosed(x, s) == [Leaving(x, "closed") EXCEPT !.outcome = Told(s)]
 
+\* The central decision: what a node does next, after it has read the store s.
 Dispatch(x, s) ==
     LET d == s.doc
         here == [At(x, "wait") EXCEPT !.version = Number(d)]
     IN  IF s.closed # None THEN FoundClosed(x, s)
+        \* There is no version, or a new one for which the node must register again.
         ELSE IF d = NoDoc \/ x.version \notin {0, Number(d)} THEN At(x, "join")
         ELSE IF d.leader = x.id /\ d.status # "final" THEN [here EXCEPT !.pc = "gather"]
         ELSE IF d.status = "final" /\ x.id \in Elements(d.members)
              THEN [here EXCEPT !.pc = "member", !.rank = PlaceOf(d.members, x.id) - 1, !.world = Len(d.members)]
+        \* The leader has another --nnodes. It may be dead, so the node waits.
         ELSE IF ~Agree(x.id, d.leader) THEN [here EXCEPT !.pc = "foreign", !.seen = RunView(s)]
         ELSE IF d.status = "frozen" /\ x.id \in Elements(d.members)
              THEN [here EXCEPT !.pc = "confirm", !.seen = RunView(s)]
         ELSE [here EXCEPT !.seen = RunView(s)]
 
-\* Who has not asked since the version was opened is still a member of the one before.
+\* Has the node registered since this version was opened? If not, it is still a member of the previous one.
 AskedAnew(id, v) == id \in v.asked
 
+\* The nodes that leader x can admit, in the order of their future ranks.
 Candidates(x, v) ==
     LET Asks(id) == id # x.id /\ Agree(x.id, id) /\ AskedAnew(id, v)
     IN  <<x.id>> \o SelectSeq(v.workers, Asks)
 
+\* The nodes on the list of members whose keys are gone.
 Lost(v) == Elements(v.doc.members) \ Elements(v.workers)
 
+\* The positions on the list whose nodes have not confirmed it yet. The leader need not confirm.
 Unconfirmed(v) ==
     {k \in 2 .. Len(v.doc.members) : <<v.doc.members[k], v.doc.modified>> \notin v.confirmed}
 
+\* What the leader does next, after it has read the store s. It freezes a full version, thaws one that has lost a node,
+\* makes one final that all have confirmed, and otherwise waits.
 Lead(x, s) ==
     LET d == s.doc
         here == [At(x, "gather") EXCEPT !.seen = View(s), !.version = Number(d)]
@@ -169,18 +335,21 @@ Lead(x, s) ==
         ELSE IF d.status = "frozen" /\ Unconfirmed(s) = {} THEN [here EXCEPT !.pc = "finalise"]
         ELSE here
 
+\* The leader runs the timer for the last call while it has at least Min candidates.
 OwnsLastCall(x) ==
     /\ x.pc = "gather"
     /\ x.seen.doc.status = "joinable"
     /\ Len(Candidates(x, x.seen)) >= MinOf(x.id)
 
-\* The mark says which version is closed, and how its job has ended.  Older releases do not look before they close.
+\* The request that closes the run without comparing anything. It is used only if the rule Marking is replaced.
 MarkingUnseen(x) == Request("close", x.id, 0, NoDoc)
+
+\* The request that closes the run with the job's outcome, unless the document has changed since the node read it.
 Marking(x) ==
     IF x.seen = NoView THEN MarkingUnseen(x)
     ELSE [Request("close", x.id, x.seen.doc.modified, NoDoc) EXCEPT !.outcome = x.outcome]
 
-\* The write that the worker wants next.
+\* The next write of a node, for each pc at which it writes.
 Want(x) ==
     LET d == x.seen.doc
         Write(after) == Request("write", x.lease, Rev(d), [after EXCEPT !.created = 0, !.modified = 0])
@@ -193,16 +362,17 @@ Want(x) ==
           [] x.pc = "leave" -> Request("revoke", x.lease, 0, NoDoc)
           [] x.pc = "close" -> Marking(x)
 
-\* The job of this member is what the run was closed for.
+\* Was the run closed for this member's own version, and not for a failure? Then its workers may finish.
 MayFinish(x) == store.closed # None /\ store.closed[2] # "failed" /\ store.closed[3] \in {-1, x.version}
 
-\* How many want to be let in, if there is room.
+\* The number of waiting nodes that the leader publishes. A full version has none, so a standby restarts nobody.
 Waiting(x) ==
     IF Len(store.doc.members) >= MaxOf(x.id) THEN 0
     ELSE Cardinality(Elements(Candidates(x, store)) \ Elements(store.doc.members))
 
-\* What a member owes the others: none, or one request.  A registration that came late may have made it a part of a
-\* version in the making.
+\* The write that a member makes in the background, as a set of at most one request. The leader deletes a version that
+\* has lost a member, and keeps the number of waiting nodes up to date. Any member revokes its lease if a late
+\* registration has put it into a new version that it knows nothing of.
 Upkeep(x) ==
     LET d == store.doc
     IN  IF x.pc # "member" THEN {}
@@ -213,10 +383,10 @@ Upkeep(x) ==
         ELSE IF Waiting(x) = d.waiting \/ store.closed # None THEN {}
         ELSE {Request("write", x.lease, Rev(d), [d EXCEPT !.waiting = Waiting(x), !.created = 0, !.modified = 0])}
 
-\* A member of a version that is over is told as if somebody waited.
+\* A member whose version is over is told that one node waits, which makes its agent rejoin.
 Stale == 1
 
-\* What num_nodes_waiting() answers to member x.
+\* What num_nodes_waiting() returns to a member. Any number above 0 makes its agent stop the workers and rejoin.
 MembershipStatus(x) ==
     LET d == store.doc
     IN  IF store.closed # None /\ store.closed[2] = "failed" THEN 1
@@ -226,18 +396,24 @@ MembershipStatus(x) ==
         ELSE d.waiting
 
 -----------------------------------------------------------------------------
-(* Steps (model/etcd3/system.py) *)
+(* What the actions are made of *)
 
+\* Node i becomes x.
 Become(i, x) == w' = [w EXCEPT ![i] = x]
+
+\* The step uses up one of the allowed faults or choices of this kind.
 Pay(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
+
+\* The step does not touch etcd.
 Quietly == UNCHANGED <<store, late, hist>>
 
+\* The version is frozen, and each member whose key is still there has confirmed its list.
 Confirmed(s) ==
     /\ s.doc.status = "frozen"
     /\ \A k \in 2 .. Len(s.doc.members) :
           s.doc.members[k] \in Elements(s.workers) => <<s.doc.members[k], s.doc.modified>> \in s.confirmed
 
-\* The store changes; something is remembered when a version becomes final.
+\* The store becomes s. If that makes a version final, the history records how.
 Becomes(s) ==
     /\ store' = s
     /\ hist' =
@@ -247,34 +423,56 @@ Becomes(s) ==
               unconfirmed |-> hist.unconfirmed \/ ~Confirmed(store),
               reopened |-> hist.reopened \/ store.closed # None]
 
-\* A line of the table that writes: then is the worker after it, unless its lease is gone.
+\* Node i sends its next write, and becomes then. If its lease is gone, it starts over instead.
 Writes(i, then) ==
     /\ Becomes(Apply(store, Want(w[i])))
     /\ Become(i, IF NoLease(store, Want(w[i])) THEN Fresh(w[i].id) ELSE then)
     /\ UNCHANGED <<late, left>>
 
+\* etcd grants a lease to node i, which becomes then.
 Granted(i, lease, then) ==
     /\ store' = [store EXCEPT !.leases = @ \cup {lease}]
     /\ Become(i, then)
     /\ UNCHANGED <<late, left, hist>>
 
+-----------------------------------------------------------------------------
+(* The actions of a node *)
+
+\* The node gets its lease.
 Grant(i) == w[i].pc = "grant" /\ Granted(i, w[i].id, [At(w[i], "join") EXCEPT !.lease = w[i].id])
+
+\* The node registers. If there is no document, the same transaction creates one, with this node as the leader.
 Join(i) == w[i].pc = "join" /\ Writes(i, Dispatch(w[i], Apply(store, Want(w[i]))))
+
+\* A node on the frozen list confirms it.
 Confirm(i) == w[i].pc = "confirm" /\ Writes(i, [w[i] EXCEPT !.pc = "wait"])
+
+\* The leader writes the list of members.
 Freeze(i) == w[i].pc = "freeze" /\ Writes(i, [w[i] EXCEPT !.pc = "look"])
+
+\* The leader discards a list that has lost a node.
 Thaw(i) == w[i].pc = "thaw" /\ Writes(i, [w[i] EXCEPT !.pc = "look"])
+
+\* The leader makes the version final.
 Finalise(i) == w[i].pc = "finalise" /\ Writes(i, [w[i] EXCEPT !.pc = "look"])
+
+\* The node revokes its lease.
 Leave(i) == w[i].pc = "leave" /\ Writes(i, [w[i] EXCEPT !.pc = w[i].then, !.then = "", !.lease = None])
+
+\* A node that closes the run gets a lease for the closed mark, which must outlive its own.
 CloseGrant(i) == w[i].pc = "close_grant" /\ Granted(i, Closing(w[i].id), [w[i] EXCEPT !.pc = "close"])
 
-\* A run is closed once, but for a failure. A member has no say in a job that goes on without it.
+\* What a node that wants to close the run does after a read. It is done if the run is closed, except that a failure
+\* overwrites another outcome. It is overruled if the others have formed a version without it.
 ReadToClose(x, s) ==
     IF s.closed # None /\ (x.outcome # "failed" \/ s.closed[2] = "failed") THEN FoundClosed(x, s)
     ELSE IF x.outcome # "" /\ s.doc.status = "final" /\ Number(s.doc) # x.version THEN Leaving(x, "overruled")
     ELSE [x EXCEPT !.pc = "close_grant", !.seen = RunView(s)]
 
+\* A node that wants to close the run reads the document and the closed mark.
 CloseRead(i) == w[i].pc = "close_read" /\ Become(i, ReadToClose(w[i], store)) /\ Quietly /\ UNCHANGED left
 
+\* The node writes the closed mark. If the mark's lease has expired or the document has changed, it tries again.
 Close(i) ==
     /\ w[i].pc = "close"
     /\ Becomes(Apply(store, Want(w[i])))
@@ -283,71 +481,107 @@ Close(i) ==
                  ELSE [w[i] EXCEPT !.pc = "close_read", !.seen = NoView])
     /\ UNCHANGED <<late, left>>
 
-\* What it waits for is there: anything but what it has seen.
+\* Does the node's watch return? It does if the node has no view, the run is closed, or the watched keys have changed.
 Woken(x) ==
     ~(/\ x.seen # NoView
       /\ store.closed = None
       /\ x.seen = IF x.pc \in {"gather", "look"} THEN View(store) ELSE RunView(store))
 
+\* The watch of node i returns, and the node becomes then.
 Awaits(i, then) == Woken(w[i]) /\ Become(i, then) /\ Quietly /\ UNCHANGED left
 
+\* A node that is not the leader sees the document change.
 Wait(i) == w[i].pc = "wait" /\ Awaits(i, Dispatch(w[i], store))
+
+\* A node that has found a leader with another --nnodes sees the document change.
 AwaitOthers(i) == w[i].pc = "foreign" /\ Awaits(i, Dispatch(w[i], store))
+
+\* The leader sees a node register, confirm or disappear.
 Gather(i) == w[i].pc = "gather" /\ Awaits(i, Lead(w[i], store))
+
+\* The leader sees the result of its own write.
 Look(i) == w[i].pc = "look" /\ Awaits(i, Lead(w[i], store))
 
+\* A member makes its background write.
 Tend(i) == \E r \in Upkeep(w[i]) : Becomes(Apply(store, r)) /\ UNCHANGED <<late, w, left>>
 
+\* A member notices that a peer has closed the run, and that its own workers may finish.
 SeeClosed(i) ==
     /\ w[i].pc = "member" /\ MayFinish(w[i])
     /\ Become(i, [At(w[i], "closed") EXCEPT !.version = w[i].version])
     /\ Quietly /\ UNCHANGED left
 
+\* The node is waiting for a round, but its lease has expired.
 LeaseLost(x) == x.lease # None /\ x.lease \notin store.leases /\ x.pc \notin Ended \cup Between
 
+\* The node notices that its lease has expired, and starts over.
 SeeLeaseLost(i) == LeaseLost(w[i]) /\ Become(i, Fresh(w[i].id)) /\ Quietly /\ UNCHANGED left
 
+\* The leader's timer for the last call runs out.
 LastCallOver(i) == OwnsLastCall(w[i]) /\ Become(i, [w[i] EXCEPT !.pc = "freeze"]) /\ Quietly /\ UNCHANGED left
 
+\* A leader with another --nnodes has outlived a TTL. It is alive, so this node gives up.
 OthersStay(i) ==
     /\ w[i].pc = "foreign"
     /\ Become(i, [Leaving(w[i], "mismatch") EXCEPT !.seen = w[i].seen, !.version = w[i].version])
     /\ Quietly /\ UNCHANGED left
 
+\* A member revokes its lease and starts over, under a new name.
 MeetsAgain(i) == w[i].pc = "member" /\ Become(i, Leaving([w[i] EXCEPT !.id = NextId(w[i])], "grant")) /\ Quietly
 
+\* The agent calls next_rendezvous() again, for example because its workers have failed.
 Rejoin(i) == Pay("rejoins") /\ MeetsAgain(i)
 
+\* A program that is not a member starts to close the run, without an outcome.
 StartClosing(i) == w[i].pc = "grant" /\ Pay("closes") /\ Become(i, At(w[i], "close_read")) /\ Quietly
 
-\* A member decides about its job.
+\* A member starts to close the run with an outcome.
 Decide(i, outcome) ==
     /\ w[i].pc = "member"
     /\ Become(i, [At(w[i], "close_read") EXCEPT !.version = w[i].version, !.outcome = outcome])
     /\ Quietly
 
+\* The job has succeeded.
 Succeed(i) == Pay("closes") /\ Decide(i, "succeeded")
+
+\* The job has failed, and no restart is left.
 FailForGood(i) == Pay("closes") /\ Decide(i, "failed")
 
-\* Who gives up closes nothing.
+\* Only a member decides that the job is over. A node that gives up does not close the run.
 Decision(i) == Succeed(i) \/ FailForGood(i)
 
+-----------------------------------------------------------------------------
+(* Faults, and what etcd does by itself *)
+
+\* The node's process dies. Its lease stays until it expires.
 Crash(i) ==
-    w[i].pc \notin Ended \ {"member"} /\ Pay("crashes") /\ Become(i, [Fresh(w[i].id) EXCEPT !.pc = "crashed"]) /\ Quietly
+    /\ w[i].pc \notin Ended \ {"member"}
+    /\ Pay("crashes")
+    /\ Become(i, [Fresh(w[i].id) EXCEPT !.pc = "crashed"])
+    /\ Quietly
 
-Restart(i) == w[i].pc = "crashed" /\ Pay("restarts") /\ Become(i, Fresh(NextId(w[i]))) /\ Quietly
+\* A dead node is started again, under a new name.
+Restart(i) ==
+    /\ w[i].pc = "crashed"
+    /\ Pay("restarts")
+    /\ Become(i, Fresh(NextId(w[i])))
+    /\ Quietly
 
+\* The node's rendezvous times out.
 Deadline(i) ==
-    w[i].pc \notin Ended \cup Between /\ Pay("deadlines") /\ Become(i, Leaving(w[i], "timed_out")) /\ Quietly
+    /\ w[i].pc \notin Ended \cup Between
+    /\ Pay("deadlines")
+    /\ Become(i, Leaving(w[i], "timed_out"))
+    /\ Quietly
 
-\* Etcd no longer knows what has happened since the worker looked.
+\* etcd has compacted the history that the node's watch needs, so the node must read again.
 Compact(i) ==
     /\ w[i].pc \in {"wait", "foreign", "gather", "look"} /\ w[i].seen # NoView
     /\ Pay("compactions")
     /\ Become(i, [w[i] EXCEPT !.seen = NoView])
     /\ Quietly
 
-\* No reply comes, and the worker repeats the request, which may arrive at any later moment.
+\* A write gets no reply. The node will repeat it, while the first copy stays in flight.
 LoseReply(i) ==
     /\ Pay("lost_replies")
     /\ \/ /\ w[i].pc \in {"join", "confirm", "freeze", "thaw", "finalise", "leave", "close"}
@@ -355,24 +589,40 @@ LoseReply(i) ==
        \/ \E r \in Upkeep(w[i]) : late' = late \cup {r}
     /\ UNCHANGED <<store, w, hist>>
 
+\* A write that was in flight arrives.
 Arrive == \E r \in late : Becomes(Apply(store, r)) /\ late' = late \ {r} /\ UNCHANGED <<w, left>>
 
+\* Does a live node renew this lease?
 Held(lease) == \E i \in Slots : w[i].lease = lease /\ w[i].pc # "closed"
+
+\* Is this the lease of a closed mark?
 IsMark(lease) == Len(lease) = 3
+
+\* The leases of nodes that nobody renews any more.
 Dead == {lease \in store.leases : ~Held(lease) /\ ~IsMark(lease)}
 
+\* The lease ends, and no node notices yet.
 Ends(lease) == Becomes(EndLease(store, lease)) /\ UNCHANGED <<late, w>>
 
+\* The lease of a dead node expires.
 ExpireLease == \E lease \in Dead : Ends(lease) /\ UNCHANGED left
+
+\* The lease of a live node expires, because the node was paused or cut off for longer than the TTL.
 LoseLease == \E lease \in store.leases : Held(lease) /\ Pay("lost_leases") /\ Ends(lease)
+
+\* The closed mark expires, so that the run's id can be used again.
 ExpireClosed == \E lease \in store.leases : IsMark(lease) /\ Pay("expiries") /\ Ends(lease)
 
+\* The store without any key. Its revision and its leases remain.
 Empty == [DropDoc(store) EXCEPT !.closed = None, !.workers = <<>>, !.confirmed = {}]
 
-\* Somebody deletes all keys.
+\* Somebody deletes all keys of the run.
 LoseRun == store # Empty /\ Pay("lost_runs") /\ store' = Empty /\ UNCHANGED <<late, w, hist>>
 
 -----------------------------------------------------------------------------
+(* The specification *)
+
+\* etcd is empty, and no node has a lease yet.
 Init ==
     /\ store = [rev |-> 0, doc |-> NoDoc, closed |-> None, workers |-> <<>>, asked |-> {}, confirmed |-> {},
                  leases |-> {}]
@@ -383,6 +633,7 @@ Init ==
                compactions |-> Compactions, lost_runs |-> LostRuns]
     /\ hist = [published |-> 0, reused |-> FALSE, unconfirmed |-> FALSE, reopened |-> FALSE]
 
+\* The steps that node i takes by itself, without a timer.
 Progress(i) ==
     \/ Grant(i)
     \/ Join(i)
@@ -402,6 +653,7 @@ Progress(i) ==
     \/ SeeClosed(i)
     \/ SeeLeaseLost(i)
 
+\* The faults of node i, and what its agent or its user decides. None of these has to happen.
 Mishap(i) ==
     \/ LoseReply(i)
     \/ Crash(i)
@@ -412,6 +664,7 @@ Mishap(i) ==
     \/ Compact(i)
     \/ Rejoin(i)
 
+\* A step of a node, of a timer, or of etcd.
 Next ==
     \/ \E i \in Slots : Progress(i)
     \/ \E i \in Slots : LastCallOver(i)
@@ -423,47 +676,46 @@ Next ==
     \/ ExpireClosed
     \/ LoseRun
 
+\* All behaviours, without fairness.
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* What must hold (spec/etcd3.py) *)
+(* Safety. Rendezvous3Proof says which of these invariants `rallypoint prove etcd3` proves for any N. *)
 
+\* The nodes for which next_rendezvous() has returned.
 Members == {i \in Slots : w[i].pc = "member"}
 
-TypeOK ==
-    /\ store.doc.status \in {"absent", "joinable", "frozen", "final"}
-    /\ store.doc.modified <= store.rev
-    /\ store.doc.status \in {"frozen", "final"} <=> store.doc.members # <<>>
-    /\ store.doc.members # <<>> => store.doc.members[1] = store.doc.leader
-    /\ \A i \in Slots :
-          /\ w[i].id \in {i} \X Nat
-          /\ w[i].pc \in STRING
-          /\ w[i].version \in Nat
-          /\ w[i].rank \in Nat \cup {-1}
-          /\ w[i].world \in Nat
-          /\ w[i].outcome \in {"", "succeeded", "failed"}
-    /\ \A b \in DOMAIN left : left[b] \in Nat
-    /\ hist \in [published : Nat, reused : BOOLEAN, unconfirmed : BOOLEAN, reopened : BOOLEAN]
-
+\* No two members of one version have the same rank.
 RankUnique == \A i, j \in Members : i # j => <<w[i].version, w[i].rank>> # <<w[j].version, w[j].rank>>
 
+\* Each member's rank is below its world size.
 RanksDense == \A i \in Members : w[i].rank \in 0 .. (w[i].world - 1)
 
+\* The members of one version have the same world size.
 WorldAgree == \A i, j \in Members : w[i].version = w[j].version => w[i].world = w[j].world
 
+\* Each member's world size is within its own --nnodes.
 WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i].id) .. MaxOf(w[i].id)
 
+\* A version becomes final only when each member that is still there has confirmed its list. This is not claimed after a
+\* live node has lost its lease, because the node may have confirmed under that lease.
 FinalAllConfirmed == left.lost_leases = LostLeases => ~hist.unconfirmed
 
+\* A version that has a member never becomes joinable or frozen again.
 FinalStays ==
     store.doc.status \in {"joinable", "frozen"} => \A i \in Members : w[i].version # Number(store.doc)
 
+\* If there are members of two versions, those of the older one are told to rejoin as soon as they ask.
 OneLiveVersion == \A i, j \in Members : w[i].version < w[j].version => MembershipStatus(w[i]) > 0
 
+\* Each final version has a higher number than all before it.
 VersionNeverReused == ~hist.reused
 
+\* No version becomes final while the run is closed.
 ClosedIsFinal == ~hist.reopened
 
+\* Once the leader has nothing more to write, the published number of waiting nodes is right. It is 0 in a full version.
+\* Otherwise it counts each live node that waits, and at most each lease that is not a member's.
 CountMatchesWaiters ==
     \A i \in Members :
         /\ store.doc.status = "final" /\ store.closed = None /\ store.doc.leader = w[i].id /\ Upkeep(w[i]) = {} =>
@@ -474,107 +726,160 @@ CountMatchesWaiters ==
                 ELSE store.doc.waiting \in
                         Cardinality((waiting \cap leases) \ inside) .. Cardinality(leases \ inside)
 
+\* Without a lost lease or lost keys, each member's key exists as long as its version does.
 LeaseKept ==
     left.lost_leases = LostLeases /\ left.lost_runs = LostRuns =>
         \A i \in Members : store.doc # NoDoc /\ w[i].version = Number(store.doc) => w[i].id \in Elements(store.workers)
 
+\* A timeout does not close the run, and no member closes a version that the others have formed without it.
 OnlyMembersDecide ==
     /\ left.closes = Closes => store.closed = None
     /\ \A i \in Slots :
           w[i].pc = "close" /\ w[i].outcome # "" /\ w[i].seen.doc.status = "final" =>
               w[i].version = Number(w[i].seen.doc)
 
+\* After a node has closed the run as failed, each member is told so, for as long as the closed mark exists.
 FailureIsTold ==
     /\ store.closed # None /\ left.expiries = Expiries /\ left.lost_runs = LostRuns
     /\ \E i \in Slots : w[i].pc = "closed" /\ w[i].outcome = "failed"
     => \A i \in Members \cup {k \in Slots : w[k].pc = "closed" /\ w[k].version # 0} : MembershipStatus(w[i]) > 0
 
 -----------------------------------------------------------------------------
-(* What must come to pass, as in Rendezvous.tla.  Time passes only while nobody has anything to do; a member that is told *)
-(* may meet again, but nobody counts on it.                                                                              *)
+(**************************************************************************************************)
+(* Fairness. A node that can take a step eventually does, and a lease that nobody renews expires. *)
+(* Timers are slow compared with requests, so one fires only while no node can take a step. No    *)
+(* fault has to happen.                                                                           *)
+(**************************************************************************************************)
 
+\* Can the node take a step of Progress?
 Awake(x) ==
     CASE x.pc = "member" -> MayFinish(x) \/ Upkeep(x) # {}
       [] x.pc \in Ended -> FALSE
       [] x.pc \in {"wait", "foreign", "gather", "look"} -> Woken(x) \/ LeaseLost(x)
       [] OTHER -> TRUE
 
+\* No node can take such a step.
 Quiet == \A i \in Slots : ~Awake(w[i])
 
+\* The last call ends when nothing else can happen.
 LastCallEnds(i) == Quiet /\ LastCallOver(i)
 
+\* A node gives up on a leader with another --nnodes only after the leases of all dead nodes have expired.
 OthersHaveStayed(i) == Quiet /\ Dead = {} /\ OthersStay(i)
 
+\* The closed mark, whose TTL is the longest, expires when nothing else can happen.
 RunOut ==
     /\ Quiet
     /\ \A i \in Slots : ~OwnsLastCall(w[i])
     /\ \E lease \in store.leases : IsMark(lease) /\ Ends(lease)
     /\ UNCHANGED left
 
+\* A member that is told to rejoin may do so. It need not, because its agent may not ask for a long time.
 MeetAgain(i) == w[i].pc = "member" /\ MembershipStatus(w[i]) > 0 /\ MeetsAgain(i) /\ UNCHANGED left
 
+\* The steps of node i that must eventually happen.
 Calm(i) == Progress(i) \/ LastCallEnds(i) \/ OthersHaveStayed(i)
 
+\* The steps that need not happen.
 Unfair == (\E i \in Slots : Mishap(i) \/ MeetAgain(i)) \/ Arrive \/ LoseLease \/ ExpireClosed \/ LoseRun
 
+\* Each node keeps going.
 CalmFairness == \A i \in Slots : WF_vars(Calm(i))
 
+\* A lease that nobody renews expires.
 TtlsRunOut == ExpireLease \/ RunOut
 
+\* The specification for the liveness properties.
 Fair == Init /\ [][(\E i \in Slots : Calm(i)) \/ Unfair \/ TtlsRunOut]_vars /\ CalmFairness /\ WF_vars(TtlsRunOut)
 
-\* The same where no TTL runs out: nobody is to wait for one.
+\* The same, but no lease ever expires by itself. It shows that without a crash no node has to wait for a TTL.
 FairWithoutTtl == Init /\ [][(\E i \in Slots : Calm(i)) \/ Unfair]_vars /\ CalmFairness
 
+-----------------------------------------------------------------------------
+(* Liveness *)
+
+\* The run is closed.
 IsClosed == store.closed # None
 
+\* The node is on its way into a version.
 Trying(x) == x.pc \notin Ended /\ (x.pc \in Between => x.then = "grant")
+
+\* The node is on its way into a version, or is a member.
 Live(x) == Trying(x) \/ x.pc = "member"
 
-\* Tries, or is a member that is not told to meet again: the agent of one that is may ask nothing for long.
+\* The node can be counted on. A member that has been told to rejoin cannot, because its agent may be slow to ask.
 Present(x) == Trying(x) \/ (x.pc = "member" /\ MembershipStatus(x) = 0)
 
+\* The run is open, some node tries to join, and at least Min nodes are present.
 EnoughTry ==
     /\ ~IsClosed
     /\ \E i \in Slots : Trying(w[i])
     /\ Cardinality({i \in Slots : Present(w[i])}) >= Min
 
+\* At least Min nodes are members of the current version.
 MinAreMembers ==
     /\ store.doc # NoDoc
     /\ Cardinality({i \in Members : w[i].version = Number(store.doc)}) >= Min
 
+\* If enough nodes keep trying, they form a group.
 EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 
+\* Some member lacks a peer, and would not be told to rejoin.
 SomebodyUntold ==
     /\ ~IsClosed
     /\ \E i \in Members :
           /\ MembershipStatus(w[i]) = 0
           /\ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
 
+\* A member that lacks a peer is eventually told to rejoin.
 EventuallyTold == SomebodyUntold ~> ~SomebodyUntold
 
+\* The run is open, and there is a lease, a leader or a place on the list that belongs to no live node.
 DeadEntry ==
     /\ ~IsClosed
     /\ \/ \E lease \in store.leases : ~Held(lease)
        \/ /\ store.doc # NoDoc
           /\ ~({store.doc.leader} \cup Elements(store.doc.members) \subseteq {w[i].id : i \in {k \in Slots : Live(w[k])}})
 
+\* What a dead node has left is eventually removed.
 EventuallyFree == DeadEntry ~> ~DeadEntry
 
+\* The id of a closed run can eventually be used again.
 ClosedEnds == IsClosed ~> ~IsClosed
 
 -----------------------------------------------------------------------------
-(* Must be violated: each is a state that the checks above are about. *)
+(* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)
 
+\* Violated when a version becomes final.
 NeverFinal == store.doc.status # "final"
+
+\* Violated when a last call ends.
 NeverLastCall == \A i \in Slots : w[i].pc = "freeze" => Len(Candidates(w[i], w[i].seen)) >= MaxOf(w[i].id)
+
+\* Violated when a node waits behind a final version.
 NeverWaiting == \A i \in Slots : w[i].pc = "wait" => w[i].seen.doc.status # "final"
+
+\* Violated when the leader publishes that a node waits.
 NeverCounted == store.doc.waiting = 0
+
+\* Violated when a frozen version loses a node.
 NeverThawed == \A i \in Slots : w[i].pc # "thaw"
+
+\* Violated when a member outlives its document.
 NeverVoid == store.doc = NoDoc => Members = {}
+
+\* Violated when members of an old and of a new version exist at once.
 NeverTwoVersions == \A i, j \in Members : w[i].version = w[j].version
+
+\* Violated when a node is about to register although its key is already there.
 NeverFoundOwnKey == \A i \in Slots : w[i].pc = "join" => w[i].id \notin Elements(store.workers)
+
+\* Violated when a node gives up because of another --nnodes.
 NeverMismatch == \A i \in Slots : w[i].pc # "mismatch"
+
+\* Violated when a job goes on without a member that wanted to close it.
 NeverOverruled == \A i \in Slots : w[i].pc # "overruled"
+
+\* Violated when a member finishes its work in a closed run whose leader has left.
 NeverFinishing == \A i \in Slots : w[i].pc = "closed" /\ w[i].version # 0 /\ IsClosed => store.doc # NoDoc
 =============================================================================

@@ -1,9 +1,9 @@
 ------------------------- MODULE Rendezvous3Meeting ------------------------
-(***************************************************************************)
-(* Rendezvous3 implements Meeting: each of its steps is one of Meeting's,  *)
-(* or changes nothing that Meeting speaks of.  M says what stands for what.*)
-(* The variable below only remembers; it does not change what can happen.  *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* Rendezvous3 implements Meeting: each of its steps is a step of Meeting, or changes none of     *)
+(* Meeting's variables. M is the refinement mapping. The variable below is a history variable,    *)
+(* which does not restrict the steps.                                                             *)
+(**************************************************************************************************)
 EXTENDS Rendezvous3Variants
 
 VARIABLE said   \* who has confirmed the document's list: who dies takes its confirmation with it

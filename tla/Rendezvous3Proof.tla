@@ -30,6 +30,7 @@ IsFinal(d) == d.status = "final"
 Rewriting == {"freeze", "thaw", "finalise"}
 Attempting == Rewriting \cup {"join", "wait", "foreign", "confirm", "gather", "look"}
 
+\* Each node has its own slot, and a lease while it tries to join. Each late write is of a known kind.
 Orderly ==
     /\ \A i \in Slots :
           /\ w[i].id[1] = i
@@ -67,6 +68,7 @@ MembersAsWritten ==
               /\ w[i].world = Len(store.doc.members)
               /\ store.doc.members[w[i].rank + 1] = w[i].id
 
+\* A leader freezes a version only with at least Min candidates.
 EnoughToFreeze == \A i \in Slots : w[i].pc = "freeze" => Len(Candidates(w[i], w[i].seen)) >= MinOf(w[i].id)
 
 \* Every list of members, wherever it is, has a length that suits each of them.

@@ -109,7 +109,7 @@ Move(e) ==
 
 \* Where an older release has closed the run, its members are told that, and no more.
 Broken ==
-    Unless(TypeOK, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
+    Unless(WellFormed, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
     \cup Unless(WorldAgree, "WorldAgree") \cup Unless(WorldBounds, "WorldBounds")
     \cup Unless(FinalAllConfirmed, "FinalAllConfirmed")
     \cup Unless((store.closed # None /\ store.closed[2] = Untold) \/ OneLiveVersion, "OneLiveVersion")

@@ -1,10 +1,9 @@
 ------------------------ MODULE Rendezvous3Variants -------------------------
-(***************************************************************************)
-(* What a worker would do without one of its rules.  A cfg file puts these *)
-(* operators in the place of those that hold it ([variants] in             *)
-(* manifest_etcd3.toml), and a property fails.  Twin of                    *)
-(* model/etcd3/variants.py.                                                *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* What a node does without one of the rules of Rendezvous3. A cfg file puts one of these         *)
+(* operators in the place of a rule, as in `Leaving <- Lapsing`, and a property then fails.       *)
+(* [variants] in manifest_etcd3.toml lists the replacements.                                      *)
+(**************************************************************************************************)
 EXTENDS Rendezvous3
 
 Always(x) == TRUE

@@ -46,6 +46,7 @@ Lines ==
      "publish_address", "await_address", "alive", "queue", "announce", "destroy", "leave", "withdraw", "close_read",
      "close", "close_create"}
 
+\* Each node has its own slot and a known pc, and has guests only while it is about to admit them.
 Orderly == \A i \in Slots : w[i].id[1] = i /\ w[i].pc \in Lines /\ (w[i].pc # "join" => w[i].guests = <<>>)
 
 \* The size of a version is within the bounds that it was opened with.
@@ -111,6 +112,7 @@ TakenAsWritten ==
         /\ w[i].version = Doc.version /\ IsOpen(Doc) =>
               Doc.status = "final" /\ Doc.size = w[i].world /\ Doc.owners[w[i].rank + 1] = w[i].id
 
+\* The nodes of one version have different ranks and the same world size.
 TakenAgree ==
     \A i, j \in Ranked : i # j /\ w[i].version = w[j].version => w[i].rank # w[j].rank /\ w[i].world = w[j].world
 

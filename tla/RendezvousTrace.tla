@@ -128,7 +128,7 @@ Move(e) ==
           [] OTHER -> Still
 
 Broken ==
-    Unless(TypeOK, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
+    Unless(WellFormed, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
     \cup Unless(WorldAgree, "WorldAgree") \cup Unless(WorldBounds, "WorldBounds")
     \cup Unless(FinalAllConfirmed, "FinalAllConfirmed") \cup Unless(OneLiveVersion, "OneLiveVersion")
     \cup Unless(VersionNeverReused, "VersionNeverReused") \cup Unless(ClosedIsFinal, "ClosedIsFinal")

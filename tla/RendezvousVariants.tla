@@ -1,10 +1,9 @@
 ------------------------- MODULE RendezvousVariants -------------------------
-(***************************************************************************)
-(* What our worker would do without a hardening.  A cfg file puts these    *)
-(* operators, or some of PyTorch's, in the place of those that hold it     *)
-(* ([variants] in manifest.toml), and a property fails.  Twin of           *)
-(* model/etcd/variants.py.                                                 *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* What a node does without one of the rules of Rendezvous. A cfg file puts one of these          *)
+(* operators, or one of PyTorch's, in the place of a rule, as in `Leaving <- Lapsing`, and a      *)
+(* property then fails. [variants] in manifest.toml lists the replacements.                       *)
+(**************************************************************************************************)
 EXTENDS RendezvousPyTorch
 
 Nothing(x) == None

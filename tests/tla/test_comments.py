@@ -1,0 +1,16 @@
+"""A reader can follow each protocol from the text of its module."""
+
+import re
+
+import pytest
+
+from rallypoint.tla import SPEC_DIR
+
+
+@pytest.mark.parametrize("module", ["Dynamic", "Rendezvous3", "Rendezvous"])
+def test_each_definition_has_a_sentence(module):
+    """Definitions without an empty line between them share one comment."""
+    paragraphs = (SPEC_DIR / f"{module}.tla").read_text(encoding="utf-8").split("\n\n")
+    definitions = {found[1]: text for text in paragraphs if (found := re.search(r"^([A-Z]\w*).* ==", text, re.M))}
+    assert len(definitions) > 100
+    assert [name for name, text in definitions.items() if not re.search(r"^\\\* \S+ \S+ \S+", text, re.M)] == []
