@@ -13,6 +13,7 @@ from rallypoint.model.explorer import Explorer
 from rallypoint.spec.clauses import ROOT
 from rallypoint.spec.picture import update, worker3_table, worker_table
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.readme import generated
 
 MODEL_DIR = Path(rallypoint.model.__path__[0])
@@ -40,6 +41,15 @@ def test_the_generated_files_agree_with_the_manifests() -> None:
 def test_the_specification_in_an_hour_begins_with_the_definition() -> None:
     page = (ROOT / "docs/verification/specification.md").read_text(encoding="utf-8")
     assert f"\n```tla\n{(SPEC_DIR / 'Meeting.tla').read_text(encoding='utf-8')}```\n" in page
+
+
+def test_the_sizes_in_the_manual_are_those_of_the_manifests() -> None:
+    page = (ROOT / "docs/verification/specification.md").read_text(encoding="utf-8")
+    configs = {config.name: config for config in load_manifest()}
+    rows = re.findall(r"^\| [^|]+ \| (\d+) \| [^|]+ \| `(\S+)` \| ([\d,]+) \|$", page, re.M)
+    assert len(rows) >= 9
+    for nodes, name, states in rows:
+        assert (int(nodes), states) == (configs[name].constants["N"], f"{configs[name].counts.states:,}"), name
 
 
 def lines(*configs: Config) -> set[str]:
