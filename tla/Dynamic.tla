@@ -193,11 +193,13 @@ Count(d) == Cardinality(d.participants)
 \* The rank of a participant.
 RankOf(d, id) == (CHOOSE p \in d.participants : p[1] = id)[2]
 
-\* The participants as a sequence, ordered by rank. Equal ranks, which only a wrong protocol gives out, are ordered by
-\* name.
+\* The participants as a sequence, ordered by rank. If a wrong protocol gives out equal ranks, there is no such order.
+\* Any sequence will do then, so that TLC goes on and reports a violation of RankUnique.
 ByRank(d) ==
-    LET UpTo(p) == {q \in d.participants : q[2] < p[2] \/ (q[2] = p[2] /\ ~Before(p[1], q[1]))}
-    IN  [k \in 1 .. Count(d) |-> (CHOOSE p \in d.participants : Cardinality(UpTo(p)) = k)[1]]
+    LET Position(p) == Cardinality({q \in d.participants : q[2] <= p[2]})
+    IN  IF \E p, q \in d.participants : p[1] # q[1] /\ p[2] = q[2]
+        THEN [k \in 1 .. Count(d) |-> CHOOSE id \in Inside(d) : TRUE]
+        ELSE [k \in 1 .. Count(d) |-> (CHOOSE p \in d.participants : Position(p) = k)[1]]
 
 \* Remove the nodes in the set gone. The last call ends if fewer than low participants stay. A complete round stays
 \* complete until its last participant is removed, which starts the next round.
@@ -406,14 +408,12 @@ DecideJoinStep(x, v) ==
 -----------------------------------------------------------------------------
 (**************************************************************************************************)
 (* The handler's requests. For each value of pc, this section has the request that the node       *)
-(* sends, and what the node does with the reply. Want and Step at its end select them by pc.      *)
+(* sends, and what the node does with the reply. Want and Step at its end select them by pc. A    *)
+(* request's parameter d is the document of the node's last view, without the lost nodes.         *)
 (**************************************************************************************************)
 
 \* The node's compare-and-set: write d, unless the document has changed since the node's last view.
 SwapSeen(x, d) == Swap(x.seen.document, d)
-
-\* The document of the node's last view, without the lost nodes.
-Known(x) == WithoutLost(x, x.seen)
 
 (* Getting into a round. After each of these four requests, DecideJoinStep decides anew. *)
 
@@ -421,13 +421,13 @@ Known(x) == WithoutLost(x, x.seen)
 WaitRequest(x) == Await(x.seen)
 
 \* At "enter", it writes itself into the document.
-EnterRequest(x) == SwapSeen(x, WithNode(x, Known(x)))
+EnterRequest(x, d) == SwapSeen(x, WithNode(x, d))
 
 \* At "leave", it leaves its round and asks for the next one in a single write, so that its peers can count on it.
-LeaveRequest(x) == SwapSeen(x, WithNode(x, WithoutMe(x, Known(x))))
+LeaveRequest(x, d) == SwapSeen(x, WithNode(x, WithoutMe(x, d)))
 
 \* At "complete", it completes the round with the participants that it has seen.
-CompleteRequest(x) == SwapSeen(x, Completed(Known(x), Count(Known(x))))
+CompleteRequest(x, d) == SwapSeen(x, Completed(d, Count(d)))
 
 (* Agreeing on the address. Rank 0 goes through "gather", "publish" and "find", the others "confirm" and "find". *)
 
@@ -459,13 +459,13 @@ OnRoundKeys(x, reply) ==
 (* Giving up, and closing the run *)
 
 \* At "withdraw", the node removes itself from the document.
-WithdrawRequest(x) == SwapSeen(x, WithoutMe(x, Known(x)))
+WithdrawRequest(x, d) == SwapSeen(x, WithoutMe(x, d))
 
 \* After "withdraw", it tries again if the document still has it.
 OnWithdrawal(x, v) == IF x.id \in v.document.beating THEN [x EXCEPT !.seen = v] ELSE At(x.id, x.then, NoView)
 
 \* At "close", the node closes the run with its outcome.
-CloseRequest(x) == SwapSeen(x, Closed(Known(x), x.outcome))
+CloseRequest(x, d) == SwapSeen(x, Closed(d, x.outcome))
 
 \* After "close". The node is done if the run is closed, except that a failure overwrites another outcome. If its round
 \* is broken and enough other nodes are there, the job goes on without it. Otherwise it tries again.
@@ -478,16 +478,17 @@ Closing(x, v) ==
 
 \* The node's next request. A node without a view reads first.
 Want(x) ==
-    IF x.pc \in {"wait", "foreign"} \/ x.seen = NoView THEN WaitRequest(x)
-    ELSE CASE x.pc = "enter" -> EnterRequest(x)
-           [] x.pc = "leave" -> LeaveRequest(x)
-           [] x.pc = "complete" -> CompleteRequest(x)
-           [] x.pc = "withdraw" -> WithdrawRequest(x)
-           [] x.pc = "close" -> CloseRequest(x)
-           [] x.pc = "confirm" -> ConfirmRequest(x)
-           [] x.pc = "gather" -> GatherRequest(x)
-           [] x.pc = "publish" -> PublishRequest(x)
-           [] x.pc = "find" -> FindRequest(x)
+    LET d == WithoutLost(x, x.seen)
+    IN  IF x.pc \in {"wait", "foreign"} \/ x.seen = NoView THEN WaitRequest(x)
+        ELSE CASE x.pc = "enter" -> EnterRequest(x, d)
+               [] x.pc = "leave" -> LeaveRequest(x, d)
+               [] x.pc = "complete" -> CompleteRequest(x, d)
+               [] x.pc = "withdraw" -> WithdrawRequest(x, d)
+               [] x.pc = "close" -> CloseRequest(x, d)
+               [] x.pc = "confirm" -> ConfirmRequest(x)
+               [] x.pc = "gather" -> GatherRequest(x)
+               [] x.pc = "publish" -> PublishRequest(x)
+               [] x.pc = "find" -> FindRequest(x)
 
 \* The node's state after the reply to that request.
 Step(x, reply) ==
