@@ -65,6 +65,7 @@ VARIABLES
     left,       \* what remains of each budget
     hist        \* the round before the recorded one; only properties read it
 
+\* All variables of the specification.
 vars == <<store, w, left, hist>>
 
 \* Nodes are numbered from 0, and ports from 1.
@@ -100,6 +101,7 @@ CountWorkers(S) == Cardinality(UNION {{i} \X (1 .. WorkerCount(i)) : i \in S})
 -----------------------------------------------------------------------------
 (* The types. *)
 
+\* The job's record, on which all nodes agree.
 RecordType ==
     [round : Nat,                       \* the current round, from 1
      phase : Active \cup Ended \cup {"not started", "interrupted"},
@@ -119,6 +121,7 @@ RecordType ==
 \* An offer names the last round in which the node had workers, its rank there, and whether those workers still run.
 OfferType == [node : Slots, round : Nat, last_rank : Slots, workers_running : BOOLEAN]
 
+\* What a plan tells one node.
 AssignmentType ==
     [action : {"", "start", "resume", "bench", "retry", "refuse", "exit"},
      round : Nat, restarts : Nat,
@@ -127,6 +130,7 @@ AssignmentType ==
      ranks : [group_rank : Nat, group_world_size : Nat, first_rank : Nat, world_size : Nat,
               first_role_rank : Nat, role_world_size : Nat]]
 
+\* The plan that is due after one rendezvous.
 CoordinatorType ==
     [offers : SUBSET OfferType,         \* empty if no plan is due
      withdrawn : SUBSET Slots,          \* the nodes that have given up waiting for the plan
@@ -136,6 +140,7 @@ CoordinatorType ==
      absent : SUBSET Slots,             \* those that had left or had no heartbeat,
      stopped : SUBSET Slots]            \* and those whose workers were known to have stopped
 
+\* What a member can report, and how its workers can have failed: by themselves, with a peer, or waiting for one.
 Reports == {"", "present", "finished", "left", "withdrawn"}
 FailureKinds == {"", "own", "peer", "waited"}
 
@@ -194,6 +199,7 @@ Init ==
                bad_addresses |-> BadAddresses, probes |-> Probes]
     /\ hist = [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
 
+\* The record, and the set of its round's members.
 Record == store.record
 Members == Elements(store.members)
 
@@ -314,6 +320,7 @@ StoreHostLeaves(r) ==
 -----------------------------------------------------------------------------
 (* What the coordinator decides.  It acts on what it has read, which may be out of date. *)
 
+\* The coordinator whose turn it is.
 Coordinator == store.coordinator
 
 \* The nodes that have never had workers and run another command than the job.
@@ -368,6 +375,7 @@ PlannedRanks == LET rank == PlannedOrder IN [i \in DOMAIN rank |-> AssignRanks(r
 (* is what it has found out.  Self and Observation show their fields.      *)
 (***************************************************************************)
 
+\* An action, and the action that replaces the record.
 Do(kind) == [kind |-> kind]
 Write(r) == [kind |-> "write", record |-> r]
 
@@ -730,6 +738,7 @@ NodeStep(i) ==
     \/ Decide(i) \/ StopWorkers(i) \/ GuardKillsWorkers(i)
 CoordinatorStep == Meet \/ ReadRecord \/ Publish \/ AbandonPlan \/ ReleasePort
 
+\* Every step, including faults and timeouts.
 Next ==
     \/ CoordinatorStep \/ Plan \/ Conflict \/ LoseReply \/ Stall \/ Wake
     \/ \E i \in Slots :
@@ -738,6 +747,7 @@ Next ==
           \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersHang(i) \/ WorkersTimeOut(i) \/ WorkersFailWithPeer(i)
           \/ Signal(i) \/ Crash(i) \/ Block(i) \/ ExpireEarly(i)
 
+\* The specification without fairness, for the invariants.
 Spec == Init /\ [][Next]_vars
 
 \* Nodes and coordinators take their steps, dead heartbeats expire, and time passes.  No fault or timeout has to happen.

@@ -24,6 +24,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 from rallypoint.impl.agent.record import JobStore, decode_stored
 from rallypoint.impl.agent.story import NO_HEARTBEAT, OTHER_COMMAND, describe_changes, describe_repeated_loss
 from rallypoint.model.job.codec import encode
+from rallypoint.model.job.events import Planned
 from rallypoint.model.job.identity import Launch, host_of, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
 from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, find_unit_conflict, plan_round
@@ -145,6 +146,7 @@ def coordinate(
         call = job.call_roll(before, living) if record.phase in ACTIVE else None
         stopped = job.find_stopped(record, before, offers)
         plan = plan_round(rules, record, call, offers, new_id, before, stopped)
+        job.trace(Planned(record, before.members, call, stopped, tuple(offers), plan))
         roster = before._replace(members=tuple(offer.member for offer in plan.nodes))
         if plan.action == START:
             is_same_job = plan.record.job_id == record.job_id

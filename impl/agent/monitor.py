@@ -17,6 +17,7 @@ from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.job import node as model
+from rallypoint.model.job.events import Decided
 from rallypoint.model.job.evidence import Evidence, Failure, needs_more_evidence
 from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, RUNNING, SUSPECTED, Member, Record, RollCall
 from rallypoint.model.job.rules import Rules
@@ -127,7 +128,7 @@ class RoundMonitor:
         self._job.watch_record()
         while True:
             seen = self._observe(barrier_over)
-            action = model.decide(self._rules, self.node, seen)
+            action = self._decide(seen)
             if action.kind == model.WAIT:
                 self._idle_until = time.monotonic() + min(IDLE_POLL_INTERVAL_S, self._lifetime.outage_timeout / 10)
             if action.kind == model.CALL_ROLL:
@@ -142,6 +143,12 @@ class RoundMonitor:
                 self._report(action.report)
             else:
                 return action.kind
+
+    def _decide(self, seen: model.Observation) -> model.Action:
+        action = model.decide(self._rules, self.node, seen)
+        if action.kind != model.CALL_ROLL:
+            self._job.trace(Decided(self.node, seen, action))
+        return action
 
     def _is_still_idle(self) -> bool:
         """Return whether this node would go on waiting, as far as that shows without a look at the record."""
@@ -212,7 +219,7 @@ class RoundMonitor:
             grace_over = suspected_for > max(GRACE_S, stop_timeout + GRACE_S / 2)
             if self._rules.is_worker_failure(call):
                 call = call._replace(evidence=self._job.read_evidence(call.members))
-        action = model.decide(self._rules, self.node, seen._replace(call=call, grace_over=grace_over))
+        action = self._decide(seen._replace(call=call, grace_over=grace_over))
         if (
             action.kind == model.WAIT
             and call.missing

@@ -18,8 +18,10 @@ from torch.distributed import DistError
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
+from rallypoint.impl.agent.trace import JobTrace
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.model.job.codec import decode, encode
+from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.ranks import Offer
@@ -45,7 +47,9 @@ def decode_stored(kind: type[_T], text: bytes) -> _T:
 class JobStore:
     """Access to the keys of one job. All methods raise RendezvousConnectionError and RendezvousStateError."""
 
-    def __init__(self, store: Store, bell: ChangeBell | None = None) -> None:
+    def __init__(self, store: Store, bell: ChangeBell | None = None, trace: JobTrace | None = None) -> None:
+        self._trace = trace
+        self._record = Record()
         self._bell = bell
         self._store: Any = store  # PyTorch's stubs do not admit bytes as values.
         self._record_text = b""
@@ -55,7 +59,13 @@ class JobStore:
     def read_record(self) -> Record:
         """Return the record as it is now."""
         self._record_text = self._read(JOB_RECORD_KEY)
-        return decode_stored(Record, self._record_text) if self._record_text else Record()
+        self._record = decode_stored(Record, self._record_text) if self._record_text else Record()
+        return self._record
+
+    def trace(self, event: Event) -> None:
+        """Record the event, if this agent is traced."""
+        if self._trace is not None:
+            self._trace.record(event)
 
     def watch_record(self) -> None:
         """From now on, ``may_have_changed`` tells of every write of the record."""
@@ -70,10 +80,13 @@ class JobStore:
     def replace_record(self, record: Record) -> bool:
         """Write the record, unless it has changed since the last ``read_record``."""
         text = encode(record)
+        self.trace(Sent(self._record, record))
         with _connection_errors():
             is_written = bool(self._store.compare_set(JOB_RECORD_KEY, self._record_text, text) == text)
-            if is_written and self._bell is not None:
-                self._bell.ring()
+            if is_written:
+                self.trace(Written(self._record, record))
+                if self._bell is not None:
+                    self._bell.ring()
         return is_written
 
     def update_record(self, change: Callable[[Record], Record]) -> Record:

@@ -37,6 +37,7 @@ from rallypoint.impl.agent.monitor import GRACE_S, RoundMonitor
 from rallypoint.impl.agent.ports import PortKeeper
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.agent.takeover import Takeover
+from rallypoint.impl.agent.trace import JobTrace
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
@@ -44,6 +45,7 @@ from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.job import FAILED, planning
 from rallypoint.model.job import node as model
+from rallypoint.model.job.events import Started
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer, Ranks
@@ -112,7 +114,8 @@ class Supervisor:
         self._spec = spec
         self._rules = Rules(*self._rendezvous.bounds, handler.options.node_unit)
         reserve_open_files(self._rules.max_nodes, spec.workers, hosts_store=self._rendezvous.hosts_store)
-        self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell())
+        trace = JobTrace(handler.run_id, self._rules)
+        self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell(), trace)
         self._admission = Admission(self._rendezvous, self._job, handler.options, spec.stop_timeout)
         self._label = handler.local_addr or socket.gethostname()
         self.ending = JobEnding(handler, self._job, self._rules, spec.launch, self._label)
@@ -337,6 +340,7 @@ class Supervisor:
             self._keep_waiting()
         record = result.record
         self.restarts, self._down_since, self._takeover.witnessed_round = record.restarts, None, ""
+        self._job.trace(Started(self._name, record.round_id, result.ranks))
         story.tell(f"{result.summary}; this node has rank {result.ranks.group_rank}")
         return Round(
             number=record.round,

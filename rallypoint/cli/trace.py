@@ -21,6 +21,7 @@ from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.spec.clauses import load_clauses
 from rallypoint.spec.sequence import svg
+from rallypoint.tla.tools.trace_job import read_jobs, validate_jobs
 
 DRAWN = 60  # events before the rejected one
 RULES = ("recorded", "hardened", "upstream")
@@ -41,10 +42,12 @@ RULES = ("recorded", "hardened", "upstream")
 def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None) -> int:
     """Validate the runs in FILE..., the files or folders that nodes with RALLYPOINT_TRACE=DIRECTORY have written.
 
-    Each run is replayed in the model, and TLC looks for a behaviour of the specification that explains it. The exit
+    Each run is replayed in the model, and TLC looks for a behaviour of the specification that explains it. For a
+    folder, TLC also validates the agents' decisions against Job.tla. The exit
     code is 0 if all runs hold, 1 if one is violated or could not be validated, and 2 if a FILE is not a trace.
     """
     start = time.monotonic()
+    jobs = [job for folder in files if folder.is_dir() for job in read_jobs(folder)]
     judged = judge_runs([run.judged_by(rules) for run in read_runs(files)])
     for one in judged:
         for line in _lines(one):
@@ -55,9 +58,16 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     version = max((one.tlc.version for one in judged), default="")
     tool = f"; TLC {version}" if version else ""
     click.echo(f"{len(verdicts)} runs, {events} events: {counts}; {time.monotonic() - start:.1f} s{tool}")
+    result: dict[str, Any] = {"runs": [_record(one) for one in judged], "tools": {"TLC": version}}
+    if jobs and (validation := validate_jobs(jobs)).checked["start"]:
+        verdicts.append(validation.verdict)
+        click.echo(f"{validation.verdict}: the agents' decisions against Job.tla, {validation.size}")
+        for problem in validation.problems:
+            click.echo(printable(f"  {problem}"))
+        result["jobs"] = {"verdict": validation.verdict, "checked": validation.checked, "problems": validation.problems}
     if svg_file is not None:
         _draw(judged, svg_file)
-    write_json(json_file, {"runs": [_record(one) for one in judged], "tools": {"TLC": version}})
+    write_json(json_file, result)
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 

@@ -16,11 +16,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import get_state_machine_test
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.cluster import Cluster, JobSpec
 from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
 from rallypoint.testing.run import JobRun, Violation, replay, shrink
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.tla.tools.trace_job import AgentTrace, parse_trace
 
 BATCH_JOBS = 50
 BYTES_PER_JOB = 2048
@@ -42,6 +44,7 @@ class Batch(NamedTuple):
     jobs: int
     seed: int
     shape: str = "small"
+    is_traced: bool = False
 
 
 @dataclass
@@ -51,9 +54,16 @@ class Result:
     counts: Counter[str] = field(default_factory=Counter)
     violations: list[Violation] = field(default_factory=list)
     seconds: float = 0.0
+    traces: list[list[AgentTrace]] = field(default_factory=list)
+    """The traces of each job of a traced batch."""
 
     def __add__(self, other: Result) -> Result:
-        return Result(self.counts + other.counts, self.violations + other.violations, self.seconds + other.seconds)
+        return Result(
+            self.counts + other.counts,
+            self.violations + other.violations,
+            self.seconds + other.seconds,
+            self.traces + other.traces,
+        )
 
     @property
     def verdict(self) -> str:
@@ -89,6 +99,11 @@ def play_batch(
             conf = super().draw_conf(data)  # An earlier release may not know all options.
             return {name: value for name, value in conf.items() if name in (*known_options, "join_timeout")}
 
+        def create_cluster(self, job: JobSpec) -> Cluster:
+            cluster = SimulatedCluster(job, program)
+            self.traces = cluster.record_traces() if batch.is_traced else {}
+            return cluster
+
         def report(self, violation: Violation) -> None:
             result.violations.append(violation)
 
@@ -96,6 +111,10 @@ def play_batch(
             super().teardown()
             if sys.exc_info()[1] is None:  # Otherwise hypothesis has abandoned the job before its end.
                 result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
+                if self.traces:
+                    job = f"job {result.counts['jobs']} on {batch.backend}"
+                    texts = self.traces.items()
+                    result.traces.append([parse_trace(f"{job}, node {node}", bytes(text)) for node, text in texts])
                 if on_success is not None and not self.has_failed:
                     on_success(self.run)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import lru_cache
 
@@ -38,17 +39,18 @@ def tla_state(config: Config, state: State) -> tla.State:
     return tla.State({"store": store, "w": nodes, "left": left, "hist": _history(state.history)})
 
 
-def _record(record: Record) -> dict[str, object]:
+def tla_record(record: Record, slot: Callable[[str], int] = int) -> dict[str, object]:
+    """Return a record with the fields that the specification has. ``slot`` gives the number for a node's name."""
     plain = ("round", "phase", "restarts", "cause", "streak", "replace_suspect", "expected")
     return {
         **{name: getattr(record, name) for name in plain},
-        "suspect": int(record.suspect or -1),
-        "last_suspect": int(record.last_suspect or -1),
+        "suspect": slot(record.suspect) if record.suspect else -1,
+        "last_suspect": slot(record.last_suspect) if record.last_suspect else -1,
         "probed": -1 if record.probed is None else record.probed,
         "doubt": bool(record.doubt),
         "missing": set(record.missing),
         "full": record.admitted is not None,
-        "admitted": set(map(int, record.admitted or ())),
+        "admitted": set(map(slot, record.admitted or ())),
     }
 
 
@@ -71,7 +73,7 @@ def _coordinator(coordinator: Coordinator) -> dict[str, object]:
         "offers": set(map(_offer, coordinator.offers)),
         "withdrawn": set(map(int, coordinator.withdrawn)),
         "has_read": coordinator.seen is not None,
-        "record": _record(seen.record),
+        "record": tla_record(seen.record),
         "finished": slots(*seen.call.finished),
         "absent": slots(*seen.call.missing),
         "stopped": slots(*seen.stopped),
@@ -89,7 +91,7 @@ def _store(store: Store, size: int) -> Value:
     reports, failures, mail = dict(store.reports), dict(store.failures), dict(store.mail)
     return canonical(
         {
-            "record": _record(store.record),
+            "record": tla_record(store.record),
             "members": [int(member.node) for member in store.members],
             "reports": {slot: reports.get(str(slot), "") for slot in range(size)},
             "mail": {slot: _assignment(mail.get(str(slot), Assignment())) for slot in range(size)},
@@ -106,4 +108,4 @@ def _store(store: Store, size: int) -> Value:
 @lru_cache(maxsize=1 << 14)
 def _history(history: History) -> Value:
     members, ranks = [int(it.node) for it in history.members], {(int(name), rank) for name, rank in history.ranks}
-    return canonical({"record": _record(history.record), "members": members, "ranks": ranks})
+    return canonical({"record": tla_record(history.record), "members": members, "ranks": ranks})

@@ -102,6 +102,11 @@ class SimulatedCluster(Cluster):
     def now(self) -> float:
         return self.world.now
 
+    def record_traces(self) -> Mapping[str, bytearray]:
+        """Trace the agents that start from now on, as RALLYPOINT_TRACE does. The result grows while the job runs."""
+        self._training.traces = {}
+        return self._training.traces
+
     def start_node(self, name: str, spec: NodeSpec = _PLAIN_NODE, **options: Any) -> None:
         """``options`` replace arguments of this node's ``LaunchConfig``. Its ``rdzv_configs`` add to the job's."""
         if name in self.agents:

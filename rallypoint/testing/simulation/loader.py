@@ -27,8 +27,11 @@ from rallypoint.testing.simulation import pytorch, stdlib, threads, workers
 from rallypoint.testing.simulation.kernel import Process, Slot
 
 PACKAGE = Path(rallypoint.__file__).parent
-STAND_INS = {"rallypoint.impl.agent.processes": {"WorkerProcesses": workers.WorkerProcesses}}
-"""What the product uses in place of its own classes. Behind these lies all contact with real worker processes."""
+STAND_INS: Mapping[str, Mapping[str, object]] = {
+    "rallypoint.impl.agent.processes": {"WorkerProcesses": workers.WorkerProcesses},
+    "rallypoint.impl.agent.trace": {"open_trace_file": workers.open_trace_file},
+}
+"""What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""
 
 _copies = itertools.count()
 

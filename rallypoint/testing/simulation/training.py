@@ -32,6 +32,8 @@ class Training:
         self.world = network.world
         self.collectives_hang = collectives_hang
         self.on_change = on_change
+        self.traces: dict[str, bytearray] | None = None
+        """The trace of each agent, if the job is traced."""
         self.workers: list[WorkerProcess] = []
         self.ranks_by_store: dict[Listener, dict[int, WorkerProcess]] = {}
         self._groups: list[list[WorkerProcess]] = []

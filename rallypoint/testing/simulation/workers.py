@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SignalException
@@ -24,6 +24,13 @@ def _current_agent() -> Agent:
 
 def _raise_signal_exception(number: int, frame: object) -> None:
     raise SignalException(f"process {current_process().pid} has received signal {number}", signal.Signals(number))
+
+
+def open_trace_file() -> Callable[[bytes], object] | None:
+    """The function of this name in ``impl/agent/trace.py``. The trace stays in memory."""
+    agent = _current_agent()
+    traces = agent.training.traces
+    return None if traces is None else traces.setdefault(agent.name, bytearray()).extend
 
 
 class WorkerContext:

@@ -1,0 +1,69 @@
+"""TLC validates the traces of simulated and of real jobs against Job.tla, and rejects those of a faulty agent."""
+
+import os
+
+import pytest
+from whole_jobs import Job
+
+from rallypoint.cli.main import main
+from rallypoint.live.processes.network import isolated
+from rallypoint.model.errors import UnusableError
+from rallypoint.testing.campaign import Batch, play_batch
+from rallypoint.testing.simulation import BACKENDS, Program
+from rallypoint.testing.simulation.loader import PACKAGE
+from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
+
+BUGS = {
+    "decides otherwise": ("model/job/node.py", "restarts=record.restarts + 1", "restarts=record.restarts"),
+    "makes another plan": ("model/job/planning.py", "restarts=last.restarts,", "restarts=0,"),
+    "two different writes": (
+        "impl/agent/record.py",
+        "compare_set(JOB_RECORD_KEY, self._record_text, text)",
+        "compare_set(JOB_RECORD_KEY, self._read(JOB_RECORD_KEY), text)",
+    ),
+    "gave this node these ranks": ("impl/agent/exchange.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
+}
+
+
+def validate_random_jobs(backends, jobs, program=None):
+    batches = [play_batch(Batch(backend, jobs, seed=1, is_traced=True), program) for backend in backends]
+    return validate_jobs([job for batch in batches for job in batch.traces])
+
+
+@pytest.mark.ci
+def test_random_jobs_follow_the_specification():
+    validation = validate_random_jobs(BACKENDS, 8)
+    assert (validation.verdict, validation.problems) == ("holds", ())
+    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start")) > 30, validation.size
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("problem", BUGS)
+def test_a_planted_bug_is_rejected(problem):
+    file, right, wrong = BUGS[problem]
+    source = (PACKAGE / file).read_text()
+    assert source.count(right) == 1
+    validation = validate_random_jobs(BACKENDS[:1], 12, Program(sources={file: source.replace(right, wrong)}))
+    assert validation.verdict == "violated"
+    assert any(problem in line for line in validation.problems), validation.problems
+
+
+@pytest.mark.ci
+@isolated(300)
+def test_the_command_validates_a_real_job(tmp_path):
+    os.environ["RALLYPOINT_TRACE"] = str(tmp_path)
+    job = Job("rallypoint-etcd3", "2", "--max-restarts=1").started("AB")
+    job.touch("fail-B")
+    job.trains("AB", 1).finishes("AB", failures=1)
+    assert main(["trace", str(tmp_path), "--json", str(tmp_path / "result")]) == 0
+    assert '"start": 4' in (tmp_path / "result").read_text()
+
+
+@pytest.mark.parametrize("text", [b"", b"Opened [2]\n", b'Opened [1,"a",1,1,1]\nSent 5\n', b"\xff\n", b"Other []\n"])
+def test_what_is_no_trace_is_an_error(text):
+    with pytest.raises(UnusableError, match="file"):
+        parse_trace("file", text)
+
+
+def test_a_trace_without_workers_is_not_checked():
+    assert validate_jobs([[parse_trace("file", b'\nOpened [1,"a",1,1,1]\nSent [')]]).verdict == "not checked"

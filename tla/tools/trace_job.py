@@ -1,0 +1,249 @@
+"""Has TLC validate the traces of whole jobs against ``Job.tla``. ``JobTrace.tla`` says what is checked."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from rallypoint.model.errors import BrokenDocumentError, UnusableError
+from rallypoint.model.job import node, planning
+from rallypoint.model.job.codec import decode
+from rallypoint.model.job.events import FORMAT, KINDS, Decided, Event, Opened, Planned, Sent, Started, Written
+from rallypoint.model.job.ranks import natural_key
+from rallypoint.model.job.record import Record, RollCall
+from rallypoint.model.job.rules import Rules
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools import tlc
+from rallypoint.tla.tools.twin_job import tla_record
+from rallypoint.tla.tools.values import canonical, show
+
+MAX_PLAN_NODES = 8  # TLC evaluates a plan in a time that grows with a high power of this number.
+_NO_CALL = RollCall((), (), (), (), (), 0)
+_PROBLEMS = {
+    "decision": "Job.tla decides otherwise on what this node had observed",
+    "plan": "Job.tla makes another plan from what this coordinator had read",
+    "write": "two different writes have replaced the same record",
+    "start": "no plan that was sent to the store gave this node these ranks",
+}
+
+
+class AgentTrace(NamedTuple):
+    """The events of one agent, each with the number of its line. ``name`` says where they come from."""
+
+    name: str
+    opened: Opened
+    events: tuple[tuple[int, Event], ...]
+
+
+@dataclass(frozen=True)
+class Validation:
+    """The result for all jobs together."""
+
+    verdict: str
+    checked: Counter[str]
+    """How many events of each kind were checked."""
+    outside: int = 0
+    """How many plans were not checked, because they are too large or concern what ``Job.tla`` leaves out."""
+    problems: tuple[str, ...] = ()
+
+    @property
+    def size(self) -> str:
+        counts = ", ".join(f"{self.checked[kind]:,} {kind}s" for kind in _PROBLEMS)
+        return f"{counts}; {self.outside:,} plans are outside the specification"
+
+
+def parse_trace(name: str, text: bytes) -> AgentTrace:
+    """Read the trace of one agent. Blank lines and a truncated last line are skipped. Raises UnusableError."""
+    todo = "name a folder that RALLYPOINT_TRACE made (spec/TRACE_FORMAT.md)"
+    events = []
+    for number, line in enumerate(text.removeprefix(b"\xef\xbb\xbf").split(b"\n")[:-1], 1):
+        kind, _, encoded = line.partition(b" ")
+        try:
+            if line.strip():
+                events.append((number, decode(KINDS[kind.decode()], encoded)))
+        except (KeyError, UnicodeError, BrokenDocumentError):
+            raise UnusableError("not an event of a job", f"{name}, line {number}", todo) from None
+    opened = events[0][1] if events else None
+    if not isinstance(opened, Opened) or opened.format != FORMAT:
+        raise UnusableError(f"not the trace of a job in format {FORMAT}", name, todo)
+    return AgentTrace(name, opened, tuple(events[1:]))
+
+
+def read_jobs(folder: Path) -> list[list[AgentTrace]]:
+    """Return the agents' traces in a directory of RALLYPOINT_TRACE, grouped by run id. Raises UnusableError."""
+    jobs: dict[str, list[AgentTrace]] = defaultdict(list)
+    for path in sorted(folder.glob("jobs/*.trace")):
+        try:
+            trace = parse_trace(str(path), path.read_bytes())
+        except OSError as error:
+            raise UnusableError(f"cannot read a trace ({error.strerror})", str(path), "make it readable") from None
+        jobs[trace.opened.run_id].append(trace)
+    return list(jobs.values())
+
+
+def validate_jobs(jobs: Sequence[Sequence[AgentTrace]], timeout_s: float = 600.0) -> Validation:
+    """Validate these jobs in one run of TLC. Each needs the traces of all its agents."""
+    places: dict[str, tuple[str, str]] = {}  # Equal events of different jobs are checked once.
+    checked: Counter[str] = Counter()
+    outside = 0
+    for traces in jobs:
+        for place, event in _claims(traces):
+            if event is None:
+                outside += 1
+            else:
+                checked[str(event["kind"])] += 1
+                places.setdefault(show(canonical(event)), (place, str(event["kind"])))
+    if not checked["start"]:
+        return Validation(NOT_CHECKED, checked, outside, ("no node has started workers",))
+    with tempfile.TemporaryDirectory(prefix="rallypoint-job-trace-") as folder:
+        for module in ("Job", "JobTrace"):
+            shutil.copy(SPEC_DIR / f"{module}.tla", folder)
+        events = ",\n".join(places)
+        text = f"---- MODULE Recorded ----\nEXTENDS JobTrace\nRecordedEvents == <<\n{events}>>\n====\n"
+        (Path(folder) / "Recorded.tla").write_text(text, encoding="utf-8")
+        cfg = "INIT Init\nNEXT Next\nCONSTANT Events <- RecordedEvents\n"
+        result = tlc.run(tlc.Job(Path(folder), "Recorded", cfg, timeout_s=timeout_s, coverage=False))
+    if result.verdict != HOLDS or result.states != len(places) + 1:
+        return Validation(HARNESS_FAILED, checked, outside, (result.reason or f"TLC: {result.verdict}",))
+    in_order = list(places.values())
+    wrong = (in_order[int(line.split()[1]) - 1] for line in result.printed if line.startswith("wrong "))
+    problems = tuple(f"{place}: {_PROBLEMS[kind]}" for place, kind in wrong)
+    return Validation(VIOLATED if problems else HOLDS, checked, outside, problems)
+
+
+def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, object] | None]]:
+    """Yield where each event stands and the event as ``JobTrace`` takes it, or None if that cannot judge it."""
+    events = [event for trace in traces for _, event in trace.events]
+    times_sent = Counter(event.after for event in events if isinstance(event, Sent))
+    sent_rounds = {record.round_id for record in times_sent}
+    successors: dict[Record, set[Record]] = defaultdict(set)
+    planned: dict[tuple[str, str], set[tuple[int, ...]]] = defaultdict(set)
+    for event in events:
+        if isinstance(event, Written):
+            successors[event.before].add(event.after)
+        if isinstance(event, Planned) and event.plan.action == planning.START:
+            for offer, ranks in zip(event.plan.nodes, event.plan.ranks, strict=False):
+                if event.plan.record.round_id in sent_rounds:
+                    planned[event.plan.record.round_id, offer.member.node].add(tuple(ranks))
+    for trace in traces:
+        for number, event in trace.events:
+            place = f"{trace.name}, line {number}"
+            if isinstance(event, Decided):
+                yield place, _decision(trace.opened, event)
+            elif isinstance(event, Planned):
+                yield place, _plan(trace.opened, event)
+            elif isinstance(event, Written) and event.before != Record():  # A store that was lost is empty again.
+                others = set(range(len(successors[event.before])))
+                yield place, {"kind": "write", "successors": others, "times_sent": times_sent[event.before]}
+            elif isinstance(event, Started):
+                yield (
+                    place,
+                    {"kind": "start", "ranks": tuple(event.ranks), "planned": planned[event.round_id, event.node]},
+                )
+
+
+class _Slots:
+    """Numbers nodes in the order in which they are named, as the specification has numbers for names."""
+
+    def __init__(self, *names: str) -> None:
+        self._numbers: dict[str, int] = {}
+        for name in names:
+            self(name)
+
+    def __call__(self, name: str) -> int:
+        return self._numbers.setdefault(name, len(self._numbers))
+
+
+def _options(opened: Opened) -> dict[str, int]:
+    return {"min": opened.min_nodes, "max": opened.max_nodes, "unit": opened.node_unit}
+
+
+def _decision(opened: Opened, event: Decided) -> Mapping[str, object]:
+    me, seen, action = event
+    call, record = seen.call or _NO_CALL, seen.record
+    slot = _Slots(*(member.node for member in call.members), *call.waiting)  # So a member's number is its rank.
+    first = next((rank for rank, member in enumerate(call.members) if member.node == record.suspect), None)
+    culprit = {"node": -1, "certain": False}
+    if first is not None:
+        finding = Rules(opened.min_nodes, opened.max_nodes, opened.node_unit).find_culprit(call, first)
+        culprit = {"node": finding.node, "certain": finding.is_certain}
+    conditions = ("broken", "newcomers", "grace_over", "barrier_over", "settling")
+    observation = {
+        **{name: getattr(seen, name) for name in conditions},
+        "record": tla_record(record, slot),
+        "culprit": culprit,
+        "call": {
+            **{name: set(getattr(call, name)) for name in ("finished", "withdrawn", "missing", "silent")},
+            "members": list(range(len(call.members))),
+            "available": call.available,
+            "waiting": set(map(slot, call.waiting)),
+        },
+    }
+    done: dict[str, object] = {"kind": node.RESTART if action.kind == node.STAND_DOWN else action.kind}
+    if action.kind == node.WRITE:
+        done["record"] = tla_record(action.record, slot)
+    own_round = record.round if record.round_id == me.round_id else -1
+    own = {name: getattr(me, name) for name in ("rank", "serves", "workers", "report", "leaving")}
+    return {
+        **_options(opened),
+        "kind": "decision",
+        "max_restarts": 0 if first is None else call.members[first].max_restarts,
+        "me": {**own, "node": slot(me.name), "round": own_round},
+        "seen": observation,
+        "action": done,
+    }
+
+
+def _is_specified(event: Planned) -> bool:
+    """Job.tla has no explicit node ranks, no second job under one id, and no store that loses its data."""
+    record, offers = event.record, event.offers
+    is_one_job = all(offer.known.job_id in ("", record.job_id) and not offer.predecessor for offer in offers)
+    is_store_whole = all(offer.known.round <= record.round for offer in offers) and bool(event.members) == bool(
+        record.round
+    )
+    is_plain = all(offer.node_rank is None and (record.round or not offer.witnessed_round) for offer in offers)
+    is_small = max(len(offers), len(event.members)) <= MAX_PLAN_NODES
+    return is_one_job and is_store_whole and is_plain and is_small and event.plan.action != planning.REFUSE
+
+
+def _plan(opened: Opened, event: Planned) -> Mapping[str, object] | None:
+    if not _is_specified(event):
+        return None
+    newcomers_first = sorted(event.offers, key=lambda offer: (not offer.hosts_store, natural_key(offer.member.label)))
+    slot = _Slots(*(offer.member.node for offer in newcomers_first))
+    members, call, plan = [slot(member.node) for member in event.members], event.call or _NO_CALL, event.plan
+    offers = {
+        canonical(
+            {
+                "node": slot(offer.member.node),
+                "round": offer.known.round,
+                "last_rank": offer.last_rank or 0,
+                "workers_running": offer.workers_running,
+            }
+        )
+        for offer in event.offers
+    }
+    coordinator = {
+        "offers": offers,
+        "record": tla_record(event.record, slot),
+        "finished": {members[rank] for rank in call.finished},
+        "absent": {members[rank] for rank in (*call.missing, *call.withdrawn, *call.finished)},
+        "stopped": {members[rank] for rank in event.stopped},
+    }
+    ordered = [slot(offer.member.node) for offer in plan.nodes]
+    return {
+        **_options(opened),
+        "kind": "plan",
+        "n": len(offers) + max(len(members), *(1 + (offer.last_rank or 0) for offer in event.offers)),
+        "store": {"members": members, "coordinator": coordinator},
+        "plan": {"action": plan.action, "record": tla_record(plan.record, slot), "ordered": ordered},
+        "ranks": [
+            {**ranks._asdict(), "workers": offer.workers} for offer, ranks in zip(plan.nodes, plan.ranks, strict=False)
+        ],
+    }
