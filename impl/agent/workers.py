@@ -51,6 +51,7 @@ class LocalWorkers:
         self._hang: Failure | None = None
         self._next_hang_check = 0.0
         self._signalled: set[int] = set()
+        self._killed: set[int] = set()
         self._reported: set[int] = set()
         self.is_stopped = False
 
@@ -212,8 +213,10 @@ class LocalWorkers:
             self._send({rank for rank in hung & remaining if still_s.get(rank, 0) > HUNG_TIMEOUT_S}, signal.SIGKILL)
 
     def _send(self, local_ranks: set[int], number: signal.Signals) -> None:
-        if local_ranks:
+        if local_ranks := local_ranks - self._killed:
             self._signalled |= local_ranks
+            if number == signal.SIGKILL:
+                self._killed |= local_ranks
             for local_rank in local_ranks:
                 self.processes.send_signal(local_rank, number)
             story.tell(f"sent {number.name} to {self._name_ranks(local_ranks)}", logging.WARNING)

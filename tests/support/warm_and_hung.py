@@ -47,6 +47,6 @@ def check_warm_workers_and_a_hang(prepare):
     job.hears("trained", 2, is_warm=True, round=1)
     job.says("B", "the stacks of rank 1")
     job.says("B", "in read_a_damaged_disk")
-    job.says("A", "rank 1 hung on 127.0.0.2")
+    job.says("A", "a worker hung on 127.0.0.2 (restart 1 of 1): rank 1")
     job.ends(A=0, B=0)
     assert len(job.said("restarted")) == 2
