@@ -17,23 +17,34 @@ GLOBAL_BATCH = 240
 CHECKPOINT_STEPS = 50
 
 
+def recency(path: Path) -> tuple[int, int, int]:
+    """Order checkpoints by how often the training had resumed, then by round, and only then by step.
+
+    So what a stale worker of an earlier round still writes never wins, even if a new launch counts its rounds anew.
+    """
+    words = path.stem.split("-")
+    numbers = dict(zip(words[::2], map(int, words[1::2]), strict=True))
+    return numbers.get("resumed", 0), numbers["round"], numbers["step"]
+
+
 def save_checkpoint(folder: Path, state: dict) -> None:
     """Write atomically, and under this round's number, so that a worker of an earlier round overwrites nothing."""
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"step-{state['step']:09d}-round-{os.environ.get('RALLYPOINT_ROUND', '0')}.pt"
+    round_number = os.environ.get("RALLYPOINT_ROUND", "0")
+    path = folder / f"step-{state['step']:09d}-round-{round_number}-resumed-{state['resumed']}.pt"
     with path.with_suffix(".tmp").open("wb") as file:
         torch.save(state, file)
         file.flush()
         os.fsync(file.fileno())
     path.with_suffix(".tmp").replace(path)
-    for old in sorted(folder.glob("step-*.pt"))[:-2]:
+    for old in sorted(folder.glob("step-*.pt"), key=recency)[:-2]:
         old.unlink(missing_ok=True)
 
 
 def load_checkpoint(folder: Path) -> dict | None:
     """Let rank 0 choose the latest checkpoint, so that all workers resume from the same one."""
     state = [None]
-    if dist.get_rank() == 0 and (latest := max(folder.glob("step-*.pt"), default=None)):
+    if dist.get_rank() == 0 and (latest := max(folder.glob("step-*.pt"), key=recency, default=None)):
         state = [torch.load(latest, map_location="cpu")]
     dist.broadcast_object_list(state)
     return state[0]
@@ -55,11 +66,11 @@ def main() -> None:
     truth = torch.randn(16, 1)
     model = nn.Linear(16, 1).to(args.device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0.5)
-    done = 0
+    done = resumed = 0
     if state := load_checkpoint(args.checkpoints):
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
-        done = state["step"]
+        done, resumed = state["step"], state.get("resumed", 0) + 1
     parallel = nn.parallel.DistributedDataParallel(model)
 
     for step in range(done + 1, args.steps + 1):
@@ -70,7 +81,7 @@ def main() -> None:
         (loss * (len(inputs) * world_size / GLOBAL_BATCH)).backward()  # DDP averages, and the shares may be unequal.
         optimizer.step()
         if rank == 0 and (step % CHECKPOINT_STEPS == 0 or step == args.steps):
-            state = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            state = {"step": step, "resumed": resumed, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
             save_checkpoint(args.checkpoints, state)
             print(f"step {step}: loss {loss.item():.3f} on {world_size} workers", flush=True)
     dist.barrier()

@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 import signal
 import socket
 import subprocess
@@ -164,3 +165,12 @@ def check_the_states_of_jobs():
 def test_slurm_records_the_result_of_the_training_and_lets_it_save_when_cancelled():
     require("ip", "unshare", "slurmctld", "slurmd", "munged")
     check_the_states_of_jobs()
+
+
+def test_the_checkpoint_of_a_stale_worker_is_not_the_latest(tmp_path):
+    train = runpy.run_path(str(EXAMPLES / "train.py"))
+    for name in ("step-000000900-round-4.pt", "step-000000800-round-5-resumed-1.pt"):
+        (tmp_path / name).touch()
+    train["save_checkpoint"](tmp_path, {"step": 700, "resumed": 2})
+    kept = sorted(tmp_path.iterdir(), key=train["recency"])
+    assert [path.name.split("-")[1] for path in kept] == ["000000800", "000000700"]

@@ -8,6 +8,8 @@ from whole_jobs import Job
 from rallypoint.cli.main import main
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.job.events import Sent, Written
+from rallypoint.model.job.record import Record
 from rallypoint.testing.campaign import Batch, play_batch
 from rallypoint.testing.simulation import BACKENDS, Program
 from rallypoint.testing.simulation.loader import PACKAGE
@@ -16,11 +18,6 @@ from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
 BUGS = {
     "decides otherwise": ("model/job/node.py", "restarts=record.restarts + 1", "restarts=record.restarts"),
     "makes another plan": ("model/job/planning.py", "restarts=last.restarts,", "restarts=0,"),
-    "two different writes": (
-        "impl/agent/record.py",
-        "compare_set(JOB_RECORD_KEY, self._record_text, text)",
-        "compare_set(JOB_RECORD_KEY, self._read(JOB_RECORD_KEY), text)",
-    ),
     "gave this node these ranks": ("impl/agent/exchange.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
 }
 
@@ -46,6 +43,15 @@ def test_a_planted_bug_is_rejected(problem):
     validation = validate_random_jobs(BACKENDS[:1], 12, Program(sources={file: source.replace(right, wrong)}))
     assert validation.verdict == "violated"
     assert any(problem in line for line in validation.problems), validation.problems
+
+
+@pytest.mark.ci
+def test_two_writes_that_have_won_the_same_comparison_are_rejected():
+    running = Record("job", "job", 1, "running")
+    forks = [Written(running, running._replace(phase="suspected", suspect=name)) for name in "ab"]
+    [traces] = play_batch(Batch(BACKENDS[0], 1, seed=1, is_traced=True)).traces
+    forked = traces[0]._replace(events=tuple(enumerate([Sent(Record(), running), *forks])))
+    assert validate_jobs([[*traces, forked]]).problems[0].endswith("two different writes have replaced the same record")
 
 
 @pytest.mark.ci
