@@ -15,8 +15,8 @@ class UnusableError(Exception):
 
 
 class BrokenDocumentError(ValueError):
-    """What is in the place of a run's shared document is none; the message says why."""
+    """The value in the place of a run's document is not a valid document. The message says why."""
 
 
 class Unavailable(Exception):  # noqa: N818  (a condition that passes, not an error of the caller)
-    """What holds the rendezvous cannot be reached, or does not answer."""
+    """The server that holds the rendezvous cannot be reached, or does not answer."""

@@ -1,11 +1,14 @@
-"""Breadth-first search over a system: counts, invariants, shortest counterexamples, the labelled graph.
+"""A breadth-first search of a system's states, which checks invariants and finds the shortest run that breaks one.
 
-May live here: searching. Must not live here: what a step is (``system.py``) or what must hold (``spec/``).
+The search works for any model that has the interface of ``relation.py``. To be fast, it encodes each state as one
+integer, so that taking a step is an addition. Every store, budget, history and node that it encounters gets a number,
+and a state consists of these numbers in fields of fixed width.
 
-A state is held as one integer, and a step is the addition of another. What a worker can do depends on itself and on
-the world around it (store, budget, history), so it is computed once for each such pair, as numbers to add; likewise
-for the environment, which depends on the world and on the keys that are held. The plain relation ``steps`` is
-the definition; a test compares both.
+A node's steps depend only on that node and on its *world*: the store, the budget and the history. So they are computed
+once for each pair of a node and a world, and cached as the numbers to add. The steps of the environment depend on the
+world and on the keys that the nodes keep alive, and are cached in the same way.
+
+``relation.steps`` defines the same transitions without any of this, and a test compares the two.
 """
 
 from __future__ import annotations
@@ -22,31 +25,31 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 from rallypoint.model.relation import Step, pay, relation, steps
 
 Check: TypeAlias = Callable[[Any, Any], bool]
-"""Judges a state of a configuration, of whichever protocol."""
+"""Takes a configuration and a state, and returns whether a property holds there."""
 
 Code: TypeAlias = int
-"""A state: fields of ``WIDTH`` bits, the number of the world lowest, then one field for each worker.
+"""An encoded state. It has fields of ``WIDTH`` bits: the number of the world in the lowest, then one field per node.
 
-A worker's field holds the number of its value and, from ``HELD_AT`` on, the number of the tuple of keys it holds.
+A node's field has the number of the node's state and, from bit ``HELD_AT`` on, that of the keys which it keeps alive.
 """
 
 WIDTH = 37
-"""Python hashes an integer modulo 2**61 - 1. Fields at multiples of 37 bits come to lie side by side there, so that
-states with small numbers hardly ever share a hash."""
+"""Python hashes an integer modulo 2**61 - 1. That folds fields of 37 bits next to each other instead of on top of each
+other, so that states rarely share a hash."""
 HELD_AT = 24
 
-FIELD = (1 << WIDTH) - 1
-WORKER = (1 << HELD_AT) - 1
-HELD = FIELD >> HELD_AT
+FIELD = (1 << WIDTH) - 1  # The mask of one field.
+WORKER = (1 << HELD_AT) - 1  # The mask of a node's state within its field.
+HELD = FIELD >> HELD_AT  # The mask of a node's keys, once they are shifted down.
 
-PROGRESS_EVERY = 4096  # visited states
+PROGRESS_EVERY = 4096  # Progress is reported after this many visited states.
 
 T = TypeVar("T")
 
 
 @contextmanager
 def collector_off() -> Iterator[None]:
-    """A search makes no reference cycles, and the collector would walk through all states again and again."""
+    """Pause the garbage collector. A search creates no cycles, and the collector would scan all states repeatedly."""
     was_on = gc.isenabled()
     gc.disable()
     try:
@@ -57,7 +60,7 @@ def collector_off() -> Iterator[None]:
 
 
 class Interner(Generic[T]):
-    """Numbers for values: equal values get the same number, in the order of their first appearance."""
+    """Gives numbers to values, in the order in which they first appear. Equal values get the same number."""
 
     def __init__(self, highest: int = FIELD) -> None:
         self.values: list[T] = []
@@ -65,7 +68,7 @@ class Interner(Generic[T]):
         self._highest = highest
 
     def number(self, value: T) -> int:
-        """The value's number. MemoryError if it does not fit into its field."""
+        """Return the value's number. Raises MemoryError if there are more values than fit into their field."""
         found = self._numbers.get(value)
         if found is None:
             found = len(self.values)
@@ -78,32 +81,36 @@ class Interner(Generic[T]):
 
 @dataclass(frozen=True)
 class Violation:
-    """An invariant that does not hold, and a run that shows it: the steps after the initial state."""
+    """A property that does not hold, and a run that shows it."""
 
     invariant: str
     run: tuple[Step, ...]
+    """The steps from the initial state on."""
 
 
 @dataclass
 class Exploration:
-    """What a search found. ``depth``: levels of the breadth-first search, the initial state being level 1;
-    ``levels``: the states visited on each.
-
-    ``violations``: per violated invariant, the shortest run. ``complete``: every reachable state was visited.
-    """
+    """The result of a search."""
 
     states: int = 0
+    """The number of distinct states that were found."""
     edges: int = 0
+    """The number of transitions from the visited states."""
     depth: int = 0
+    """The number of levels of the search. The initial state is level 1."""
     levels: list[int] = field(default_factory=list)
+    """The number of states that were visited on each level."""
     complete: bool = False
+    """Whether every reachable state was visited."""
     seconds: float = 0.0
     violations: dict[str, Violation] = field(default_factory=dict)
+    """A shortest run for each violated invariant, by name."""
     actions: dict[str, int] = field(default_factory=dict)
+    """The number of transitions of each action."""
 
 
 class _World(NamedTuple):
-    """What surrounds the workers, as the numbers of interned values."""
+    """The part of a state that is not a node, as the numbers of its values."""
 
     store: int
     budget: int
@@ -111,32 +118,35 @@ class _World(NamedTuple):
 
 
 class _Effect(NamedTuple):
-    """What one step does, whatever the budget: its name, its cost, the store and the worker's field after it."""
+    """What one step does, whether or not the budget allows it."""
 
     action: str
     cost: str | None
     store: int
+    """The number of the store after the step."""
     worker: int = 0
+    """The node's field after the step. It is 0 for a step of the environment."""
 
 
 @dataclass(slots=True)
 class _Moves:
-    """The steps of one worker, or of the environment, in one world: their names, and the numbers to add.
-
-    ``taken``: how many visited states have them.
-    """
+    """The steps that one node, or the environment, can take in one world."""
 
     actions: tuple[str, ...]
     deltas: tuple[int, ...]
+    """For each step, the number to add to a state."""
     taken: int = 0
+    """In how many visited states these steps were possible."""
 
 
 class _Part(NamedTuple):
-    """A worker or the environment: the bits of a state on which its steps depend, and the steps by these bits."""
+    """One node or the environment, with the cache of its steps."""
 
     mask: int
+    """The bits of a state on which its steps depend."""
     compute: Callable[[Code], _Moves]
     known: dict[int, _Moves]
+    """The steps that have been computed, by the value of those bits."""
 
     def moves(self, code: Code) -> _Moves:
         found = self.known.get(code & self.mask)
@@ -146,7 +156,7 @@ class _Part(NamedTuple):
 
 
 class Explorer:
-    """The state space of one configuration, of whichever protocol."""
+    """The state space of one configuration of any model."""
 
     def __init__(self, config: Any) -> None:
         self.config = config
@@ -162,9 +172,9 @@ class Explorer:
         self._worker_effects = cache(self._effects_of_worker)
         self._event_effects = cache(self._effects_of_events)
         self._shifts = tuple(WIDTH * (slot + 1) for slot in range(config.workers))
-        held = sum(HELD << shift + HELD_AT for shift in self._shifts)
+        held = sum(HELD << (shift + HELD_AT) for shift in self._shifts)
         self._parts = (
-            *(_Part(FIELD | FIELD << shift, partial(self._moves, shift), {}) for shift in self._shifts),
+            *(_Part(FIELD | (FIELD << shift), partial(self._moves, shift), {}) for shift in self._shifts),
             _Part(FIELD | held, self._events, {}),
         )
         self.start = self.encode(self._system.initial(config))
@@ -172,6 +182,7 @@ class Explorer:
     # --- states ---------------------------------------------------------------------------------------------------
 
     def encode(self, state: Any) -> Code:
+        """Return the integer that stands for a state."""
         world = _World(
             self._stores.number(state.store),
             self._budgets.number(state.left),
@@ -181,46 +192,51 @@ class Explorer:
         return self._worlds.number(world) + sum(self._field(worker) << shift for shift, worker in workers)
 
     def decode(self, code: Code) -> Any:
+        """Return the state that an integer stands for."""
         world = self._worlds.values[code & FIELD]
         return self._system.State(
             self._stores.values[world.store],
-            tuple([self._workers.values[code >> shift & WORKER] for shift in self._shifts]),
+            tuple([self._workers.values[(code >> shift) & WORKER] for shift in self._shifts]),
             self._budgets.values[world.budget],
             self._histories.values[world.history],
         )
 
     def _field_of(self, worker: Any) -> int:
-        return self._held.number(self._system.leased(self.config, worker)) << HELD_AT | self._workers.number(worker)
+        held = self._held.number(self._system.leased(self.config, worker))
+        return (held << HELD_AT) | self._workers.number(worker)
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
     def _moves(self, shift: int, code: Code) -> _Moves:
-        """The steps of the worker whose field is at ``shift``."""
-        world, worker = code & FIELD, code >> shift & FIELD
+        """Compute the steps of the node whose field starts at bit ``shift``."""
+        world = code & FIELD
+        worker = (code >> shift) & FIELD
         effects = self._worker_effects(self._worlds.values[world].store, worker & WORKER)
         return self._payable(world, effects, worker, shift)
 
     def _events(self, code: Code) -> _Moves:
-        """The steps of the environment."""
+        """Compute the steps of the environment."""
         world = code & FIELD
-        held = (self._held.values[code >> shift + HELD_AT & HELD] for shift in self._shifts)
+        held = (self._held.values[(code >> (shift + HELD_AT)) & HELD] for shift in self._shifts)
         effects = self._event_effects(self._worlds.values[world].store, frozenset().union(*held))
         return self._payable(world, effects)
 
     def _payable(self, world: int, effects: Sequence[_Effect], worker: int = 0, shift: int = 0) -> _Moves:
-        """Those steps for which the budget of this world is enough; ``worker``: the field before them, at ``shift``."""
-        actions, deltas = [], []
-        for action, cost, store, field_after in effects:
-            after = self._world_after(world, store, cost)
-            if after >= 0:
+        """Turn the effects that the budget allows into numbers to add. ``worker`` is the field at ``shift``."""
+        actions = []
+        deltas = []
+        for action, cost, store, worker_after in effects:
+            world_after = self._world_after(world, store, cost)
+            if world_after >= 0:
                 actions.append(action)
-                deltas.append(after - world + (field_after - worker << shift))
+                deltas.append((world_after - world) + ((worker_after - worker) << shift))
         return _Moves(tuple(actions), tuple(deltas))
 
     def _effects_of_worker(self, store: int, worker: int) -> tuple[_Effect, ...]:
-        before, effects = self._stores.values[store], []
+        before = self._stores.values[store]
+        effects = []
         for move in self._system.moves(self.config, before, self._workers.values[worker]):
-            after = store if move.store is before else self._stores.number(move.store)  # a store's hash takes long
+            after = store if move.store is before else self._stores.number(move.store)  # Hashing a store is slow.
             effects.append(_Effect(move.action, move.cost, after, self._field(move.worker)))
         return tuple(effects)
 
@@ -229,18 +245,20 @@ class Explorer:
         return tuple(_Effect(event.action, event.cost, self._stores.number(event.store)) for event in events)
 
     def _next_world(self, world: int, store: int, cost: str | None) -> int:
-        """The number of the world after a step, -1 if the budget for it is used up."""
+        """Return the number of the world after a step, or -1 if the budget does not allow the step."""
         before, budget, history = self._worlds.values[world]
         left = pay(self._budgets.values[budget], cost)
         if left is None:
             return -1
         if store != before:
-            past, old, new = self._histories.values[history], self._stores.values[before], self._stores.values[store]
+            past = self._histories.values[history]
+            old = self._stores.values[before]
+            new = self._stores.values[store]
             history = self._histories.number(self._system.remember(self.config.rules, past, old, new))
         return self._worlds.number(_World(store, self._budgets.number(left), history))
 
     def successors(self, code: Code) -> Iterator[tuple[str, Code]]:
-        """(action, state) for every transition, in the order of ``steps``."""
+        """Yield the action and the next state of every transition, in the order of ``relation.steps``."""
         for part in self._parts:
             moves = part.moves(code)
             for action, delta in zip(moves.actions, moves.deltas, strict=True):
@@ -258,13 +276,13 @@ class Explorer:
         on_edge: Callable[[Code, str, Code], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> Exploration:
-        """Visit every reachable state, breadth first.
+        """Visit every reachable state, breadth first, and check the invariants in each.
 
-        ``on_edge(source, action, target)`` sees every transition; ``on_progress(states)`` is called now and then.
-        More than ``max_states`` states, or more than fit into memory, end the search with ``complete`` False.
+        ``on_edge(source, action, target)`` is called for every transition, and ``on_progress(states)`` now and then.
+        The search ends early, with ``complete`` set to False, if it exceeds ``max_states`` or runs out of memory.
         """
         started = time.perf_counter()
-        found = Exploration(complete=True)
+        result = Exploration(complete=True)
         unbroken = dict(invariants or {})
         for moves in self._known_moves():
             moves.taken = 0
@@ -272,18 +290,18 @@ class Explorer:
         try:
             for visited, (depth, code) in enumerate(self._breadth_first(parents)):
                 if len(parents) > max_states:
-                    found.complete = False
+                    result.complete = False
                     break
-                if depth > found.depth:
-                    found.depth = depth
-                    found.levels.append(0)
-                found.levels[-1] += 1
+                if depth > result.depth:
+                    result.depth = depth
+                    result.levels.append(0)
+                result.levels[-1] += 1
                 if unbroken:
                     broken = broken_by(self.config, self.decode(code), unbroken)
                     for name in broken:
-                        found.violations[name] = Violation(name, self.run(_path(code, parents)))
+                        result.violations[name] = Violation(name, self.run(_path(code, parents)))
                     if broken and stop_at_first:
-                        found.complete = False
+                        result.complete = False
                         break
                 if on_edge is not None:
                     for action, target in self.successors(code):
@@ -291,23 +309,24 @@ class Explorer:
                 if on_progress is not None and visited % PROGRESS_EVERY == 0:
                     on_progress(len(parents))
         except MemoryError:
-            found.complete = False
-        found.states = len(parents)
+            result.complete = False
+        result.states = len(parents)
         for moves in self._known_moves():
-            found.edges += moves.taken * len(moves.deltas)
+            result.edges += moves.taken * len(moves.deltas)
             for action in moves.actions if moves.taken else ():
-                found.actions[action] = found.actions.get(action, 0) + moves.taken
-        found.seconds = time.perf_counter() - started
-        return found
+                result.actions[action] = result.actions.get(action, 0) + moves.taken
+        result.seconds = time.perf_counter() - started
+        return result
 
     def _breadth_first(self, parents: dict[Code, Code | None]) -> Iterator[tuple[int, Code]]:
-        """Every state that can be reached from those in ``parents``, with its level; its steps are taken after it."""
-        depth, level = 1, list(parents)
+        """Yield every state that is reachable from those in ``parents`` with its level, and record its parent there."""
+        depth = 1
+        level = list(parents)
         while level:
-            below: list[Code] = []
+            next_level: list[Code] = []
             for code in level:
                 yield depth, code
-                for mask, compute, known in self._parts:  # part.moves(code), written out: this is the inner loop
+                for mask, compute, known in self._parts:  # This is the inner loop, so _Part.moves is inlined.
                     moves = known.get(code & mask)
                     if moves is None:
                         moves = known[code & mask] = compute(code)
@@ -316,14 +335,15 @@ class Explorer:
                         target = code + delta
                         if target not in parents:
                             parents[target] = code
-                            below.append(target)
-            depth, level = depth + 1, below
+                            next_level.append(target)
+            depth += 1
+            level = next_level
 
     def _known_moves(self) -> Iterator[_Moves]:
         return (moves for part in self._parts for moves in part.known.values())
 
     def run(self, path: Sequence[Code]) -> tuple[Step, ...]:
-        """The steps along a path of states, with their requests and replies."""
+        """Return the steps along a path of states, with their requests and replies."""
         states = map(self.decode, path)
         return tuple(
             next(step for step in steps(self.config, before) if step.state == after)
@@ -332,7 +352,7 @@ class Explorer:
 
 
 def broken_by(config: Any, state: Any, unbroken: dict[str, Check]) -> list[str]:
-    """The invariants that do not hold in this state; they are removed from ``unbroken``."""
+    """Return the invariants that do not hold in this state, and remove them from ``unbroken``."""
     broken = [name for name, check in unbroken.items() if not check(config, state)]
     for name in broken:
         del unbroken[name]
@@ -340,6 +360,7 @@ def broken_by(config: Any, state: Any, unbroken: dict[str, Check]) -> list[str]:
 
 
 def _path(code: Code, parents: Mapping[Code, Code | None]) -> list[Code]:
+    """Return the states from the initial one to this one."""
     path = []
     here: Code | None = code
     while here is not None:

@@ -1,7 +1,7 @@
-"""Walks through a system: at random, for where no search ends (what they judge is sampled, not proved), and walks that
-together take every transition of a space, to be played on the real thing.
+"""Walks through a system's states, for two purposes.
 
-May live here: walking. Must not live here: what a step is (``system.py``) or how states are held (``explorer.py``).
+``wander`` takes random walks through a space that is too large to search. What it checks is sampled, not proved.
+``covering`` returns walks that together take every transition of a small space, so that each can be run on real nodes.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ from rallypoint.model.relation import relation
 
 @dataclass
 class Wandering:
-    """What random walks found. ``states``: distinct states judged; ``steps``: of all walks; ``longest``: of one walk.
-
-    ``violations``: per violated invariant, the first run that showed it, seldom the shortest.
-    """
+    """The result of random walks."""
 
     walks: int = 0
     steps: int = 0
+    """The number of steps of all walks together."""
     states: int = 0
+    """The number of distinct states that were checked."""
     longest: int = 0
+    """The number of steps of the longest walk."""
     seconds: float = 0.0
     violations: dict[str, Violation] = field(default_factory=dict)
+    """For each violated invariant, the first run that showed it. That is rarely the shortest."""
 
 
 @collector_off()
@@ -41,44 +42,48 @@ def wander(
     seed: int,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> Wandering:
-    """Walk at random, each time from the initial state, and judge each state that is new.
+    """Take random walks from the initial state, and check the invariants in each new state.
 
-    A walk ends after ``length`` steps, or where there is none; all end when every invariant is violated.
-    The same seed gives the same walks. ``on_progress(walks, states)`` is called before each walk.
+    A walk ends after ``length`` steps, or where no step is possible. No further walk starts once all invariants are
+    violated. The same seed gives the same walks. ``on_progress(walks, states)`` is called before each walk.
     """
     started = time.perf_counter()
-    found, explorer, choice = Wandering(), Explorer(config), random.Random(seed).choice
-    unbroken, seen = dict(invariants), set[Code]()
-    while found.walks < walks and unbroken:
+    result = Wandering()
+    explorer = Explorer(config)
+    choice = random.Random(seed).choice
+    unbroken = dict(invariants)
+    seen: set[Code] = set()
+    while result.walks < walks and unbroken:
         if on_progress is not None:
-            on_progress(found.walks, len(seen))
+            on_progress(result.walks, len(seen))
         walk = [explorer.start]
         while True:
             if walk[-1] not in seen:
                 seen.add(walk[-1])
                 for name in broken_by(config, explorer.decode(walk[-1]), unbroken):
-                    found.violations[name] = Violation(name, explorer.run(walk))
+                    result.violations[name] = Violation(name, explorer.run(walk))
             targets = [target for _, target in explorer.successors(walk[-1])]
             if not targets or len(walk) > length:
                 break
             walk.append(choice(targets))
-        found.walks += 1
-        found.steps += len(walk) - 1
-        found.longest = max(found.longest, len(walk) - 1)
-    found.states = len(seen)
-    found.seconds = time.perf_counter() - started
-    return found
+        result.walks += 1
+        result.steps += len(walk) - 1
+        result.longest = max(result.longest, len(walk) - 1)
+    result.states = len(seen)
+    result.seconds = time.perf_counter() - started
+    return result
 
 
 def label(step: Any) -> str:
-    """A step's name among those of one state: the action, and whose it is or which key it happens to."""
-    whose = step.key if step.slot is None else step.slot
-    return step.action if whose is None else f"{step.action} {whose}"
+    """Return a name that tells a step from the others of its state: its action, and its node's slot or its key."""
+    subject = step.key if step.slot is None else step.slot
+    return step.action if subject is None else f"{step.action} {subject}"
 
 
 def follow(config: Any, labels: Iterable[str]) -> tuple[Any, ...]:
-    """The steps with these names, from the initial state on. Raises ValueError for one that cannot be taken there."""
-    steps, taken = relation(config).steps, list[Any]()
+    """Take the steps with these labels from the initial state. Raises ValueError if one of them is not possible."""
+    steps = relation(config).steps
+    taken: list[Any] = []
     state = relation(config).initial(config)
     for number, name in enumerate(labels, start=1):
         possible = {label(step): step for step in steps(config, state)}
@@ -98,7 +103,7 @@ class Transition(NamedTuple):
 
 
 class Graph:
-    """The whole labelled graph of a configuration. Raises ValueError if it has more than ``max_states`` states."""
+    """The labelled state graph of a configuration. Raises ValueError if it has more than ``max_states`` states."""
 
     def __init__(self, config: Any, max_states: int = 100_000) -> None:
         self.explorer = Explorer(config)
@@ -112,17 +117,18 @@ class Graph:
         self.transitions.setdefault(source, []).append(Transition(source, action, target))
 
     def __len__(self) -> int:
-        """How many transitions there are."""
+        """Return the number of transitions."""
         return sum(map(len, self.transitions.values()))
 
     def reachable(self, avoid: Collection[str] = ()) -> dict[Code, Transition | None]:
-        """Each state that is reached without the actions in ``avoid``, with the last transition of a shortest way."""
+        """Map each state that is reachable without the actions in ``avoid`` to the last step of a shortest path."""
         return dict(self.around(self.start, avoid))
 
     def around(self, start: Code, avoid: Collection[str]) -> Iterator[tuple[Code, Transition | None]]:
-        """The same from any state, the nearest first."""
+        """Yield each state that is reachable from ``start``, nearest first, with the last step of a shortest path."""
         yield start, None
-        queue, seen = [start], {start}
+        queue = [start]
+        seen = {start}
         for code in queue:
             for step in self.transitions.get(code, ()):
                 if step.action not in avoid and step.target not in seen:
@@ -132,51 +138,58 @@ class Graph:
 
 
 def covering(graph: Graph, *, avoid: Collection[str] = (), seed: int = 0) -> Iterator[tuple[Transition, ...]]:
-    """Walks from the initial state that together take every transition that can be reached without ``avoid``.
+    """Yield walks from the initial state that together take every transition that is reachable without ``avoid``.
 
-    Each walk goes on while something new is ahead, and begins on a shortest way to something new. The same seed gives
-    the same walks; early ones cover the most.
+    Each walk takes a shortest path to a transition that is not covered yet, and goes on for as long as it can reach
+    another. The first walks therefore cover the most. The same seed gives the same walks.
     """
-    choice = random.Random(seed)
-    ways = graph.reachable(avoid)
-    todo = {code: [step for step in graph.transitions.get(code, ()) if step.action not in avoid] for code in ways}
-    todo = {code: steps for code, steps in todo.items() if steps}
-    for steps in todo.values():
-        choice.shuffle(steps)
-    goals = list(todo)
-    choice.shuffle(goals)
+    rng = random.Random(seed)
+    last_steps = graph.reachable(avoid)
+    uncovered = {
+        code: [step for step in graph.transitions.get(code, ()) if step.action not in avoid] for code in last_steps
+    }
+    uncovered = {code: steps for code, steps in uncovered.items() if steps}
+    for steps in uncovered.values():
+        rng.shuffle(steps)
+    goals = list(uncovered)
+    rng.shuffle(goals)
     for goal in reversed(goals):
-        while goal in todo:
-            walk, onward = [], [*_way_to(goal, ways), todo[goal][-1]]
+        while goal in uncovered:
+            walk = []
+            onward = [*_path_to(goal, last_steps), uncovered[goal][-1]]
             while onward:
                 for step in onward:
-                    _done(todo, step)
+                    _mark_covered(uncovered, step)
                 walk += onward
-                onward = _to_news(graph.around(walk[-1].target, avoid), todo)
+                onward = _path_to_uncovered(graph.around(walk[-1].target, avoid), uncovered)
             yield tuple(walk)
 
 
-def _done(todo: dict[Code, list[Transition]], step: Transition) -> None:
-    left = todo.get(step.source, [])
+def _mark_covered(uncovered: dict[Code, list[Transition]], step: Transition) -> None:
+    """Remove a transition from those that are not covered yet."""
+    left = uncovered.get(step.source, [])
     if step in left:
         left.remove(step)
         if not left:
-            del todo[step.source]
+            del uncovered[step.source]
 
 
-def _way_to(code: Code, ways: Mapping[Code, Transition | None]) -> list[Transition]:
-    way: list[Transition] = []
-    while (step := ways[code]) is not None:
-        way.append(step)
+def _path_to(code: Code, last_steps: Mapping[Code, Transition | None]) -> list[Transition]:
+    """Return the path to a state, given the last step of the path to each state."""
+    path: list[Transition] = []
+    while (step := last_steps[code]) is not None:
+        path.append(step)
         code = step.source
-    return way[::-1]
+    return path[::-1]
 
 
-def _to_news(near: Iterable[tuple[Code, Transition | None]], todo: Mapping[Code, list[Transition]]) -> list[Transition]:
-    """The shortest way on that ends with a transition that is still to do; empty if there is none."""
-    ways = {}
+def _path_to_uncovered(
+    near: Iterable[tuple[Code, Transition | None]], uncovered: Mapping[Code, list[Transition]]
+) -> list[Transition]:
+    """Return the shortest path that ends with a transition that is not covered yet. It is empty if there is none."""
+    last_steps = {}
     for code, last in near:
-        ways[code] = last
-        if code in todo:
-            return [*_way_to(code, ways), todo[code][-1]]
+        last_steps[code] = last
+        if code in uncovered:
+            return [*_path_to(code, last_steps), uncovered[code][-1]]
     return []

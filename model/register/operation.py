@@ -1,21 +1,21 @@
-"""EtcdRendezvousBackend's compare-and-set register as a machine: which request comes next, what a reply makes of it.
+"""The compare-and-set register of ``EtcdRendezvousBackend``, as the state machine of one client.
 
-May live here: every decision of a client between a call of ``get_state`` or ``set_state`` and its result.
-Must not live here: performing a request, faults, and who calls when (``system.py``).
+The register is one key in etcd, and a *token* is that key's modifiedIndex. ``get_state`` returns the value with its
+token. ``set_state`` writes a value if the caller's token is still current, and reports whether it did. That report must
+be true even if a reply is lost, so the client then searches etcd's history for its own write.
 
-The register is one key; a token is its modifiedIndex. ``start_get`` and ``start_set`` begin a call, ``want(rules,
-client)`` is its next request, ``step(rules, client, answer)`` the client after its reply, ``lost(rules, client)``
-after a reply that does not come, ``give_up(client)`` when the call's time is up.
+``start_get`` and ``start_set`` begin a call. A driver sends the request that ``want`` returns, and passes the answer to
+``step``, until the client is idle again. It calls ``lost`` if no reply comes, and ``give_up`` when the call times out.
 
-``HARDENED`` are the rules of ``impl/etcd_rendezvous_backend.py``, ``UPSTREAM`` those of PyTorch's class. Not in the
-model: etcd keeps 1000 events, and a client that asks for older ones gives up.
+``HARDENED`` selects the rules of ``impl/etcd_rendezvous_backend.py``, and ``UPSTREAM`` those of PyTorch's class. The
+model leaves out that etcd keeps only 1000 events; a real client that needs older ones gives up.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.store import NOT_FOUND, CasIndex, Create, Done, Failed, Get
@@ -26,68 +26,70 @@ TTL = 7200.0  # seconds
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The rules that differ. Each switch removes one upstream defect (named behind it).
+    """One switch for each fix of a defect in PyTorch's backend. ``rallypoint defects B-A`` explains one by its id."""
 
-    ``read_back``: a write that is refused after a lost reply is looked for in etcd's history.
-    ``settle_first``: so is a creation before it is repeated; a key that vanished meanwhile would be created twice.
-    ``strict_tokens``: a token that cannot be an index is a stale one, not a missing one.
-    ``vanished_is_absent``: "not found" in reply to a token means that there is no state, not that etcd failed.
-    """
-
-    read_back: bool = True  # B-A
-    settle_first: bool = True  # B-A, by way of a vanished key
-    strict_tokens: bool = True  # B-B
-    vanished_is_absent: bool = True  # B-H
+    read_back: bool = True
+    """If a write is refused after a lost reply, search etcd's history for it (B-A)."""
+    settle_first: bool = True
+    """Search for a lost creation before repeating it, because the key may have vanished in between (B-A)."""
+    strict_tokens: bool = True
+    """A token that cannot be an index counts as stale, and not as missing (B-B)."""
+    vanished_is_absent: bool = True
+    """The reply "not found" means that there is no state, and not that etcd has failed (B-H)."""
 
 
 HARDENED = Rules()
-UPSTREAM = Rules(False, False, False, False)
+UPSTREAM = Rules(read_back=False, settle_first=False, strict_tokens=False, vanished_is_absent=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """Did the key ever hold this value, and since which index? Etcd's history of the key tells."""
+    """Search etcd's history for the write of this value, and return its index."""
 
     value: str
 
 
 Request: TypeAlias = Get | Create | CasIndex | Find
 
+ClientState: TypeAlias = Literal["idle", "get", "look", "create", "swap", "settle", "find", "current"]
+"""Every state except "idle" has a row in ``TABLE``."""
+
 
 class Answer(NamedTuple):
-    """A reply and the modifiedIndex that goes with its value (0: no value)."""
+    """A reply of etcd, with the index that serves as the token."""
 
     reply: etcd.Reply
     modified: int
+    """The modifiedIndex of the reply's value, or 0 if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """One user of the register. ``token``: the last one it was given, None: it knows of no state.
+    """The state of one user of the register."""
 
-    During a ``set_state``, ``value`` is the state to write and ``given`` the token that came with the call (None: none;
-    0 stands for every token that is no index); ``unsure``: an earlier attempt may have been carried out.
-    ``result`` is that of the last call, one of ``RESULTS``, "" before the first and during each.
-    """
-
-    pc: str = "idle"
+    pc: ClientState = "idle"
+    """The program counter: it says which request is next."""
     token: int | None = None
+    """The latest token that the client has received, or None if it knows of no state."""
     value: str | None = None
+    """The value that ``set_state`` is to write."""
     given: int | None = None
+    """The token that was passed to ``set_state``, if any. 0 stands for every token that is not an index."""
     unsure: bool = False
+    """Whether an earlier attempt of this write may have taken effect."""
     result: str = ""
+    """How the last call has ended: one of ``RESULTS``. It is empty before the first call, and during each."""
 
 
-IDLE = "idle"
-WRITTEN, FOUND, REFUSED, ABSENT, ERROR, UNKNOWN, READ = (
-    "written",  # (state, token, True)
-    "found",  # the same, by looking after a lost reply
-    "refused",  # (current state, its token, False)
-    "absent",  # None: there is no state
-    "error",  # RendezvousConnectionError, although etcd answered
-    "unknown",  # RendezvousConnectionError: etcd did not answer in time
-    "read",  # (state, token) of get_state
-)
+IDLE: Final = "idle"
+
+WRITTEN = "written"  # set_state has succeeded.
+FOUND = "found"  # set_state has succeeded, as etcd's history showed after a lost reply.
+REFUSED = "refused"  # set_state has lost a race, and returns the current state.
+ABSENT = "absent"  # The call returns None, because there is no state.
+ERROR = "error"  # The call raises RendezvousConnectionError, although etcd has answered.
+UNKNOWN = "unknown"  # The call raises RendezvousConnectionError, because etcd has not answered in time.
+READ = "read"  # get_state returns the state and its token.
 RESULTS = (WRITTEN, FOUND, REFUSED, ABSENT, ERROR, UNKNOWN, READ)
 
 
@@ -95,12 +97,13 @@ RESULTS = (WRITTEN, FOUND, REFUSED, ABSENT, ERROR, UNKNOWN, READ)
 
 
 def start_get(client: Client) -> Client:
-    """``get_state()`` is called."""
+    """Begin a call of ``get_state``."""
     return Client("get", client.token)
 
 
 def start_set(rules: Rules, client: Client, value: str, given: int | None) -> Client:
-    """``set_state(value, given)`` is called."""
+    """Begin a call of ``set_state``. With a token it replaces the state, and without one it creates the state."""
+    pc: ClientState
     if given:
         pc = "swap"
     elif given == 0 and rules.strict_tokens:
@@ -111,14 +114,14 @@ def start_set(rules: Rules, client: Client, value: str, given: int | None) -> Cl
 
 
 def lost(rules: Rules, client: Client) -> Client:
-    """No reply to a write came, and the connection is gone: it may have been carried out, or may still be."""
+    """Handle a write that got no reply. It may have taken effect, or may still do so."""
     if client.pc == "create" and rules.settle_first:
         return replace(client, pc="settle", unsure=True)
     return replace(client, unsure=True)
 
 
 def give_up(client: Client) -> Client:
-    """The time for the call is up. The token is kept."""
+    """End the call because it has timed out. The client keeps its token."""
     return _ended(client, UNKNOWN, client.token)
 
 
@@ -139,10 +142,12 @@ def _get(rules: Rules, client: Client, answer: Answer) -> Client:
 
 
 def _look(rules: Rules, client: Client, answer: Answer) -> Client:
+    """Create the state if there is none. Otherwise the call is refused, and returns the current state."""
     return replace(client, pc="create" if _is_absent(answer) else "current")
 
 
 def _write(rules: Rules, client: Client, answer: Answer) -> Client:
+    """End the call if the write succeeded. A refusal may answer the repetition of a write that did."""
     if isinstance(answer.reply, Done):
         return _ended(client, WRITTEN, answer.modified)
     if _is_absent(answer) and not rules.vanished_is_absent:
@@ -151,10 +156,12 @@ def _write(rules: Rules, client: Client, answer: Answer) -> Client:
 
 
 def _settle(rules: Rules, client: Client, answer: Answer) -> Client:
+    """Report success if the lost creation is in etcd's history, and otherwise repeat it."""
     return replace(client, pc="create") if _is_absent(answer) else _ended(client, FOUND, answer.modified)
 
 
 def _find(rules: Rules, client: Client, answer: Answer) -> Client:
+    """Report success if the lost write is in etcd's history, and otherwise return the current state."""
     return replace(client, pc="current") if _is_absent(answer) else _ended(client, FOUND, answer.modified)
 
 
@@ -166,12 +173,16 @@ def _current(rules: Rules, client: Client, answer: Answer) -> Client:
 
 
 class Row(NamedTuple):
-    """One line of the table: the action's name, the request, the reaction to its reply, what the client is doing."""
+    """What a client does in one state."""
 
     action: str
+    """The name of the step, which is the same in the TLA+ specification."""
     want: Callable[[Client], Request]
+    """Builds the request."""
     react: Callable[[Rules, Client, Answer], Client]
+    """Returns the client's state after the answer."""
     about: str
+    """Describes the state."""
 
 
 def _value(client: Client) -> str:
@@ -196,7 +207,7 @@ def _want_swap(client: Client) -> Request:
     return CasIndex(KEY, client.given, _value(client), TTL)
 
 
-TABLE: dict[str, Row] = {
+TABLE: dict[ClientState, Row] = {
     "get": Row("Get", _want_get, _get, "reading the state"),
     "look": Row("Look", _want_get, _look, "looking whether there is a state"),
     "create": Row("Create", _want_create, _write, "creating the state"),
@@ -205,14 +216,14 @@ TABLE: dict[str, Row] = {
     "find": Row("Find", _want_find, _find, "finding out whether an earlier attempt did it"),
     "current": Row("Current", _want_get, _current, "reading the state that is there instead"),
 }
-"""The client's table: state of the machine -> request, reaction, description."""
+"""The state machine: one row for each state in which the client has a request to send."""
 
 
 def want(client: Client) -> Request:
-    """The next request. The client must not be idle."""
+    """Return the client's next request. The client must not be idle."""
     return TABLE[client.pc].want(client)
 
 
 def step(rules: Rules, client: Client, answer: Answer) -> Client:
-    """The client after the answer to ``want``."""
+    """Return the client's state after the answer to ``want``."""
     return TABLE[client.pc].react(rules, client, answer)

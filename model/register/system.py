@@ -1,11 +1,8 @@
-"""Register, clients, network and faults as one labelled transition relation.
+"""The register as a labelled transition relation: etcd, the clients, the network and the faults.
 
-May live here: which steps exist and what each costs. Must not live here: what a client decides
-(``operation.py``), what etcd answers (``model/etcd/store.py``), what must hold (``spec/``).
-
-A write either meets etcd at once and is answered (the client's step), or is carried out and the reply is lost, or is
-late: it stays in ``flying`` after its sender went on, and arrives at any later moment. The state may vanish at any
-moment, because it expired or somebody deleted it. Every fault and every call has a budget, so indices stay finite.
+A write has three possible fates. etcd applies it and the client sees the reply; or etcd applies it and the reply is
+lost; or it is delayed, and arrives at any moment after its sender has gone on. The state may also vanish at any moment,
+because it expires or is deleted. Every fault and every call has a budget, so there are finitely many states.
 """
 
 from __future__ import annotations
@@ -23,56 +20,71 @@ from rallypoint.model.relation import Event, Move
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """How many calls and faults a run may contain."""
+    """How often each call or fault may still occur."""
 
     sets: int = 0
+    """A client calls ``set_state``."""
     gets: int = 0
+    """A client calls ``get_state``."""
     lost_replies: int = 0
+    """etcd applies a write, but its reply is lost."""
     delays: int = 0
+    """A write is delayed."""
     vanishings: int = 0
+    """The state expires, or is deleted."""
     give_ups: int = 0
+    """A call times out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One bounded system. ``late_creates``: the state may vanish while a delayed creation is under way.
+    """One bounded system to explore.
 
-    Etcd cannot tell one absence of a key from the next, so a creation that comes that late is a second effect, or one
-    that was denied, under any rules. Without ``late_creates`` it is assumed away: no request is under way for as long
-    as the TTL, and whoever deletes the state by hand sees to it that nobody is starting.
+    etcd cannot tell one absence of a key from the next. So a creation that arrives after the state has come and gone
+    takes effect wrongly, under any rules. Without ``late_creates``, the model assumes that this does not happen: no
+    request is delayed for a whole TTL, and nobody deletes the state by hand while a node is starting.
     """
 
     rules: Rules
     workers: int
+    """The number of clients."""
     budget: Budget
     late_creates: bool = False
+    """Whether the state may vanish while a delayed creation is in flight."""
 
 
 class Effect(NamedTuple):
-    """A write that was carried out: its index, its value, and the index of what it replaced (0: nothing)."""
+    """A write that etcd has applied."""
 
     modified: int
+    """The index of the write."""
     value: str
     over: int
+    """The index of the value that it replaced, or 0 if there was none."""
 
 
 class Late(NamedTuple):
-    """A request that is still under way. ``number`` tells it from its repetitions. ``holds``: it is assumed to arrive
-    before the state vanishes."""
+    """A delayed request that is still in flight."""
 
     number: int
+    """Tells the request from its repetitions."""
     request: Request
     holds: bool
+    """Whether it is assumed to arrive before the state vanishes."""
 
 
 class Etcd(NamedTuple):
-    """Etcd, what it has carried out, and what is on its way. ``sets``, ``delays``: the number of the next one."""
+    """The state of etcd with its history, and of the network that leads to it."""
 
     keys: Store
     effects: tuple[Effect, ...]
+    """All writes so far, in order."""
     flying: tuple[Late, ...]
+    """The delayed requests."""
     sets: int
+    """The number that makes the value of the next ``set_state`` unique."""
     delays: int
+    """The number of the next delayed request."""
 
 
 class Worker(NamedTuple):
@@ -96,19 +108,19 @@ class State(NamedTuple):
 
 
 def initial(config: Config) -> State:
-    """No state, nobody knows of one."""
+    """Return the state in which the register is empty and all clients are idle."""
     store = Etcd(Store(), (), (), config.budget.sets, config.budget.delays)
     return State(store, tuple(Worker(slot, Client()) for slot in range(config.workers)), config.budget)
 
 
 def given(value: str) -> int | None:
-    """The token that came with the write of this value."""
+    """Return the token with which this value was written. In the model, a value has the form SLOT.NUMBER.TOKEN."""
     text = value.split(".")[2]
     return None if text == "-" else int(text)
 
 
 def apply(store: Etcd, request: Request) -> tuple[Etcd, Answer]:
-    """What etcd does with one request, at one instant, and what goes down in its history."""
+    """Carry out a request, and add it to etcd's history if it writes. Return the store after it, and the answer."""
     if isinstance(request, Find):
         found = next((effect for effect in store.effects if effect.value == request.value), None)
         return store, Answer(Failed(NOT_FOUND), 0) if found is None else Answer(Done(found.value), found.modified)
@@ -123,13 +135,14 @@ def apply(store: Etcd, request: Request) -> tuple[Etcd, Answer]:
 
 
 def moves(config: Config, store: Etcd, worker: Worker) -> Iterator[Move]:
-    """All steps of one client on this store, whatever the budget."""
+    """Yield all steps that one client can take on this store. The caller checks the budget."""
     slot, client = worker
     for move in _calls(config, store, slot, client) if client.pc == IDLE else _requests(config, store, client):
         yield move._replace(worker=Worker(slot, move.worker))
 
 
 def _calls(config: Config, store: Etcd, slot: int, client: Client) -> Iterator[Move]:
+    """Yield the calls that an idle client can begin: a read, or a write with no token, a bad one, or its own."""
     yield Move("StartGet", store, register.start_get(client), "gets")
     counted = store._replace(sets=store.sets - 1)
     for token in (None, 0) if client.token is None else (None, 0, client.token):
@@ -138,6 +151,7 @@ def _calls(config: Config, store: Etcd, slot: int, client: Client) -> Iterator[M
 
 
 def _requests(config: Config, store: Etcd, client: Client) -> Iterator[Move]:
+    """Yield the ways in which the client's next request can end."""
     request = register.want(client)
     after, answer = apply(store, request)
     action = register.TABLE[client.pc].action
@@ -152,12 +166,12 @@ def _requests(config: Config, store: Etcd, client: Client) -> Iterator[Move]:
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    """The state does not vanish while this client repeats a creation."""
+    """Keep the state from vanishing while this client repeats a creation."""
     return (KEY,) if worker.client.pc == "create" and worker.client.unsure and not config.late_creates else ()
 
 
 def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> Iterator[Event]:
-    """All steps that no client takes on this store, whatever the budget."""
+    """Yield all steps that no client takes: a delayed request arrives, or the state vanishes."""
     for late in store.flying:
         after, answer = apply(store, late.request)
         others = tuple(other for other in store.flying if other != late)
@@ -167,4 +181,4 @@ def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> Iterator[Eve
 
 
 def remember(rules: Rules, history: None, before: Etcd, after: Etcd) -> None:
-    """Nothing: clients ask for the past, so it is in ``Etcd.effects``."""
+    """Keep no history. The clients themselves query the past, so it is in ``Etcd.effects``."""
