@@ -1,8 +1,8 @@
-"""What of the model has been seen live: a table to which every run adds, and the list of what was never seen.
+"""Counts which parts of the etcd v2 model have been exercised on real nodes. Every live run adds to one table.
 
-Two measures. Labelled transitions (state, action, state) of named configurations: exact, and only generated walks can
-tell in which state the whole system is. Kinds of steps (an action and where it leads its worker, "Join > read"): any
-recorded run adds to them, whatever its size and its faults. May live here: counting. Must not live here: playing.
+There are two measures. The first is the share of the *transitions* of named configurations. It is exact, but only a
+generated walk can add to it, because only a walk knows the state of the whole system. The second is the *kinds of
+steps*: an action with the state that it leads its node to, such as "Join > read". Any recorded run adds to those.
 """
 
 from __future__ import annotations
@@ -25,54 +25,61 @@ from rallypoint.model.walks import Graph
 
 @dataclass(slots=True)
 class Row:
-    """One configuration. ``behind``: transitions that only follow others that cannot be taken live."""
+    """The coverage of one configuration."""
 
     transitions: int
+    """The number of its transitions."""
     seen: int
+    """How many of them real nodes have taken."""
     unplayable: dict[str, int] = field(default_factory=dict)
+    """For each action that real nodes cannot take: the number of its transitions."""
     behind: int = 0
+    """The number of transitions that are reachable only through those."""
 
 
 def _kind(step: Step) -> str:
-    """A lost reply leaves its worker as it is."""
+    """Return the kind of a step. A lost reply does not move its node, so it is named after the repeated action."""
     if step.slot is None:
         return step.action
-    line = step.state.workers[step.slot].pc
-    return f"LoseReply of {system.LINES[line].action}" if step.action == "LoseReply" else f"{step.action} > {line}"
+    pc = step.state.workers[step.slot].pc
+    return f"LoseReply of {system.LINES[pc].action}" if step.action == "LoseReply" else f"{step.action} > {pc}"
 
 
 @dataclass(slots=True)
 class Coverage:
-    """``rows``: by configuration; ``kinds``: how often each kind of step was seen; ``possible``: all kinds."""
+    """The table of what has been exercised."""
 
     rows: dict[str, Row] = field(default_factory=dict)
+    """The coverage of each configuration, by name."""
     kinds: Counter[str] = field(default_factory=Counter)
+    """How often each kind of step has been seen."""
     possible: set[str] = field(default_factory=set)
+    """All kinds of steps that the model has."""
 
     def share(self) -> float:
-        """Of the transitions of all configurations, those seen; 0 without any."""
-        whole = sum(row.transitions for row in self.rows.values())
-        return sum(row.seen for row in self.rows.values()) / whole if whole else 0.0
+        """Return the share of all transitions that have been taken, or 0 if there are none."""
+        total = sum(row.transitions for row in self.rows.values())
+        return sum(row.seen for row in self.rows.values()) / total if total else 0.0
 
     def add_steps(self, steps: Iterable[Step]) -> None:
-        """Those of a walk."""
+        """Count the steps of a walk."""
         self.kinds.update(map(_kind, steps))
 
     def add_histories(self, rules: Rules, histories: Iterable[History]) -> None:
-        """A recorded run of the live property run, which the replay has accepted."""
+        """Count the steps of a recorded run, which the model must have accepted."""
         for history in histories:
             self.kinds.update(_kinds_of(rules, history))
 
     def never(self) -> list[str]:
-        """Which of the possible kinds were never seen."""
+        """Return the possible kinds of steps that have never been seen."""
         return sorted(self.possible - set(self.kinds))
 
     def moves(self) -> int:
-        """How many of the kinds seen are a step of a worker that a reply has ended."""
+        """Return how many of the kinds seen move a node to a next state."""
         return sum(" > " in kind for kind in self.kinds)
 
     def shortfall(self, transitions: float, kinds: float) -> str | None:
-        """What is missing if less than these shares of transitions and of possible kinds was seen."""
+        """Say what is missing if the coverage is below these shares of transitions and of kinds. Else return None."""
         if self.share() < transitions:
             return f"{self.share():.1%} of all transitions were seen, the floor is {transitions:.0%}"
         never = self.never()
@@ -81,23 +88,23 @@ class Coverage:
         return None
 
     def merge(self, other: Coverage) -> None:
-        """Add another run's. Of two counts of one configuration the higher one stays."""
+        """Add another table. If both have a configuration, keep the row with the higher counts."""
         self.kinds.update(other.kinds)
         self.possible |= other.possible
         for name, row in other.rows.items():
-            mine = self.rows.get(name)
-            if mine is None or (mine.transitions, mine.seen) < (row.transitions, row.seen):
+            known = self.rows.get(name)
+            if known is None or (known.transitions, known.seen) < (row.transitions, row.seen):
                 self.rows[name] = row
 
     def save(self, path: Path) -> None:
-        """As JSON."""
+        """Write the table as JSON."""
         rows = {name: asdict(row) for name, row in self.rows.items()}
         table = {"rows": rows, "kinds": dict(self.kinds), "possible": sorted(self.possible)}
         path.write_text(json.dumps(table, indent=1, sort_keys=True) + "\n", encoding="utf-8")
 
     @classmethod
     def load(cls, path: Path) -> Coverage:
-        """The table in a file; an empty one if there is none. Raises UnusableError for what is no such table."""
+        """Read a table, or return an empty one if there is no file. Raises UnusableError if the file is invalid."""
         if not path.exists():
             return cls()
         try:
@@ -115,7 +122,7 @@ class Coverage:
             raise UnusableError(f"not a coverage table ({error})", str(path), "delete it, or name another") from error
 
     def report(self, reasons: Mapping[str, str]) -> Iterator[str]:
-        """Lines: per configuration, in all, and what is left with its reason."""
+        """Yield the lines of a report. ``reasons`` says for each action why real nodes cannot take it."""
         left: Counter[str] = Counter()
         for name, row in sorted(self.rows.items()):
             yield f"  {name:24} {row.seen:6} of {row.transitions:6} transitions ({row.seen / row.transitions:6.1%})"
@@ -135,7 +142,7 @@ class Coverage:
 
 
 def possible_kinds(graphs: Iterable[Graph], avoid: Collection[str]) -> set[str]:
-    """The kinds of all steps in these graphs, but for the actions in ``avoid``."""
+    """Return the kinds of all steps that are reachable in these graphs without the actions in ``avoid``."""
     return {
         _kind(step)
         for graph in graphs
@@ -146,7 +153,7 @@ def possible_kinds(graphs: Iterable[Graph], avoid: Collection[str]) -> set[str]:
 
 
 def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
-    """The kinds of steps that one worker's record shows; a request without a reply shows none."""
+    """Yield the kinds of the steps in one node's history. A request without a reply is not counted."""
     worker: Worker | None = None
     for item in history:
         if isinstance(item, Attempt):

@@ -1,8 +1,7 @@
-"""A path through the model that a person has chosen, as text, and whether it can be played on a real etcd.
+"""A path through the model that a user has chosen, in the JSON form that ``rallypoint replay`` reads.
 
-May live here: the path's JSON form (``rallypoint explore --serve`` gives it, ``rallypoint replay`` reads it),
-and which paths can be played. Must not live here: playing (``walks.py``), or torch, which takes seconds
-to import.
+``rallypoint explore --serve`` writes such paths, and ``walks.py`` runs them. This module does not import torch, which
+would take seconds.
 """
 
 from __future__ import annotations
@@ -18,31 +17,34 @@ from rallypoint.model.walks import follow
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
 from rallypoint.tla.tools.twin_etcd import MODULE, MODULES, model_config
 
-MOST = 500  # steps
+MOST = 500  # The most steps that a path may have.
 
 UNPLAYABLE = {
     "WakeEarly": "our client answers a wake without cause itself: it looks again and waits on",
     "Outage": "an outage changes nothing for our nodes: there is no such step under the hardened rules",
 }
-"""Actions that no live system of ours takes, and why."""
+"""The actions of the model that our real nodes never take, and why."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelPath:
-    """``model``: the configuration; ``set``: its other numbers; ``path``: the names of the steps (``walks.label``)."""
+    """A sequence of steps from the initial state of one configuration."""
 
     model: str
+    """The name of the configuration in the manifest."""
     set: Sequence[str]
+    """The changes to its constants, each as NAME=VALUE."""
     path: Sequence[str]
+    """The labels of the steps (see ``model.walks.label``)."""
 
 
 def dumps(chosen: ModelPath) -> str:
-    """One line of JSON."""
+    """Return the path as one line of JSON."""
     return json.dumps(asdict(chosen))
 
 
 def loads(text: str) -> ModelPath:
-    """The inverse of ``dumps``. Raises ValueError for anything else, and for a path that the model does not have."""
+    """Read what ``dumps`` has written. Raises ValueError for any other text, or a path that is not in the model."""
     data = json.loads(text)
     if not isinstance(data, dict) or set(data) != {"model", "set", "path"} or type(data["model"]) is not str:
         raise ValueError('not a schedule: one with "path" has "model" and "set", too')
@@ -60,7 +62,7 @@ def loads(text: str) -> ModelPath:
 
 
 def configuration(chosen: ModelPath) -> Config:
-    """The system that the path leads through. Raises UnusableError if there is none."""
+    """Return the system that the path leads through. Raises UnusableError if there is none."""
     (entry,) = select(load_manifest(), [chosen.model])
     if entry.module not in MODULES:
         raise UnusableError(f"no paths through {entry.name}", entry.module, f"choose one of module {MODULE}")

@@ -1,14 +1,15 @@
-"""Plays walks: makes a real etcd and live workers take exactly the model's steps, and compares after each.
+"""Makes real nodes on a real etcd take exactly the steps of a walk, and compares them with the model after each.
 
-What is compared: all keys of the run with their values and whether they have a TTL; what the worker that moved wants
-next, as it stands at its gate (or how its call ended); that no other worker has moved.
+Three things are compared: all keys of the run with their values and TTL flags; the next request of the node that has
+moved, or the result of its call; and that no other node has moved.
 
-An Await is a look, a look at the leases, and a long poll; after its event the client looks again
-(``walks_seat.obedient`` keeps it from trusting what it knows, and what an event tells, so that it sees what the model's
-worker sees). It is played in one of two ways. Held: the worker stays before its first look until the step at which the
-condition holds. Parked: while the condition does not hold, it is let through to its long poll, and the event that makes
-the condition true must bring it back to the gate; for a lease that is gone the poll is cut. A wake without cause is no
-step of ours: the client looks again and goes on waiting (``UNPLAYABLE``).
+The model's ``Await`` is several real requests: a read of the document, a read of the keep-alives, and a long poll,
+after which the client reads again. (``controlled_clocks`` disables the client's shortcuts, so that it always does.)
+There are two ways to run it:
+
+* *Held.* The node's first read is held at its gate until the step in which the condition of the wait holds.
+* *Parked.* While the condition does not hold, the node is let through to its long poll. The event that fulfils the
+  condition must then bring it back to the gate. If that is the loss of a keep-alive, the poll is cut.
 """
 
 from __future__ import annotations
@@ -35,52 +36,56 @@ ENDS: dict[str, type[Exception]] = {
     "fatal": RendezvousStateError,
 }
 CLOSING = {"StartClosing": "", "Succeed": SUCCEEDED, "FailForGood": FAILED}
-"""The steps by which a worker begins to close the run, and the outcome of its job that it tells."""
+"""The steps by which a node begins to close the run, each with the outcome that it records."""
 TIMES = {"LastCallOver", "OthersStay", "Deadline"}
 
 
 class Player:
-    """Plays walks of so many ``workers`` on the etcd at ``address``, one after the other."""
+    """Runs walks, one after the other, with this number of nodes on the etcd at ``address``."""
 
     def __init__(self, address: tuple[str, int], workers: int) -> None:
-        self._seats = [SteppedNode(slot, address) for slot in range(workers)]
+        self._nodes = [SteppedNode(slot, address) for slot in range(workers)]
         self._reader = Reader(*address, timeout=10)
-        self._nodes: dict[str, dict[str, Any]] = {}  # by the model's key, as etcd had them after the last step
+        self._keys: dict[str, dict[str, Any]] = {}  # etcd's keys after the last step, by their names in the model.
 
     def close(self) -> None:
         """End all threads."""
-        for seat in self._seats:
-            seat.close()
+        for node in self._nodes:
+            node.close()
         self._reader.close()
 
     def play(self, name: str, config: Config, steps: Sequence[Step], *, parked: bool) -> int:
-        """How many steps were taken: all, or those before one that cannot be taken live.
+        """Run one walk, and return how many of its steps were taken. It stops at one that real nodes cannot take.
 
-        Raises DifferenceError, which names the walk and the step. To be called within ``walks_seat.obedient()``.
+        Raises DifferenceError, which names the walk and the step. Call it within ``controlled_clocks()``.
         """
-        self._config, self._run_id = config, name.replace("/", "-")
+        self._config = config
+        self._run_id = name.replace("/", "-")
         self._numbers = Numbers(f"{PREFIX}/run_{self._run_id}/rdzv")
-        state, where, taken = system.initial(config), "before the first step", 0
+        state = system.initial(config)
+        where = "before the first step"
+        taken = 0
         try:
-            for seat, worker in zip(self._seats, state.workers, strict=True):
-                self._start(seat, "Restart", worker, worker)
+            for node, worker in zip(self._nodes, state.workers, strict=True):
+                self._start(node, "Restart", worker, worker)
             self._compare(state, None)
             for step in steps:
                 who = "etcd" if step.slot is None else f"node {step.slot}"
                 where = f"step {taken + 1} of {len(steps)}, {step.action} of {step.key or who}"
                 if parked:
                     self._park(state)
-                if not self._count(step):
+                if not self._map_round_numbers(step):
                     break
                 self._take(state, step)
                 self._compare(step.state, step.slot)
-                state, taken = step.state, taken + 1
+                state = step.state
+                taken += 1
         except DifferenceError as error:
             trail = " ".join(f"{step.action}:{step.slot}" for step in steps[:taken])
             raise DifferenceError(f"walk {name}, {where}, after [{trail}]: {error}") from error
         finally:
-            for seat in self._seats:
-                seat.abandon()
+            for node in self._nodes:
+                node.abandon()
             self._reader.ask("DELETE", self._numbers.root)
         return taken
 
@@ -89,122 +94,130 @@ class Player:
 
     # --- steps ------------------------------------------------------------------------------------------------------
 
-    def _count(self, step: Step) -> bool:
-        """Learn the numbers that the counter is about to give. False if the step cannot be taken live: the counter was
-        read before the run was lost, and the model's index may repeat a number, which a real one does not."""
+    def _map_round_numbers(self, step: Step) -> bool:
+        """Note which of the model's numbers the real counter is about to give out. Return whether the step can run.
+
+        It cannot if the counter was read before the run's keys were lost: the model's index may then repeat a number,
+        and that of a real etcd does not.
+        """
         if step.slot is None or not isinstance(step.reply, etcd.Done):
             return True
-        seat, counter = self._seats[step.slot], self._nodes.get(COUNTER, {})
+        node = self._nodes[step.slot]
+        counter = self._keys.get(COUNTER, {})
         match step.request:
             case etcd.Get(key) if key == COUNTER:
                 following = 1 + max(int(counter["value"]), counter["createdIndex"])
                 self._numbers.known.setdefault(following, step.state.workers[step.slot].version or 0)
             case etcd.Create(key, value) if key == COUNTER:
-                self._numbers.known[seat.base] = int(value)
+                self._numbers.known[node.base] = int(value)
             case etcd.Cas(key) if key == COUNTER:
-                return seat.held.exchange.form["prevValue"] == counter.get("value")
+                return node.held.exchange.form["prevValue"] == counter.get("value")
         return True
 
     def _take(self, before: State, step: Step) -> None:
+        """Make the real system take one step. A step of the environment deletes a key, or all of them."""
         if step.slot is None:
-            self._reader.ask("DELETE", self._numbers.root if step.key is None else self._nodes[step.key]["key"])
+            self._reader.ask("DELETE", self._numbers.root if step.key is None else self._keys[step.key]["key"])
             return
-        seat, worker = self._seats[step.slot], step.state.workers[step.slot]
+        node = self._nodes[step.slot]
+        worker = step.state.workers[step.slot]
         if step.action == "Crash":
-            seat.abandon()
+            node.abandon()
         elif step.action == "SeeClosed":
-            seat.call("", seat.handler.num_nodes_waiting, held=False)
-            if isinstance(seat.at, Exception):
-                expect("num_nodes_waiting", "a number", repr(seat.at))
-            seat.at = RendezvousClosedError()
+            node.call("", node.handler.num_nodes_waiting, held=False)
+            if isinstance(node.at, Exception):
+                expect("num_nodes_waiting", "a number", repr(node.at))
+            node.at = RendezvousClosedError()
         elif step.action in ("Restart", "Rejoin", *CLOSING):
-            self._start(seat, step.action, before.workers[step.slot], worker)
+            self._start(node, step.action, before.workers[step.slot], worker)
         elif step.action in TIMES:
-            seat.let_time_pass(step.action)
+            node.let_time_pass(step.action)
         else:
             if isinstance(step.request, etcd.Await) and isinstance(step.reply, etcd.Snapshot):
-                self._wake(seat, step.request, step.reply)
-            seat.go_on(drop_reply=step.action == "LoseReply")
-            if seat.closing and worker.pc in machine.ENDED and isinstance(seat.at, HeldRequest):
-                seat.go_on()  # who has closed the run looks whether its own version is the one that it closed
+                self._wake(node, step.request, step.reply)
+            node.go_on(drop_reply=step.action == "LoseReply")
+            if node.closing and worker.pc in machine.ENDED and isinstance(node.at, HeldRequest):
+                node.go_on()  # The node reads once more, to see whether it has closed its own round.
 
-    def _start(self, seat: SteppedNode, action: str, was: Worker, now: Worker) -> None:
+    def _start(self, node: SteppedNode, action: str, was: Worker, now: Worker) -> None:
+        """Start the call that begins an attempt to join or to close. Only a member keeps its handler for that."""
         if was.pc != machine.MEMBER:
-            seat.sit_down(system.rules_of(self._config, now), self._run_id)
-        seat.closing = action in CLOSING
-        seat.call(
-            now.id, lambda: seat.run.set_closed(CLOSING[action]) if seat.closing else seat.run.rendezvous_barrier()
+            node.sit_down(system.rules_of(self._config, now), self._run_id)
+        node.closing = action in CLOSING
+        node.call(
+            now.id, lambda: node.run.set_closed(CLOSING[action]) if node.closing else node.run.rendezvous_barrier()
         )
 
-    def _wake(self, seat: SteppedNode, request: etcd.Await, reply: etcd.Snapshot) -> None:
-        """Bring a worker to the last look of its Await."""
-        if seat.parked:
+    def _wake(self, node: SteppedNode, request: etcd.Await, reply: etcd.Snapshot) -> None:
+        """Advance a waiting node to the last read of its ``Await``."""
+        if node.parked:
             if reply.value == request.seen and request.crowd is None:
-                seat.gate.cut()
-            seat.arrive()
-            while is_watch(seat.held.exchange):  # the event was about some other key
-                self._expect(seat, watch(request))
-                seat.go_on()
-            self._expect(seat, expected(request))
+                node.gate.cut()
+            node.arrive()
+            while is_watch(node.held.exchange):  # The event concerned another key.
+                self._expect(node, watch(request))
+                node.go_on()
+            self._expect(node, expected(request))
         if reply.value == request.seen:
-            self._lead(seat, *looks(request, reply.crowd), expected(request))
+            self._expect_requests(node, *looks(request, reply.crowd), expected(request))
 
     def _park(self, state: State) -> None:
-        """Let those who wait in vain through to their long polls."""
-        for seat, request in zip(self._seats, map(self._want, state.workers), strict=True):
-            if not seat.parked and isinstance(request, etcd.Await) and not etcd.enabled(state.store, request):
-                self._lead(seat, *looks(request), watch(request))
-                seat.held.release()
-                seat.parked = True
+        """Let each node whose wait cannot end yet go through to its long poll."""
+        for node, request in zip(self._nodes, map(self._want, state.workers), strict=True):
+            if not node.parked and isinstance(request, etcd.Await) and not etcd.enabled(state.store, request):
+                self._expect_requests(node, *looks(request), watch(request))
+                node.held.release()
+                node.parked = True
 
-    def _lead(self, seat: SteppedNode, *wires: str) -> None:
-        """These are its next requests; the last one stays held."""
+    def _expect_requests(self, node: SteppedNode, *wires: str) -> None:
+        """Check that these are the node's next requests. The last one stays held."""
         for wire in wires:
-            seat.go_on()
-            self._expect(seat, wire)
+            node.go_on()
+            self._expect(node, wire)
 
     # --- comparing --------------------------------------------------------------------------------------------------
 
     def _compare(self, state: State, slot: int | None) -> None:
+        """Compare the keys and the nodes with the model's state. ``slot`` is the node that has moved, if any."""
         numbers = self._numbers
-        self._nodes = {numbers.text(node["key"]): node for node in self._reader.ask("GET", numbers.root)}
-        wanted = {(key, node.value, node.ttl) for key, node in state.store.nodes}
+        self._keys = {numbers.text(entry["key"]): entry for entry in self._reader.ask("GET", numbers.root)}
+        wanted = {(key, entry.value, entry.ttl) for key, entry in state.store.nodes}
         seen = {
-            (key, None if node.get("dir") else numbers.value(key, node.get("value", "")), "ttl" in node)
-            for key, node in self._nodes.items()
+            (key, None if entry.get("dir") else numbers.value(key, entry.get("value", "")), "ttl" in entry)
+            for key, entry in self._keys.items()
         }
         expect("the keys of the run", sorted(wanted - seen, key=str), sorted(seen - wanted, key=str))
-        for seat, worker in zip(self._seats, state.workers, strict=True):
-            if slot in (seat.slot, None):
-                self._compare_worker(seat, worker)
-            elif not seat.parked and not seat.arrivals.empty():
-                expect(f"node {seat.slot}", "no step", repr(seat.arrivals.get()))
+        for node, worker in zip(self._nodes, state.workers, strict=True):
+            if slot in (node.slot, None):
+                self._compare_worker(node, worker)
+            elif not node.parked and not node.arrivals.empty():
+                expect(f"node {node.slot}", "no step", repr(node.arrivals.get()))
 
-    def _compare_worker(self, seat: SteppedNode, worker: Worker) -> None:
-        seat.base = (seat.base or self._reader.index) if worker.pc == "recount" else 0
+    def _compare_worker(self, node: SteppedNode, worker: Worker) -> None:
+        node.base = (node.base or self._reader.index) if worker.pc == "recount" else 0
         if (request := self._want(worker)) is None:
-            self._compare_end(seat, worker)
-        elif worker.pc == "recount":  # its number is known to the others only when it has made the counter
-            own = Numbers(self._numbers.root, {**self._numbers.known, seat.base: worker.version or 0})
-            self._expect(seat, expected(request), own)
-        elif not seat.parked:
-            self._expect(seat, expected(request))
+            self._compare_end(node, worker)
+        elif worker.pc == "recount":  # The other nodes learn its number only once it has created the counter.
+            own = Numbers(self._numbers.root, {**self._numbers.known, node.base: worker.version or 0})
+            self._expect(node, expected(request), own)
+        elif not node.parked:
+            self._expect(node, expected(request))
 
-    def _compare_end(self, seat: SteppedNode, worker: Worker) -> None:
-        """The call ended as the model's worker did."""
+    def _compare_end(self, node: SteppedNode, worker: Worker) -> None:
+        """Check that the node's call has ended in the same way as the model's attempt."""
         if worker.pc == "crashed":
             return
         if worker.pc == machine.MEMBER:
-            met = (self._numbers.model(int(seat.at[0])), *seat.at[1:]) if isinstance(seat.at, tuple) else repr(seat.at)
+            met = (self._numbers.model(int(node.at[0])), *node.at[1:]) if isinstance(node.at, tuple) else repr(node.at)
             expect(
                 "(version, rank, world size) of rendezvous_barrier", (worker.version, worker.rank, worker.world), met
             )
-        elif seat.closing:
-            if isinstance(seat.at, HeldRequest | Exception):
-                expect("set_closed", "its return", repr(seat.at))
-        elif not isinstance(seat.at, ENDS[worker.pc]):
-            expect("the call", ENDS[worker.pc].__name__, repr(seat.at))
+        elif node.closing:
+            if isinstance(node.at, HeldRequest | Exception):
+                expect("set_closed", "its return", repr(node.at))
+        elif not isinstance(node.at, ENDS[worker.pc]):
+            expect("the call", ENDS[worker.pc].__name__, repr(node.at))
 
-    def _expect(self, seat: SteppedNode, wire: str, numbers: Numbers | None = None) -> None:
-        seen = (numbers or self._numbers).seen(seat.at.exchange) if isinstance(seat.at, HeldRequest) else repr(seat.at)
+    def _expect(self, node: SteppedNode, wire: str, numbers: Numbers | None = None) -> None:
+        seen = (numbers or self._numbers).seen(node.at.exchange) if isinstance(node.at, HeldRequest) else repr(node.at)
         expect("the node's next request", wire, seen)

@@ -1,9 +1,10 @@
-"""One live worker of a walk: our own rendezvous in a thread, a gate before its etcd, and a clock that obeys.
+"""One real node of a walk: our rendezvous in a thread, with a gate in front of its etcd and a controlled clock.
 
-A worker is a thread, not a process: its requests, which are all that the others see of it, pass its own gate, so a
-crash is a gate that answers nothing any more and a thread that is abandoned; no key is given up, no lease renewed.
-(Real SIGKILLs are the live property run's.) Its clock stands still but for the moment of a step that time causes, so
-"the last call is over" is a decision of the controller, carried out by the driver's own comparison of times.
+A thread is enough, because other nodes see only its requests, and those all pass its gate. A crash is therefore a gate
+that no longer answers: the node deletes no key and renews no lease. The stateful tests kill real processes.
+
+The node's clock stands still, except during a step that a timer causes. So the walk decides when the last call is over,
+but the driver's own comparison of times carries that out.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from rallypoint.live.proxies.gate import Gate, HeldRequest
 from rallypoint.model.etcd.worker import Rules
 
 TTLS = {"setup_ttl": 601, "joinable_ttl": 602, "frozen_ttl": 603, "keep_alive_ttl": 604}
-"""Seconds: all different, so that none passes for another, and longer than a walk, so that none runs out."""
+"""The TTLs in seconds. They differ so that a mix-up is noticed, and outlast a walk so that none runs out."""
 IMPL = "rallypoint.impl."
 PREFIX = "/walks"
-LAST_CALL = 10_000.0  # seconds on a clock that stands still
+LAST_CALL = 10_000.0  # This and the next two are in seconds on the controlled clock.
 TIMEOUT = 1_000_000.0
 START = 1_000.0
-BOUND = 10.0  # real seconds that a worker is waited for
-NOTICING = 20  # reads that a worker may still try before it looks at its clock
+BOUND = 10.0  # For how many real seconds a node is waited for.
+NOTICING = 20  # How many more reads a node may try before it checks its clock.
 
 
 class DifferenceError(Exception):
-    """The live system is not where the model is."""
+    """The real system differs from the model."""
 
 
 def expect(what: str, wanted: object, seen: object) -> None:
@@ -48,7 +49,7 @@ def expect(what: str, wanted: object, seen: object) -> None:
 
 
 class _Call(threading.Thread):
-    """One of a worker, which is ``identity`` in it. ``now``: its time, in monotonic seconds."""
+    """The thread of one call of a node. It carries the node's id, and its controlled time in seconds."""
 
     identity = ""
     now = START
@@ -59,7 +60,7 @@ def _now() -> float:
 
 
 def _sleep(seconds: float) -> None:
-    """A pause orders nothing that the gates do not order."""
+    """Skip a node's pauses, because the gates alone decide the order of requests."""
     if not isinstance(threading.current_thread(), _Call):
         time.sleep(seconds)
 
@@ -70,24 +71,25 @@ def _identity() -> str:
 
 @contextlib.contextmanager
 def controlled_clocks() -> Iterator[None]:
-    """Workers' threads have the clocks and the names that the controller gave them; all other threads the real ones."""
+    """Give the nodes' threads their controlled clocks and ids, and disable the client's shortcuts after a watch."""
     clocks = SimpleNamespace(**{**vars(time), "monotonic": _now, "sleep": _sleep})
     with contextlib.ExitStack() as patches:
         for name, module in list(sys.modules.items()):
-            if name.startswith(IMPL) and hasattr(module, "time") and module is not leases:  # that renews in real time
+            if name.startswith(IMPL) and hasattr(module, "time") and module is not leases:  # Leases need real time.
                 patches.enter_context(mock.patch.object(module, "time", clocks))
         patches.enter_context(mock.patch.object(etcd_run, "new_identity", _identity))
-        for trusting in ("_known_index", "_watch_next_value"):
-            patches.enter_context(mock.patch.object(etcd_client.EtcdV2, trusting, return_value=None))
+        for shortcut in ("_known_index", "_watch_next_value"):
+            patches.enter_context(mock.patch.object(etcd_client.EtcdV2, shortcut, return_value=None))
         patches.enter_context(mock.patch.object(etcd_client, "FIRST", 60.0))
         yield
 
 
 class SteppedNode:
-    """The worker in one slot, for as many walks as you like.
+    """The node in one slot. It can be reused for any number of walks.
 
-    ``at``: its request at the gate, or what its call has returned or raised; ``arrivals``: what has followed that.
-    ``parked``: in a long poll. ``closing``: in set_closed. ``base``: etcd's index when it found no counter.
+    ``at`` is its request that is held at the gate, or else what its call has returned or raised. ``arrivals`` has
+    whatever came after that. It is ``parked`` while in a long poll, and ``closing`` while in ``set_closed``. ``base``
+    is etcd's index at the moment when the node found no version counter.
     """
 
     def __init__(self, slot: int, upstream: tuple[str, int]) -> None:
@@ -108,7 +110,7 @@ class SteppedNode:
         return self.at
 
     def sit_down(self, rules: Rules, run_id: str) -> None:
-        """A new process in this slot, for this run, that has asked nothing yet."""
+        """Replace the node by a new one for this run, which has sent nothing yet."""
         self.abandon()
         self.gate.hand_to(HeldRequest.release)
         sizes = rules.min_workers, rules.max_workers
@@ -116,7 +118,7 @@ class SteppedNode:
         self.handler = EtcdRendezvousHandler(self.run, "127.0.0.1")
 
     def call(self, identity: str, call: Callable[[], object], *, held: bool = True) -> None:
-        """Up to its first request; to its end if nothing is to be ``held``."""
+        """Start a call, and wait for its first request. Unless its requests are ``held``, wait for its end."""
 
         def work() -> None:
             try:
@@ -131,19 +133,20 @@ class SteppedNode:
         self.arrive()
 
     def arrive(self) -> None:
-        """Wait for its next request, or for the end of its call."""
+        """Wait for the node's next request, or for the end of its call."""
         try:
-            self.at, self.parked = self.arrivals.get(timeout=BOUND), False
+            self.at = self.arrivals.get(timeout=BOUND)
+            self.parked = False
         except queue.Empty:
             expect(f"node {self.slot}", "a request or the end of its call", f"nothing within {BOUND:g} s")
 
     def go_on(self, *, drop_reply: bool = False) -> None:
-        """By one request."""
+        """Release the held request, and wait for the next one."""
         self.held.release(drop_reply=drop_reply)
         self.arrive()
 
     def let_time_pass(self, action: str) -> None:
-        """Its clock jumps for as long as it takes to notice; what it was about to ask, it asks no more."""
+        """Fire a timer: advance the clock, and fail the node's reads until it has noticed. Then set the clock back."""
         self._call.now = {
             "LastCallOver": START + LAST_CALL,
             "OthersStay": START + TTLS["keep_alive_ttl"] + 2,
@@ -161,7 +164,7 @@ class SteppedNode:
         expect("the node", f"to notice that time has passed ({action})", self.at)
 
     def abandon(self) -> None:
-        """The process is gone: nothing of it reaches etcd any more. Raises RuntimeError if its call does not end."""
+        """Simulate a crash, after which nothing reaches etcd. Raises RuntimeError if the node's call does not end."""
         self.gate.hand_to(HeldRequest.deny)
         self.gate.cut()
         if self._call.is_alive():
@@ -170,7 +173,9 @@ class SteppedNode:
             raise RuntimeError(f"{self._call.name} still runs")
         if self.run is not None:
             self.run._driver.release()
-        self.run, self.parked, self.arrivals = None, False, queue.SimpleQueue()
+        self.run = None
+        self.parked = False
+        self.arrivals = queue.SimpleQueue()
 
     def close(self) -> None:
         self.gate.close()

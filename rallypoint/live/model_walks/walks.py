@@ -1,9 +1,7 @@
-"""Generated walks on a real etcd: every labelled transition of the 2-worker configurations, played and compared.
+"""Runs generated walks on a real etcd, to compare the transitions of the two-node configurations with real nodes.
 
-As many walks are played as the profile's time allows, those first that promise the most new transitions for their
-length. A difference is told with the schedule that ``rallypoint replay`` plays again.
-
-May live here: which walks are played, and the account of a run. Must not live here: playing (``walks_player.py``).
+It runs as many walks as the profile's time allows, starting with those that cover the most new transitions per step. A
+difference is reported with a schedule that ``rallypoint replay`` repeats. ``player.py`` runs a single walk.
 """
 
 from __future__ import annotations
@@ -33,18 +31,21 @@ from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.twin_etcd import MODULES, model_config
 
 WORKERS = 2
-LARGE = 20_000  # transitions; a configuration with more is for the deep profile
+LARGE = 20_000  # A configuration with more transitions than this is only in the deep profile.
 
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """``seconds`` at most for playing; ``large``: large configurations, too; ``transitions``, ``kinds``: the shares of
-    all transitions and of all kinds of steps at which a run ends, and below which it did too little."""
+    """How much to run. A run ends when it has reached both shares, and fails if its time is up before that."""
 
     seconds: float
+    """The time limit."""
     large: bool
+    """Whether to include the large configurations."""
     transitions: float
+    """The share of all transitions to cover."""
     kinds: float
+    """The share of all kinds of steps to cover."""
 
 
 PROFILES = {
@@ -56,29 +57,30 @@ PROFILES = {
 
 @dataclass(slots=True)
 class WalksResult:
-    """Verdict and size of a run. ``coverage``: what was seen; ``failure``: the difference, or what did not work.
-
-    ``broken_off``: walks that ended before a step that cannot be taken live; ``schedule``: plays the last one again.
-    """
+    """The verdict and the size of a run of walks."""
 
     verdict: str = HOLDS
     walks: int = 0
     steps: int = 0
     broken_off: int = 0
+    """How many walks ended early, at a step that real nodes cannot take."""
     seconds: float = 0.0
     coverage: Coverage = field(default_factory=Coverage)
     failure: str | None = None
+    """The difference that was found, or what did not work."""
     schedule: str = ""
+    """The schedule that repeats the latest walk."""
 
     def note(self, steps: Sequence[Step], taken: int) -> None:
-        """A walk was played, up to there."""
+        """Count a walk of which the first ``taken`` steps were run."""
         self.walks += 1
         self.steps += taken
-        self.broken_off += taken < len(steps)
+        if taken < len(steps):
+            self.broken_off += 1
         self.coverage.add_steps(steps[:taken])
 
     def add(self, other: WalksResult) -> None:
-        """Add another run. The first that does not hold gives the verdict, and what failed."""
+        """Add another result. The first one that does not hold decides the verdict."""
         self.walks += other.walks
         self.steps += other.steps
         self.broken_off += other.broken_off
@@ -88,7 +90,7 @@ class WalksResult:
 
 
 class _Tour:
-    """The walks of one configuration. ``number`` and ``walk``: the next one, () after the last."""
+    """The walks that cover one configuration. ``walk`` is the next one, and is empty after the last."""
 
     def __init__(self, name: str, config: Config, seed: int) -> None:
         self.name = name
@@ -102,20 +104,24 @@ class _Tour:
         self.number, self.walk = next(self._walks, (-1, ()))
 
     def play(self, player: Player, result: WalksResult) -> None:
-        """The next walk; every other one parked."""
-        name, config, state = f"{self.name}/{self.number}", self.graph.explorer.config, self.graph.explorer.decode
-        steps = [
-            next(it for it in system.steps(config, state(source)) if it.action == action and it.state == state(target))
-            for source, action, target in self.walk
-        ]
+        """Run the next walk. Every second walk parks its waiting nodes (see ``player.py``)."""
+        name = f"{self.name}/{self.number}"
+        steps = [self._step(transition) for transition in self.walk]
         result.schedule = json.dumps(asdict(Walk(name, self.seed)))
-        taken = player.play(name, config, steps, parked=self.number % 2 == 1)
+        taken = player.play(name, self.graph.explorer.config, steps, parked=self.number % 2 == 1)
         result.note(steps, taken)
         self.taken.update(self.walk[:taken])
         self.advance()
 
+    def _step(self, transition: Transition) -> Step:
+        """Return the model's step for a transition of the graph, with its request and reply."""
+        explorer = self.graph.explorer
+        target = explorer.decode(transition.target)
+        steps = system.steps(explorer.config, explorer.decode(transition.source))
+        return next(step for step in steps if step.action == transition.action and step.state == target)
+
     def price(self) -> float:
-        """Steps (and three more for a beginning) for each transition that is new."""
+        """Return the next walk's number of steps per new transition. Starting a walk counts as three steps."""
         return (len(self.walk) + 3) / max(1, len({*self.walk} - self.taken))
 
     def row(self) -> Row:
@@ -130,10 +136,10 @@ class _Tour:
 
 
 def configurations(large: bool = True) -> dict[str, Config]:
-    """The manifest's configurations of two workers of ours that hold, each space once, with the TTLs of live walks.
+    """Return the manifest's configurations of two of our nodes that hold, without duplicates.
 
-    Not among them: what has a worker of PyTorch's (its requests are its own) and what agrees on an address (the
-    model's one key stands for two of torch's own).
+    Those with a node of PyTorch are left out, because it sends other requests. So are those that exchange an address,
+    because the model's single key stands for two real ones.
     """
     found: dict[str, Config] = {}
     for entry in load_manifest():
@@ -150,16 +156,16 @@ def configurations(large: bool = True) -> dict[str, Config]:
 
 
 def _timed(config: Config) -> Config:
-    """With the TTLs of live walks, which change nothing in the graph."""
+    """Return the configuration with the TTLs of real walks, which do not change its graph."""
     return replace(config, rules=replace(config.rules, **TTLS))  # type: ignore[arg-type]
 
 
 def run_walks(
     configs: dict[str, Config], seconds: float, *, seed: int = 1, goal: tuple[float, float] = (1.0, 1.0)
 ) -> WalksResult:
-    """Play walks until all are played, one differs, or ``seconds`` are over. The same seed plays the same walks.
+    """Run walks until none is left, one differs, the ``goal`` is reached, or the time is up.
 
-    ``goal``: the shares of transitions and of kinds of steps that are enough.
+    ``goal`` has the shares of transitions and of kinds of steps that are enough. The same seed gives the same walks.
     """
     tours = [_Tour(name, config, seed) for name, config in configs.items()]
     possible = possible_kinds((tour.graph for tour in tours), UNPLAYABLE)
@@ -176,7 +182,7 @@ def run_walks(
 
 
 def _with_player(workers: int, play: Callable[[Player, WalksResult], None]) -> WalksResult:
-    """Play on an etcd of its own. Nothing is left running. Never raises: what went wrong is in the result."""
+    """Call ``play`` on a new etcd, and stop everything afterwards. An error becomes the verdict of the result."""
     result, started = WalksResult(), time.monotonic()
     try:
         with (
@@ -197,7 +203,7 @@ def _with_player(workers: int, play: Callable[[Player, WalksResult], None]) -> W
 
 
 def judged(result: WalksResult, profile: Profile) -> WalksResult:
-    """The result, with the verdict "harness failed" if it did too little to say that it holds."""
+    """Return the result, with the verdict "harness failed" if it has covered too little to say that it holds."""
     missing = result.coverage.shortfall(profile.transitions, profile.kinds)
     if result.verdict == HOLDS and missing is not None:
         result.verdict, result.failure = HARNESS_FAILED, f"too little was run: {missing}"
@@ -205,32 +211,33 @@ def judged(result: WalksResult, profile: Profile) -> WalksResult:
 
 
 def play_profile(name: str, seed: int, table: Coverage, tell: Callable[[str], object]) -> str:
-    """Play a profile, and tell what it did; its verdict. What was seen is added to the table.
+    """Run a profile, pass its summary to ``tell``, add its coverage to ``table``, and return its verdict.
 
-    A sample is the best walks of all configurations; all that there is, each configuration by itself.
+    The profile "ci" picks the best walks of all configurations in one process. The others run each configuration in a
+    process of its own.
     """
     profile, started = PROFILES[name], time.monotonic()
     configs = configurations(profile.large)
     edges = {entry.name: entry.counts.edges or 0 for entry in load_manifest()}
-    by_size = sorted(configs, key=lambda one: -edges[one])  # the longest first, so that none is left at the end
-    shares = [configs] if name == "ci" else [{one: configs[one]} for one in by_size]
-    whole = WalksResult()
+    by_size = sorted(configs, key=lambda key: -edges[key])  # Start the longest first, so that all end together.
+    shares = [configs] if name == "ci" else [{key: configs[key]} for key in by_size]
+    total = WalksResult()
     for result in run_in_processes(functools.partial(_share, profile, seed, started + profile.seconds), shares):
-        whole.add(result)
-    whole.seconds = time.monotonic() - started
-    tell(account(judged(whole, profile)))
-    table.merge(whole.coverage)
-    return whole.verdict
+        total.add(result)
+    total.seconds = time.monotonic() - started
+    tell(account(judged(total, profile)))
+    table.merge(total.coverage)
+    return total.verdict
 
 
 def _share(profile: Profile, seed: int, until: float, configs: dict[str, Config]) -> WalksResult:
-    """A share alone cannot tell when all have played enough: one configuration is played to its end."""
+    """Run the walks of one process. One with a single configuration cannot know the total, so it runs them all."""
     goal = (profile.transitions, profile.kinds) if len(configs) > 1 else (1.0, 1.0)
     return run_walks(configs, until - time.monotonic(), seed=seed, goal=goal)
 
 
 def account(result: WalksResult) -> str:
-    """What a run did, and what is wrong."""
+    """Summarise what a run has done, and what went wrong."""
     rate = result.steps / max(result.seconds, 0.001)
     size = (
         f"{result.walks} walks, {result.steps} steps in {result.seconds:.0f} s ({rate:.0f} steps/s), "
@@ -244,14 +251,15 @@ def account(result: WalksResult) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Walk:
-    """Which walk: "configuration/number" of those that a seed draws."""
+    """Identifies a generated walk."""
 
     walk: str
+    """CONFIGURATION/NUMBER: its position among the walks that the seed generates."""
     seed: int
 
 
 def loads(text: str) -> Walk:
-    """From one line of JSON, as a difference is told with. Raises ValueError for anything else."""
+    """Read the schedule that a difference was reported with. Raises ValueError for any other text."""
     data = json.loads(text)
     if set(data) != {"walk", "seed"} or type(data["walk"]) is not str or type(data["seed"]) is not int:
         raise ValueError('not a schedule: one with "walk" has a text there, and a whole number as "seed"')
@@ -262,7 +270,7 @@ def loads(text: str) -> Walk:
 
 
 def replay_walk(walk: Walk) -> WalksResult:
-    """Play one walk again. "not checked" where it cannot be played."""
+    """Run one walk again. The verdict is "not checked" if the seed generates no such walk."""
     name, _, number = walk.walk.partition("/")
     tour = _Tour(name, configurations()[name], walk.seed)
     while tour.walk and tour.number < int(number):
@@ -273,7 +281,7 @@ def replay_walk(walk: Walk) -> WalksResult:
 
 
 def replay_path(chosen: ModelPath) -> WalksResult:
-    """Play it on a real etcd, request by request, and compare each step. Raises UnusableError if that cannot be."""
+    """Run a chosen path on a real etcd, and compare each step. Raises UnusableError if real nodes cannot take it."""
     config = _timed(paths.configuration(chosen))
     reason = paths.why_unplayable(config, chosen.path)
     if reason:

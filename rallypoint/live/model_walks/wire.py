@@ -1,10 +1,7 @@
-"""How the model's requests, keys and numbers look on the wire: said once more, so that the client is checked by it.
+"""The HTTP requests that the model's requests must become. They are stated again here, to check the real client.
 
-May live here: the expected form of requests, the key space read back, version numbers. Must not live here: steps.
-
-Numbers. A run's first version number comes from etcd's index, which is 0 in the model and anything on a real server.
-What is read live is therefore told in the model's numbers: a counter that was made with the index stands for the
-model's number, and so does the next number, which follows from the counter and from the index at which it was made.
+Round numbers need a translation. A run's first number comes from etcd's index, which is 0 in the model and arbitrary on
+a real server. So whatever is read from the real etcd is converted to the model's numbers before it is compared.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ COUNTER = "/version_counter"
 
 
 def _wire(method: str, key: str, **form: str) -> str:
-    """A request below the run's root, in the model's keys and numbers."""
+    """Return a request as one line of text, in which requests are compared."""
     return f"{method} {key} " + "&".join(f"{name}={value}" for name, value in sorted(form.items()))
 
 
@@ -34,7 +31,7 @@ def _ttl(seconds: float | None) -> dict[str, str]:
 
 
 def expected(request: etcd.Request) -> str:
-    """The request as it must come to the gate; of an Await, the first look."""
+    """Return the HTTP request that must arrive at the gate. For an ``Await``, that is its first read."""
     key = request.key
     match request:
         case etcd.Create(value=value, ttl=ttl):
@@ -55,41 +52,45 @@ def expected(request: etcd.Request) -> str:
 
 
 def looks(request: etcd.Await, crowd: tuple[str, ...] = ()) -> tuple[str, ...]:
-    """The looks that follow an Await's first one while the document has not changed: at the leases, and once more if a
-    ``crowd`` is there that others may join."""
+    """Return the reads of the keep-alives that follow an ``Await``'s first read if the document is unchanged.
+
+    They are repeated once if the ``crowd`` that was found is incomplete, because the client then waits for more.
+    """
     places = {key.rpartition("/")[0] if len(request.alive) > 1 or request.crowd else key for key in request.alive}
     found = tuple(_wire("GET", place, quorum="true") for place in sorted(places))
     return found * 2 if request.crowd is not None and 0 < len(crowd) < request.crowd.most else found
 
 
 def watch(request: etcd.Await) -> str:
-    """The long poll of an Await, without its index."""
+    """Return the long poll of an ``Await``, without its index."""
     several = request.crowd is not None
     return _wire("GET", "" if several else request.key, wait="true", recursive=str(several).lower())
 
 
 @dataclass(slots=True)
 class Numbers:
-    """Live version numbers in the model's terms. ``root``: what is cut off live keys."""
+    """Translates the keys and the round numbers of a real run into the model's."""
 
     root: str
+    """The run's directory, which is removed from real keys."""
     known: dict[int, int] = field(default_factory=dict)
+    """The model's number for each real one."""
 
     def model(self, live: int) -> int:
-        """The model's number; -1 for one that is not known."""
+        """Return the model's number for a real one, or -1 if it is not known."""
         return self.known.get(live, -1)
 
     def text(self, live: str) -> str:
-        """A key or a document."""
+        """Translate a key or a document."""
         short = live.replace(self.root, "")
         return _NUMBERS.sub(lambda found: found[1] + str(self.model(int(found[2]))), short)
 
     def value(self, key: str, live: str) -> str:
-        """The value of a key of the run (whose own name is the model's)."""
+        """Translate the value of a key, whose name is already the model's."""
         return str(self.model(int(live))) if key == COUNTER and live.isdigit() else self.text(live)
 
     def seen(self, request: Exchange) -> str:
-        """Without the index of a watch."""
+        """Translate a real request into the form of ``expected``. The index of a watch is left out."""
         key = self.text(request.key)
         form = {
             name: self.value(key, value) if name in ("value", "prevValue") else value
@@ -100,12 +101,12 @@ class Numbers:
 
 
 class Reader(http.client.HTTPConnection):
-    """Reads and deletes keys on etcd directly, past all gates. ``index``: etcd's, at the last reply."""
+    """Reads and deletes keys directly in etcd, bypassing the gates. ``index`` is etcd's index in the last reply."""
 
     index = 0
 
     def ask(self, method: str, key: str) -> list[dict[str, Any]]:
-        """The nodes below the key. One server, so what has been answered is what is read."""
+        """Send a recursive request, and return all keys below ``key``."""
         self.request(method, f"/v2/keys{key}?recursive=true")
         response = self.getresponse()
         body = json.loads(response.read())

@@ -1,6 +1,6 @@
-"""Faults to plant in the implementation: a judge that has never rejected anything is none.
+"""Bugs to inject into the implementation, to show that the validators reject a node that has one.
 
-Each is a change in the worker's process only, below what records and judges.
+Each bug patches the node's own process, below the layer that records its trace.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ from rallypoint.model.etcd3.store import Created
 from rallypoint.model.job import MembershipStatus
 
 Fault: TypeAlias = list[tuple[Any, str, Callable[..., Any]]]
-"""Classes or modules, each with the name of one of its functions, and what stands in for that."""
+"""A list of patches. Each is a class or a module, the name of one of its functions, and the replacement."""
 RUNS: tuple[Any, ...] = (EtcdRendezvous, Etcd3Rendezvous, DynamicRendezvous)
 
 
 def _around(kind: type, name: str, wrong: Callable[..., Any]) -> Fault:
-    """``wrong`` is called in the place of a method: with that method, bound, and its arguments."""
+    """Wrap a method. ``wrong`` gets the original, bound method, followed by the arguments of the call."""
     right = getattr(kind, name)
     return [(kind, name, lambda self, *given: wrong(partial(right, self), *given))]
 
 
 def _returning(change: Callable[[str, int, int], tuple[str, int, int]]) -> Fault:
-    """Whoever meets is told something else, in every protocol."""
-    return [part for kind in RUNS for part in _around(kind, "join_by_deadline", lambda meet: change(*meet()))]
+    """Change the (version, rank, world size) that a rendezvous returns, in every protocol."""
+    return [patch for kind in RUNS for patch in _around(kind, "join_by_deadline", lambda join: change(*join()))]
 
 
 def _answering(method: str, answer: object) -> Fault:
-    """A method does nothing but answer, in every protocol."""
+    """Make a method return a fixed answer and do nothing else, in every protocol."""
     return [(kind, method, lambda *_, **__: answer) for kind in RUNS]
 
 
 def _unsent(kind: type, picks: Callable[[Any], bool] = lambda _: True) -> Fault:
-    """These requests are taken for done, and never sent."""
+    """Pretend that the matching requests of this type have succeeded, without sending them."""
 
     def wrong(perform: Any, request: etcd.Request, deadline: float) -> Any:
         picked = isinstance(request, kind) and picks(request)
@@ -58,38 +58,43 @@ def _unsent(kind: type, picks: Callable[[Any], bool] = lambda _: True) -> Fault:
 
 
 def _writes(request: etcd.Cas, status: str, before: str = "") -> bool:
+    """Return whether the request changes the document to this status, from the status ``before`` if one is given."""
     if request.prev == request.value or "status" not in request.value:
         return False
     return docs.parse(request.value).status == status and before in ("", docs.parse(request.prev).status)
 
 
 def _uncompared(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    """Send a plain write in place of a compare-and-swap."""
     if isinstance(request, etcd.Cas):
-        time.sleep(0.5)  # so that somebody else has written meanwhile
+        time.sleep(0.5)  # Give another node time to write first.
         request = etcd.Put(request.key, request.value, request.ttl)
     return perform(request, deadline)
 
 
 def _refusal_ignored(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    """Report a failed compare-and-swap as a success."""
     reply = perform(request, deadline)
     refused = reply == etcd.Failed(etcd.COMPARE_FAILED)
     return etcd.Done(request.value) if refused and isinstance(request, etcd.Cas) else reply
 
 
 def _without_ttl(perform: Any, request: etcd.Request, deadline: float) -> Any:
+    """Write keys without a TTL, so that they outlive their node."""
     if isinstance(request, etcd.Put | etcd.Refresh):
         request = etcd.Put(request.key, getattr(request, "value", "renewed"))
     return perform(request, deadline)
 
 
 def _renewed_once(renew: Any, *lease: Any) -> float:
+    """Renew a lease, but schedule the next renewal far too late."""
     renew(*lease)
     return 60.0
 
 
 _ALWAYS = etcd3_client._compare(Created("/no such key", 0))
 FAULTS: dict[str, Fault] = {
-    # A consistent lie, which only the model can tell.
+    # These ranks are consistent with each other, so only the model can tell that they are wrong.
     "ranks_rotated": _returning(lambda version, rank, world: (version, (rank + 1) % world, world)),
     "rank_always_zero": _returning(lambda version, rank, world: (version, 0, world)),
     "never_renewed": _around(leases.LeaseKeeper, "_renew", lambda *_: 60.0),
@@ -122,8 +127,8 @@ FAULTS: dict[str, Fault] = {
 def inject_fault(name: str | None) -> Iterator[None]:
     """Inject the named fault into this process, or none for None. Raises KeyError for an unknown name."""
     with contextlib.ExitStack() as patches:
-        for part in [] if name is None else FAULTS[name]:
-            patches.enter_context(mock.patch.object(*part))
+        for patch in [] if name is None else FAULTS[name]:
+            patches.enter_context(mock.patch.object(*patch))
         yield
 
 

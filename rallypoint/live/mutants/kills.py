@@ -1,10 +1,7 @@
-"""The kill table: faults are planted, and it says which judge refuses each.
+"""Injects each bug, and tabulates which checks detect it.
 
-May live here: which mutants are played, and the table. Must not live here: the mutants (``trace_mutants.py``,
-``faults.py``) or the judges.
-
-Columns: what the callers saw (invariants on what was returned, calls that end within their bounds), the model's replay,
-TLC.
+There are three checks: what the callers of the handler observe, the replay in the model, and TLC. The bugs are in
+``faults.py`` and ``trace_mutants.py``, and the job that runs with them is in ``scenes.py``.
 """
 
 from __future__ import annotations
@@ -31,13 +28,15 @@ NONE = "no fault"
 
 @dataclass(frozen=True, slots=True)
 class MutantResult:
-    """One mutant, and why each judge refuses it ("": it does not). ``seen``: by the callers; None: was not played."""
+    """Why each check rejects one mutant. An empty text means that the check accepts it."""
 
     name: str
     seen: str | None
+    """What the callers saw go wrong. It is None for a change to a trace, which has no callers."""
     model: str
     tlc: str
     unjudged: bool = False
+    """Whether a validator could not run."""
 
     @property
     def killed(self) -> bool:
@@ -45,8 +44,8 @@ class MutantResult:
 
 
 def record(server: EtcdServer, folder: Path, fault: str | None) -> tuple[str | None, list[Run]]:
-    """Play the job with a fault planted: what its callers saw wrong, and its traces, the three workers' first."""
-    run_id = f"{fault or 'none'}-{secrets.token_hex(3)}"  # one etcd may see the same fault again
+    """Run the job with a bug. Return what its callers saw go wrong, and its traces, with the main run first."""
+    run_id = f"{fault or 'none'}-{secrets.token_hex(3)}"  # The same bug may run twice on one etcd.
     scene = Scene(server.get_endpoint(), run_id, folder / (fault or "none"))
     with inject_fault(fault):
         seen = scene.play()
@@ -56,46 +55,48 @@ def record(server: EtcdServer, folder: Path, fault: str | None) -> tuple[str | N
 def implementation_kills(
     server: EtcdServer, folder: Path, names: Sequence[str | None]
 ) -> tuple[list[MutantResult], list[Run]]:
-    """The job with each fault (None: without any), and the traces of the first of them."""
-    played = [(name or NONE, *record(server, folder, name)) for name in names]
-    judged = iter(judge_runs([run for _, _, runs in played for run in runs]))
-    kills = [_kill(name, seen or "", [next(judged) for _ in runs]) for name, seen, runs in played]
-    return kills, played[0][2]
+    """Run the job once with each bug, or with none for None. Return the results, and the first job's traces."""
+    jobs = [(name or NONE, *record(server, folder, name)) for name in names]
+    judged = iter(judge_runs([run for _, _, runs in jobs for run in runs]))
+    kills = [_kill(name, seen or "", [next(judged) for _ in runs]) for name, seen, runs in jobs]
+    return kills, jobs[0][2]
 
 
 def trace_kills(run: Run) -> list[MutantResult]:
-    """Every change to a recorded run."""
+    """Apply each change to a recorded run, and validate the result."""
     judged = judge_runs([mutated(run, name) for name in TRACE_MUTANTS])
-    return [_kill(name, None, [one]) for name, one in zip(TRACE_MUTANTS, judged, strict=True)]
+    return [_kill(name, None, [result]) for name, result in zip(TRACE_MUTANTS, judged, strict=True)]
 
 
 def _kill(name: str, seen: str | None, judged: Sequence[Judged]) -> MutantResult:
-    model, tlc = [one.model for one in judged], [one.tlc for one in judged]
-    unjudged = any(one.verdict not in (HOLDS, VIOLATED) for one in (*model, *tlc))
+    model = [result.model for result in judged]
+    tlc = [result.tlc for result in judged]
+    unjudged = any(result.verdict not in (HOLDS, VIOLATED) for result in (*model, *tlc))
     return MutantResult(name, seen, _guard(model), _guard(tlc), unjudged)
 
 
 def _guard(judgements: Iterable[Judgement]) -> str:
-    return next((one.rejection.guard for one in judgements if one.rejection is not None), "")
+    """Return the name of the first check that has rejected a run, or an empty text."""
+    return next((result.rejection.guard for result in judgements if result.rejection is not None), "")
 
 
 def table(title: str, kills: Sequence[MutantResult]) -> Table:
-    """The mutants with the judges that refuse them."""
-    drawn = Table(title=title, title_justify="left")
+    """Return the table of the mutants and of the checks that reject them."""
+    rendered = Table(title=title, title_justify="left")
     for name in ("mutant", "callers", "model", "TLC", "killed"):
-        drawn.add_column(name, overflow="fold")
+        rendered.add_column(name, overflow="fold")
     for kill in kills:
         seen = "-" if kill.seen is None else kill.seen or "holds"
         word = "not checked" if kill.unjudged else "yes" if kill.killed else "no"
-        drawn.add_row(kill.name, seen, kill.model or "holds", kill.tlc or "holds", word)
-    return drawn
+        rendered.add_row(kill.name, seen, kill.model or "holds", kill.tlc or "holds", word)
+    return rendered
 
 
 def play_faults(names: Sequence[str], console: Console) -> str:
-    """Plant each of these faults of the implementation, make every change to a trace, and print who refuses what.
+    """Try these bugs of the implementation and all changes to a trace, print the tables, and return a verdict.
 
-    The verdict is "violated" if a mutant is alive, or if the job without a fault is refused; "not checked" if a judge
-    could not judge.
+    It is "violated" if a mutant survives, or if the job without a bug is rejected. It is "not checked" if a validator
+    could not run.
     """
     with silence_logs(), EtcdServer() as server, tempfile.TemporaryDirectory(prefix="rallypoint-kills-") as folder:
         kills, runs = implementation_kills(server, Path(folder), [None, *names])

@@ -1,10 +1,11 @@
-"""One short job in this process, traced: it is played with each fault planted, and without.
+"""One short, traced job in this process, which is run with each injected bug and without any.
 
-May live here: the job, its bounds, and what its callers saw. Must not live here: the judges of the traces.
-
-The job: two workers meet and stay untold for longer than a lease lives; a third comes, all meet; it falls silent, the
-others are told and meet again; one leaves, and the other is told; that one closes the run, and somebody else who was
-about to is refused; a fourth, alone in another run, gives up in time.
+1. Two nodes form a round. For longer than a TTL, neither may be told to join again.
+2. A third node arrives, and all three form a round.
+3. The third node goes silent. The others must be told, and form a round without it.
+4. The second node leaves, and the first must be told.
+5. The first node closes the run, just before another handler's attempt to do the same.
+6. A node that is alone in another run must time out.
 """
 
 from __future__ import annotations
@@ -31,19 +32,20 @@ from rallypoint.live.traces.ranks import find_rank_violations
 from rallypoint.live.traces.record import Met
 from rallypoint.model.etcd import document as docs
 
-LEAST, MOST = 2, 3  # workers
-BOUND = 15.0  # seconds for anything that workers are asked to do
-TTL = 3  # seconds: a lease outlives a pause of 1 s at any moment
-STILL = TTL + 1.5  # seconds: etcd looks for expired keys twice a second
-LAST_CALL = 1  # seconds
+LEAST = 2  # The minimum number of nodes.
+MOST = 3  # The maximum.
+BOUND = 15.0  # The timeout of every call. All times are in seconds.
+TTL = 3  # With this, a lease survives a pause of 1 s at any moment.
+STILL = TTL + 1.5  # Long enough for a lease to expire: etcd checks twice a second.
+LAST_CALL = 1
 
 
 class ScenarioError(Exception):
-    """What must happen within a bound did not, or something happened that must not."""
+    """Something did not happen in time, or something happened that must not."""
 
 
 class Scene:
-    """One job on the etcd at ``endpoint``, its traces in ``folder``: ``runs`` has them to the end of the job."""
+    """The job on the etcd at ``endpoint``. It writes its traces to ``folder``, and ``runs`` has them afterwards."""
 
     def __init__(self, endpoint: str, run_id: str, folder: Path) -> None:
         self._endpoint = endpoint
@@ -51,11 +53,11 @@ class Scene:
         self._folder = folder
         self._handlers: list[EtcdRendezvousHandler] = []
         self._returned: list[tuple[int, Met]] = []
-        self._threads = ThreadPoolExecutor(MOST + 1, "scene")  # a call that hangs ends when the run is closed
+        self._threads = ThreadPoolExecutor(MOST + 1, "scene")  # Closing the run ends a call that hangs.
         self.runs: list[Run] = []
 
     def play(self) -> str | None:
-        """Play to the end; the first thing that is wrong with what the workers did, as their callers see it."""
+        """Run the job. Return the first fault that the callers of the handlers can see, or None."""
         try:
             with mock.patch.dict(os.environ, {TRACE_VARIABLE: str(self._folder)}):
                 self._play()
@@ -67,34 +69,34 @@ class Scene:
             self._end()
 
     def _play(self) -> None:
-        first, second = self._worker(), self._worker()
-        self._meet(first, second)
+        first, second = self._new_handler(), self._new_handler()
+        self._form_round(first, second)
         if wait_until(lambda: first.num_nodes_waiting() + second.num_nodes_waiting() > 0, STILL):
             raise ScenarioError("a member was told to rejoin, and nothing had happened")
         if first.is_closed():
             raise ScenarioError("ClosedIsFinal: an open run is seen closed")
-        third = self._worker()
+        third = self._new_handler()
         joining = self._threads.submit(third.next_rendezvous)
-        self._told(first, second)
-        self._meet(first, second, begun=(joining,))
+        self._expect_told(first, second)
+        self._form_round(first, second, begun=(joining,))
         third._rdzv_impl._driver.release()
-        self._told(first, second)
-        self._meet(first, second)
+        self._expect_told(first, second)
+        self._form_round(first, second)
         second._rdzv_impl.leave()
-        self._told(first)
+        self._expect_told(first)
         self._close_at_once(first)
         if not self._becomes(second.is_closed):
             raise ScenarioError("ClosedIsFinal: a closed run is not seen closed")
-        alone = self._worker("alone", timeout=1)
+        alone = self._new_handler("alone", timeout=1)
         with contextlib.suppress(RendezvousTimeoutError):
             self._do("next_rendezvous with a timeout of 1 s", alone.next_rendezvous)
             raise ScenarioError("a node formed a group alone where two are needed")
 
     def _close_at_once(self, member: EtcdRendezvousHandler) -> None:
-        """Somebody else reads the run open, and the member closes it before the other's write: that is refused."""
+        """Let a member close the run between another handler's read and its write, so that etcd refuses that write."""
         host, _, port = self._endpoint.rpartition(":")
         with Gate((host, int(port))) as gate:
-            late, requests = self._worker(endpoint=gate.endpoint), queue.SimpleQueue[HeldRequest]()
+            late, requests = self._new_handler(endpoint=gate.endpoint), queue.SimpleQueue[HeldRequest]()
             gate.hand_to(requests.put)
             other = self._threads.submit(late.set_closed)
             try:
@@ -106,7 +108,7 @@ class Scene:
             gate.hand_to(HeldRequest.release)
             self._await("set_closed", other)
 
-    def _worker(self, run: str = "job", timeout: int = 40, endpoint: str = "") -> EtcdRendezvousHandler:
+    def _new_handler(self, run: str = "job", timeout: int = 40, endpoint: str = "") -> EtcdRendezvousHandler:
         parameters = RendezvousParameters(
             backend="rallypoint-etcd",
             endpoint=endpoint or self._endpoint,
@@ -132,7 +134,8 @@ class Scene:
             raise ScenarioError(f"{what} did not return within {BOUND:g} s")
         return future.result()
 
-    def _meet(self, *handlers: EtcdRendezvousHandler, begun: tuple[Future[Any], ...] = ()) -> None:
+    def _form_round(self, *handlers: EtcdRendezvousHandler, begun: tuple[Future[Any], ...] = ()) -> None:
+        """Let these handlers join, besides the calls that have ``begun``, and check what they return."""
         started = time.monotonic()
         for handler in handlers:  # A full group ends the last call, so a slow node is not left out.
             handler._rdzv_impl._last_call_timeout = LAST_CALL if len(handlers) + len(begun) < MOST else BOUND
@@ -151,7 +154,7 @@ class Scene:
         if len(futures) < MOST and time.monotonic() - started < LAST_CALL:
             raise ScenarioError(f"the last call of {LAST_CALL} s was cut short")
 
-    def _told(self, *members: EtcdRendezvousHandler) -> None:
+    def _expect_told(self, *members: EtcdRendezvousHandler) -> None:
         if not all(self._becomes(member.num_nodes_waiting) for member in members):
             raise ScenarioError(f"EventuallyTold: a member was not told within {BOUND:g} s")
 
@@ -159,7 +162,7 @@ class Scene:
         return wait_until(lambda: self._do("a question", question) > 0, BOUND)
 
     def _end(self) -> None:
-        """Nobody goes on, whatever the fault has done."""
+        """End all calls by closing the runs directly in etcd, whatever the bug has done."""
         self._threads.shutdown(wait=False)
         for handler in self._handlers:
             handler._rdzv_impl._deadline = 0.0

@@ -1,10 +1,8 @@
-"""A gate before one worker: each request of its rendezvous is held at the proxy until the controller lets it go.
+"""A proxy in front of one node that holds each of its requests until a test releases it.
 
-So the order in which requests reach etcd is the controller's, whatever the processes and the machine do. It works for
-any client of the etcd v2 API: ours, and PyTorch's own class unchanged.
-
-Renewals are never held: they are time's business, not the protocol's. May live here: holding. Must not live here: what
-should come next.
+The test thereby decides in which order the requests of several nodes reach etcd, however their processes are scheduled.
+It works with any client of etcd's v2 API, including PyTorch's own. Renewals of TTLs are never held, because they are
+not steps of the protocol.
 """
 
 from __future__ import annotations
@@ -19,36 +17,36 @@ from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, is_gone
 
 
 def is_renewal(exchange: Exchange) -> bool:
-    """Only a TTL is renewed."""
+    """Return whether the request only renews a TTL."""
     return exchange.method == "PUT" and exchange.form.get("refresh") == "true"
 
 
 def is_watch(exchange: Exchange) -> bool:
-    """A long poll."""
+    """Return whether the request is a long poll that waits for a change."""
     return exchange.form.get("wait") == "true"
 
 
 class HeldRequest:
-    """One request that waits at the gate. The first decision counts; what follows it does nothing."""
+    """One request that waits at the gate. Only the first decision about it counts."""
 
     def __init__(self, exchange: Exchange) -> None:
         self.exchange = exchange
         self.decision: Future[Fault | bytes | None] = Future()
 
     def release(self, *, drop_reply: bool = False) -> None:
-        """Let it through. ``drop_reply``: etcd carries it out, and the connection ends without the reply."""
+        """Let the request through. With ``drop_reply``, etcd carries it out, but the connection closes unanswered."""
         self._decide(Fault.DROP_REPLY if drop_reply else None)
 
     def refuse(self) -> None:
-        """Lose it: the connection ends, etcd never sees the request."""
+        """Drop the request: the connection closes, and etcd never sees it."""
         self._decide(Fault.DROP_REQUEST)
 
     def answer(self, status: str, body: str) -> None:
-        """In etcd's place."""
+        """Reply in place of etcd."""
         self._decide(f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
 
     def deny(self) -> None:
-        """This user may not. No client repeats that, so its worker comes to its end at once."""
+        """Reply that access is denied. No client repeats such a request, so the node ends at once."""
         self.answer("401 Unauthorized", json.dumps({"errorCode": 110, "message": "denied at the gate", "index": 0}))
 
     def _decide(self, decision: Fault | bytes | None) -> None:
@@ -60,9 +58,9 @@ class HeldRequest:
 
 
 class Gate(FaultProxy):
-    """A fault proxy that hands each request to its ``keeper``, in the order of their coming, to decide now or later.
+    """A fault proxy that passes each request to its ``keeper``, which may decide about it now or later.
 
-    With ``Held.release`` as its keeper it is open. No request of a connection that was cut is handed over.
+    The default keeper releases everything. A request whose connection has already closed is not passed on.
     """
 
     def __init__(
@@ -73,14 +71,14 @@ class Gate(FaultProxy):
         super().__init__(upstream)
 
     def hand_to(self, keeper: Callable[[HeldRequest], object]) -> None:
-        """Another one from now on, also for what is held."""
+        """Replace the keeper, and pass it the requests that are being held."""
         with self._changed:
             self._keeper = keeper
             for held in self._undecided():
                 keeper(held)
 
     def close(self) -> None:
-        """All that is held is lost."""
+        """Drop the requests that are being held, and close the proxy."""
         self.hand_to(HeldRequest.refuse)
         super().close()
 
@@ -88,7 +86,7 @@ class Gate(FaultProxy):
         return [held for held in self._held if not held.decision.done()]
 
     def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
-        """What a client has given up on must not reach etcd later."""
+        """Wait for the keeper's decision. A request that its client has given up on must not reach etcd later."""
         held = HeldRequest(exchange)
         with self._changed:
             if is_gone(client):
@@ -97,5 +95,5 @@ class Gate(FaultProxy):
                 return None
             self._held = [*self._undecided(), held]
             self._keeper(held)
-        decision = held.decision.result()  # ends with the gate at the latest
+        decision = held.decision.result()  # Closing the gate ends this wait.
         return Fault.DROP_REQUEST if is_gone(client) else decision

@@ -1,8 +1,7 @@
-"""A proxy in front of one etcd that loses, delays and cuts, on order.
+"""A proxy in front of one etcd that injects network faults on demand.
 
-Every fault is a thing that networks do: a reply lost after the request was carried out, a request lost before, either
-of them late, a connection cut, a port that refuses. What passed is recorded, so a test can say what it exercised.
-Each connection has one thread; ``close`` ends them all.
+It can lose or delay a request or its reply, cut connections, and refuse new ones. It records every request, so that a
+test can check what it has exercised. Each connection has one thread, and ``close`` ends them all.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ from rallypoint.impl.etcd_server import find_free_port
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-V3_WATCH = "/v3/watch"  # its reply goes on until one side closes
+V3_WATCH = "/v3/watch"  # Its reply is a stream that lasts until one side closes.
 V3_READS = {V3_WATCH, "/v3/kv/range", "/v3/lease/keepalive", "/v3/auth/authenticate"}
-ENDING = 10.0  # seconds that ``close`` waits for the threads
+ENDING = 10.0  # For how many seconds ``close`` waits for the threads.
 
 
 class Fault(Enum):
@@ -42,18 +41,20 @@ class Fault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """One request. ``key``: the decoded path below /v2/keys ("" for other paths); ``form``: query and body.
-
-    ``status``: etcd's, None if it was not asked or did not answer.
-    """
+    """One request that has reached the proxy."""
 
     number: int
+    """Its position among all requests, from 0."""
     method: str
     path: str
     key: str
+    """The decoded path below /v2/keys, or an empty text for any other path."""
     form: dict[str, str] = field(hash=False)
+    """The fields of the query and of the body."""
     status: int | None = None
+    """The HTTP status of etcd's reply, or None if there has been none."""
     fault: Fault | None = None
+    """The fault that an order has injected."""
     body: bytes = b""
 
 
@@ -61,34 +62,43 @@ Predicate: TypeAlias = Callable[[Exchange], bool]
 
 
 def is_write(exchange: Exchange) -> bool:
-    """The request could change something."""
+    """Return whether the request could change a key."""
     return exchange.method in {"PUT", "POST", "DELETE"} and exchange.path not in V3_READS
 
 
 def is_any(exchange: Exchange) -> bool:
-    """Every request."""
+    """Match every request."""
     return True
 
 
 @dataclass(slots=True)
 class _Rule:
+    """An order to inject a fault into some of the requests that match ``when``."""
+
     fault: Fault
     when: Predicate
-    turns: range  # of the requests for which that holds
+    turns: range
+    """Which of the matching requests get the fault, counted from 1."""
     seconds: float
+    """The longest time that a delay lasts."""
     gate: threading.Event = field(default_factory=threading.Event)
+    """Ends a delay early."""
     turn: int = 0
+    """How many requests have matched so far."""
 
     def picks(self, exchange: Exchange) -> bool:
-        fits = self.turn + 1 < self.turns.stop and bool(self.when(exchange))
-        self.turn += fits
-        return fits and self.turn in self.turns
+        """Count the request if it matches, and return whether it gets the fault."""
+        is_used_up = self.turn + 1 >= self.turns.stop
+        if is_used_up or not self.when(exchange):
+            return False
+        self.turn += 1
+        return self.turn in self.turns
 
 
 class FaultProxy:
-    """Listens on 127.0.0.1 and forwards to ``upstream`` (host, port) until closed.
+    """Listens on 127.0.0.1, and forwards to ``upstream`` (host, port) until it is closed.
 
-    ``reserved``: a bound socket, to listen on; None: ``find_free_port``.
+    It listens on the bound socket ``reserved`` if one is given, and otherwise on a free port.
     """
 
     def __init__(self, upstream: tuple[str, int], reserved: socket.socket | None = None) -> None:
@@ -107,16 +117,16 @@ class FaultProxy:
 
     @property
     def endpoint(self) -> str:
-        """HOST:PORT for clients."""
+        """The HOST:PORT that clients connect to."""
         return f"{self.host}:{self.port}"
 
     def order(
         self, fault: Fault, when: Predicate = is_write, *, nth: int = 1, times: int = 1, seconds: float = 60.0
     ) -> threading.Event:
-        """From now on, do ``fault`` to the ``nth`` request for which ``when`` holds, and ``times - 1`` after it.
+        """Inject a fault into ``times`` requests that match ``when``, starting with the ``nth`` from now.
 
-        ``seconds``: how long a delay lasts at most. Returns its gate: set it to let go at once what is delayed.
-        Of several rules the first that still has something to do decides.
+        A delay lasts for ``seconds``, or until the returned event is set. If several orders match a request, the
+        earliest one that is not used up applies.
         """
         rule = _Rule(fault, when, range(nth, nth + times), seconds)
         with self._changed:
@@ -124,14 +134,14 @@ class FaultProxy:
         return rule.gate
 
     def seen(self) -> list[Exchange]:
-        """All requests so far, in the order in which they came in."""
+        """Return all requests so far, in the order of their arrival."""
         with self._changed:
             return list(self._seen)
 
     def await_seen(self, when: Predicate, timeout: float = 10.0) -> Exchange:
-        """Wait for a request for which ``when`` holds (its ``status`` is there once etcd has replied).
+        """Wait for a request that matches ``when``, and return it. Raises TimeoutError.
 
-        Raises TimeoutError.
+        To wait for etcd's reply as well, let ``when`` check the ``status``.
         """
         with self._changed:
             found = self._changed.wait_for(lambda: next(filter(when, self._seen), None), timeout)
@@ -140,13 +150,13 @@ class FaultProxy:
             return found
 
     def cut(self) -> None:
-        """Close all connections; new ones are welcome."""
+        """Close all connections. New ones are still accepted."""
         with self._changed:
             for sock in self._sockets:
                 _shut(sock)
 
     def silence(self) -> None:
-        """Open watches over v3 tell nothing any more, and do not end: so does a proxy that forgets them."""
+        """Make the open v3 watches go silent without closing them, as a load balancer that has forgotten them does."""
         with self._changed:
             self._silent |= self._sockets
 
@@ -160,18 +170,18 @@ class FaultProxy:
         self.cut()
 
     def admit(self) -> None:
-        """Listen (again) on the same port."""
+        """Accept connections again after ``refuse``, on the same port."""
         if self._listener is None and not self._closing.is_set():
             self._listen(socket.create_server((self.host, self.port)))
 
     def _listen(self, listener: socket.socket) -> None:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for ``admit`` after ``refuse``
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ``admit`` reuses the port after ``refuse``.
         listener.listen(256)
         self._listener = listener
         self._start(self._accept, listener)
 
     def close(self) -> None:
-        """End everything. Raises RuntimeError if a thread does not end in 10 s."""
+        """Close all connections and end all threads. Raises RuntimeError if a thread does not end in time."""
         self._closing.set()
         with self._changed:
             for rule in self._rules:
@@ -193,7 +203,7 @@ class FaultProxy:
     def _start(self, target: Callable[[socket.socket], None], sock: socket.socket) -> None:
         thread = threading.Thread(target=target, args=(sock,), name=f"proxy:{self.port}", daemon=True)
         with self._changed:
-            self._threads = [one for one in self._threads if one.is_alive()]
+            self._threads = [other for other in self._threads if other.is_alive()]
             thread.start()
             self._threads.append(thread)
 
@@ -204,7 +214,7 @@ class FaultProxy:
             except OSError:
                 return
             with self._changed:
-                if self._listener is not listener:  # refused since: nobody would cut it, nor wait for its thread
+                if self._listener is not listener:  # ``refuse`` came first, and has missed this connection.
                     client.close()
                     return
                 self._keep(client)
@@ -218,7 +228,7 @@ class FaultProxy:
                 _shut(sock)
 
     def _serve(self, client: socket.socket) -> None:
-        """One client connection, with one of its own to etcd."""
+        """Forward the requests of one client connection over a connection of their own to etcd."""
         server: socket.socket | None = None
         reader = _Reader(client)
         try:
@@ -242,8 +252,8 @@ class FaultProxy:
                 if exchange.path == V3_WATCH:
                     self._pass_on(exchange, server, client)
                     return
-                late = rule is not None and rule.fault is not Fault.DELAY_REPLY
-                status, reply = self._reply(exchange, _Reader(server, None if late else client))
+                outlives_client = rule is not None and rule.fault is not Fault.DELAY_REPLY
+                status, reply = self._reply(exchange, _Reader(server, None if outlives_client else client))
                 self._update(exchange, status, reply)
                 if exchange.fault is Fault.DROP_REPLY:
                     return
@@ -256,7 +266,7 @@ class FaultProxy:
             self._drop(client, server)
 
     def _request(self, reader: _Reader, server: socket.socket | None) -> tuple[bytes, Exchange]:
-        """The client's next one: as it came, and as it is shown."""
+        """Read the client's next request. Return its bytes, and its parsed form."""
         request = reader.message(HttpRequestParser)
         head, _, body = request.partition(b"\r\n\r\n")
         method, target, _ = head.decode("latin-1").split(" ", 2)
@@ -268,36 +278,37 @@ class FaultProxy:
         return request, Exchange(0, method, path, key, form, body=body)
 
     def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
-        """The server's, after its status."""
+        """Read the server's reply. Return its status and its bytes."""
         reply = reader.message(HttpResponseParser)
         return int(reply.split(b" ", 2)[1]), reply
 
     def _drop(self, *sockets: socket.socket | None) -> None:
         for sock in sockets:
             if sock is not None:
-                with self._changed:  # first: ``cut`` must not shut what has its number by then
+                with self._changed:  # Before closing it, or ``cut`` might hit a reused descriptor.
                     self._sockets.discard(sock)
                 _shut(sock)
                 sock.close()
 
     def _pass_on(self, exchange: Exchange, server: socket.socket, client: socket.socket) -> None:
-        """A reply without an end."""
+        """Forward the stream of a v3 watch until one side closes."""
         while client not in wait([client, server]) and (data := server.recv(1 << 16)):
             self._update(exchange, 200, data)
             if client not in self._silent:
                 client.sendall(data)
 
     def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
-        """What happens to a request, decided by a subclass, which may take its time.
+        """Let a subclass decide about a request. It may block.
 
-        A fault that drops; bytes: the answer in etcd's place; None: what the rules say.
+        The result is a fault that drops the request or its reply, or the bytes of a reply to send in place of etcd, or
+        None to follow the orders.
         """
         return None
 
     def _record(self, exchange: Exchange) -> tuple[Exchange, _Rule | None]:
         with self._changed:
             exchange = replace(exchange, number=len(self._seen))
-            rule = next((one for one in self._rules if one.picks(exchange)), None)
+            rule = next((rule for rule in self._rules if rule.picks(exchange)), None)
             exchange = replace(exchange, fault=rule.fault if rule else None)
             self._seen.append(exchange)
             self._changed.notify_all()
@@ -310,7 +321,7 @@ class FaultProxy:
 
 
 class _Reader:
-    """Reads from a socket. Raises ConnectionError when that is closed, or the ``partner`` socket is."""
+    """Reads from a socket. Raises ConnectionError when that socket or its ``partner`` is closed."""
 
     def __init__(self, sock: socket.socket, partner: socket.socket | None = None) -> None:
         self.sock = sock
@@ -318,7 +329,7 @@ class _Reader:
         self.buffer = b""
 
     def message(self, parser: Any) -> bytes:
-        """One of HTTP, as it came. No client here sends the next before it has its reply."""
+        """Return the bytes of one HTTP message. No client here sends a request before it has the previous reply."""
         data, complete = b"", threading.Event()
         parsing = parser(SimpleNamespace(on_message_complete=complete.set))
         while not complete.is_set():
@@ -340,6 +351,7 @@ class _Reader:
         return data
 
     def some(self) -> bytes:
+        """Wait for at least one byte, and return all that have arrived."""
         return self.exactly(1) + self.exactly(len(self.buffer))
 
     def _fill(self) -> None:
@@ -353,7 +365,7 @@ class _Reader:
 
 
 def is_gone(sock: socket.socket) -> bool:
-    """The other side has closed."""
+    """Return whether the peer has closed the connection."""
     try:
         return sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == b""
     except OSError as error:

@@ -1,6 +1,7 @@
-"""What a protocol says of itself, so that its recorded runs can be read and judged; ``protocols.py`` lists them.
+"""The interface through which the trace validators use a protocol. ``protocols.py`` lists the implementations.
 
-May live here: what all of them have to say. Must not live here: anything that only one of them does.
+``Protocol`` answers questions about single nodes and records. ``InferredStore`` replays the records of all nodes on the
+model's store.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from rallypoint.live.traces.record import MEET, History, Record
 from rallypoint.tla.tools.trace import Item, Specification
 
 Where: TypeAlias = "tuple[int, int]"
-"""A worker's slot, and the number of its record."""
+"""The slot of a node, and the number of one of its records."""
 WRITE, END, LOOK = 0, 1, 2
-"""In this order stands what has one index: the write that made it, the end of a lease, what was answered after it."""
+"""Records with the same index are ordered: the write that created the index, the end of a lease, then reads."""
 
 
 class RejectedError(Exception):
-    """The model does not allow this; the message names worker, record, what was expected and what was found.
+    """The model does not allow a record. The message names the node, the record, and what was expected instead.
 
-    ``slot`` and ``number``: of the worker, and of its record (or of the one that would have been next). ``guard``: what
-    refuses it, the name of an invariant or of a guard: "request", "reply", "outcome", "order", "start", "step",
-    "return". ``possible``: what the model allows there instead; ``line``: of the worker's table, where the worker is.
+    ``slot`` and ``number`` locate the record. ``guard`` is the name of the violated invariant, or of the check that
+    failed: "request", "reply", "outcome", "order", "start", "step" or "return". ``possible`` says what the model allows
+    there, and ``line`` is the state of the node's machine.
     """
 
     def __init__(self, where: Where, found: str, guard: str, possible: str = "", line: str = "") -> None:
@@ -37,12 +38,13 @@ class RejectedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A record of worker ``slot``, which is ``worker`` after it. ``place``: in etcd's order."""
+    """One record of a run, with the state of its node after it."""
 
     slot: int
     record: Record
     worker: Any
     place: tuple[int, int, int, int]
+    """The sort key in the store's order: the index, WRITE, END or LOOK, the slot, and the record's number."""
 
     @property
     def where(self) -> Where:
@@ -50,12 +52,14 @@ class Event:
 
 
 class InferredStore(ABC):
-    """The model's etcd, and what must have happened to it unseen. ``lost``: those ``records`` that have no reply.
+    """The model's store during a replay, including what must have happened to it that no node has recorded.
 
-    ``expiries`` and ``inferred``: how many leases that ran out, and how many of the lost writes, replies have proved.
+    ``lost`` has the records without a reply, whose writes may or may not have taken effect. ``inferred`` counts those
+    that later replies prove to have done so, and ``expiries`` counts the leases that they prove to have expired.
     """
 
     worker: Any
+    """The protocol's class of a node."""
     store: Any
     index = "etcd index"
 
@@ -67,8 +71,9 @@ class InferredStore(ABC):
         self.inferred = 0
 
     def take(self, event: Event) -> None:
-        """The next record in etcd's order. Raises RejectedError."""
-        record, before = event.record, self.store
+        """Apply the next record, and check its reply and the invariants. Raises RejectedError."""
+        record = event.record
+        before = self.store
         after, reply = self.answer(before, record)
         if not self.same(record, reply):
             after, reply = self.answer(self.proved(record), record)
@@ -88,59 +93,65 @@ class InferredStore(ABC):
 
     @abstractmethod
     def broken(self, before: Any) -> Iterator[str]:
-        """The invariants that do not hold now. ``before``: the store till then."""
+        """Yield the invariants that are violated now. ``before`` is the store before the latest record."""
 
     @abstractmethod
     def answer(self, store: Any, record: Record) -> tuple[Any, Any]:
-        """The store after the request, and the model's reply."""
+        """Return the store after the record's request, and the model's reply."""
 
     @abstractmethod
     def same(self, record: Record, reply: Any) -> bool:
-        """The model's reply is the recorded one."""
+        """Return whether the model's reply matches the recorded one."""
 
     @abstractmethod
     def proved(self, record: Record) -> Any:
-        """The store after what must have happened before this reply."""
+        """Return the store after the expiries and lost writes that would explain this record's reply."""
 
 
 class Protocol(ABC):
-    """``format``: of its traces; ``machine``: the module with the worker's machine; ``table``: the lines
-    at which a worker may stand; then types. ``closing``: where an
-    attempt to close can start. ``elapsed``: the kind of an item that tells TLC that time has passed, "" if it finds out
-    by itself. ``tells_late``: a read may show what was there before. ``others``: workers may have other bounds.
-    ``unordered``: some replies have no index, so TLC has to find their place (see ``timeline.py``).
-    """
+    """What the validators need to know about one protocol."""
 
     format: int
+    """The number of its trace format."""
     machine: Any
+    """The module with a node's state machine."""
     table: Mapping[Any, Any]
+    """The rows of the machine's table, by state."""
     rules: Any
+    """The protocol's class of rules. The next three attributes are its types of nodes, requests and replies."""
     worker: Any
     request: Any
     reply: Any
     past: type[InferredStore]
+    """The class that replays the records on the model's store."""
     specification: Specification
+    """The TLA+ module that validates its traces."""
     closing: tuple[str, ...] = ("close_read",)
+    """The states in which an attempt to close the run can start."""
     elapsed = ""
+    """The kind of the item that tells TLC that a timer has fired. It is empty if TLC infers that by itself."""
     tells_late = False
+    """Whether a read may return a state that is older than the node's previous reply."""
     others = False
+    """Whether the nodes of one run may have different rules."""
     unordered = False
+    """Whether some replies have no index, so that TLC must find their position (see ``timeline.py``)."""
 
     def judged_by(self, rules: Any, whose: str) -> Any:
-        """The rules of a run, or "hardened", or "upstream": PyTorch's, for a protocol that has them."""
+        """Return the rules to validate against. ``whose`` is "recorded", "hardened" or "upstream"."""
         return rules
 
     def starts(self, rules: Any, before: Any, name: str, first: bool) -> list[Any]:
-        """How an attempt of this name can start. ``first``: of its process."""
+        """Return the states in which an attempt with this id can start. ``first`` says that it is a node's first."""
         return [self.machine.reenter(rules, old, name) for old in (self.worker(""), before)]
 
     def closer(self, before: Any, found: Any) -> Any:
-        """How the attempt to close must start that has started as ``found``. ``before``: its process's worker."""
+        """Return the state in which the attempt to close must start, given the node's state ``before`` it."""
         closer = self.worker(found.id, version=before.version)
         return replace(self.machine.start_closing(closer, found.outcome), pc=found.pc)
 
     def events(self, rules: Any, worker: Any, cut: bool) -> Iterator[tuple[str, Any]]:
-        """What can happen to a worker without a request, and the worker then. ``cut``: its last had no answer."""
+        """Yield each event that needs no request, with the node after it. ``cut`` says that its last request failed."""
         if self.machine.owns_last_call(rules, worker):
             yield "LastCallOver", self.machine.last_call_over(worker)
         if self.machine.awaits_others(worker):
@@ -148,45 +159,45 @@ class Protocol(ABC):
         yield "Deadline", self.machine.deadline(rules, worker)
 
     def wants(self, rules: Any, worker: Any, request: Any) -> bool:
-        """The worker's next request is this one."""
+        """Return whether this is the node's next request."""
         return bool(self.machine.want(rules, worker) == request)
 
     def noticed(self, rules: Any, worker: Any, record: Record) -> Any:
-        """A member that has asked outside its machine."""
+        """Return the state of a member after a request that it has made outside its state machine."""
         return worker
 
     def instead(self, rules: Any, worker: Any, record: Record) -> str:
-        """What was due in the place of a record outside the machine; "" if the record is right."""
+        """Check a record from outside the state machine. Return what was expected, or an empty text if it is right."""
         return ""
 
     def ordered(self, histories: Sequence[History]) -> Sequence[History]:
-        """The same items, with indexes that order the records of all workers."""
+        """Return the same histories with indices that order the records of all nodes."""
         return histories
 
     def is_placed(self, record: Record) -> bool:
-        """Etcd's index is known: from the reply, or from who saw the reply that was lost."""
+        """Return whether the record's index is known, from its reply or from a proxy that saw the lost reply."""
         return record.reply is not None or record.index > 0
 
     def proves_expiry(self, item: Item) -> bool:
-        """The item tells that a lease was gone, but not since when."""
+        """Return whether the item shows that a lease was gone, without showing since when."""
         return False
 
     def may_be_needed_early(self, item: Item) -> bool:
-        """The latest place of this item, which has no index, may be too late to explain the run."""
+        """Return whether this item, which has no index, may have to come before its latest possible position."""
         return False
 
     @abstractmethod
     def address(self, worker: Any, request: Any) -> str:
-        """What this request makes known as the address of its worker, which has not been told one; "" if nothing."""
+        """Return the address that the request publishes for a node that has none yet, or else an empty text."""
 
     @abstractmethod
     def order(self, record: Record) -> int:
-        """WRITE, END or LOOK."""
+        """Return the record's position among those with the same index: WRITE, END or LOOK."""
 
     @abstractmethod
     def shown(self, rules: Any, record: Record) -> str:
-        """The kind of ``tla.trace.Item`` that a record is; "" for what the specification does not know."""
+        """Return the kind of ``Item`` that TLC gets for this record, or an empty text if it gets none."""
 
     @abstractmethod
     def named(self, rules: Any, request: Any, reply: Any) -> set[str]:
-        """The ids of workers in the documents that a request or its reply shows."""
+        """Return the ids of the nodes that the documents in this request or reply mention."""

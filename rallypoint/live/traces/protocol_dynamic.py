@@ -1,7 +1,8 @@
-"""The dynamic rendezvous, on a TCPStore or on etcd, as its recorded runs need it.
+"""Trace validation for the dynamic rendezvous, on a TCPStore or on etcd. ``protocol.py`` has the interface.
 
-A TCPStore has no index, so the shared state counts its own changes, anew in each *life*: from its first write until the
-store has lost it. The order made of that is only a proposal: a run holds if the model can take its steps in this order.
+A TCPStore has no index, so the shared state counts its own changes. The count starts again in each *life* of the state,
+which lasts from its first write until the store loses it. The order that results is only a proposal: a run is valid if
+the model can take its steps in that order.
 """
 
 from __future__ import annotations
@@ -26,32 +27,37 @@ from rallypoint.spec.dynamic import INVARIANTS
 from rallypoint.tla.tools.trace_dynamic import DYNAMIC
 
 WROTE, SAW, GATHERED, FOUND = range(4)
-"""The turns of the records that have one index: each can follow from the one before."""
+"""The order of the records with the same index. Each kind can be caused by the one before it."""
 UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds")
-"""A real address does not say who made it, any program may call set_closed, and each node has its own bounds."""
+"""The invariants that a trace cannot check. A real address does not say who created it, any program may call
+``set_closed``, and each node has its own bounds."""
 
 
 def _lives(histories: Sequence[History]) -> dict[int, int]:
-    """The number of each life, in the order in which nodes saw them. Clocks order only those that no node saw both."""
-    seen = [dict.fromkeys(it.index // INDEXES_PER_STATE for it in _views(history) if it.index) for history in histories]
+    """Number the lives in the order in which the nodes saw them. Clocks decide only where no node saw both."""
+    seen = [
+        dict.fromkeys(record.index // INDEXES_PER_STATE for record in _views(history) if record.index)
+        for history in histories
+    ]
     pairs = {pair for lives in seen for pair in pairwise(lives)}
-    left = {life for lives in seen for life in lives}
+    unnumbered = {life for lives in seen for life in lives}
     numbers: dict[int, int] = {}
-    while left:
-        first = min(left - {later for earlier, later in pairs if earlier in left} or left)
+    while unnumbered:
+        first = min(unnumbered - {later for earlier, later in pairs if earlier in unnumbered} or unnumbered)
         numbers[first] = len(numbers)
-        left.remove(first)
+        unnumbered.remove(first)
     return numbers
 
 
 def _views(history: History) -> Iterator[Record]:
+    """Yield the records whose replies include a view of the shared state."""
     return (item for item in history if isinstance(item, Record) and view_of(item.reply) is not None)
 
 
 def _turn(record: Record, before: Document | None) -> int:
-    """``before``: the document with the index before the record's, if anybody saw it."""
+    """Return the record's turn within its index. ``before`` is the state at the previous index, if a node saw it."""
     match record.request, record.reply:
-        case Swap(seen, document), View(there) if there == document and before in (None, seen):
+        case Swap(seen, document), View(current) if current == document and before in (None, seen):
             return WROTE
         case request, Found(str()):
             return GATHERED if isinstance(request, Gather) else FOUND
@@ -59,30 +65,35 @@ def _turn(record: Record, before: Document | None) -> int:
 
 
 def _placed(history: History, lives: dict[int, int], documents: dict[int, Document]) -> Iterator[Any]:
-    """An empty store begins the life after the last one that the node saw. What shows no view follows the record before
-    it. Only the machine and a member's questions are in one thread; the rest counts as the keeper's."""
-    now, life, member = (0, SAW), -1, False
+    """Yield the items of a history with indices and turns that are comparable across all nodes.
+
+    An empty store begins the life after the last one that the node saw. A record without a view follows the record
+    before it. Only the machine's steps and a member's polls share a thread; all other records get the kind LEASE.
+    """
+    latest = (0, SAW)
+    life = -1
+    is_member = False
     for item in history:
         if isinstance(item, Met) or (isinstance(item, Attempt) and item.worker.pc != "close"):
-            member = isinstance(item, Met)
+            is_member = isinstance(item, Met)
         if not isinstance(item, Record) or item.reply is None:
             yield item
             continue
-        place = now
+        place = latest
         if view_of(item.reply) is not None:
-            born, count = divmod(item.index, INDEXES_PER_STATE)
-            life = lives.get(born, life)
+            life_id, count = divmod(item.index, INDEXES_PER_STATE)
+            life = lives.get(life_id, life)
             index = life * INDEXES_PER_STATE + count if item.index else (life + 1) * INDEXES_PER_STATE
             turn = _turn(item, NOTHING if count == 1 else documents.get(item.index - 1))
             place = index, turn
-        asks = member and isinstance(item.request, Poll) and place[0] >= now[0]
+        asks = is_member and isinstance(item.request, Poll) and place[0] >= latest[0]
         kind = MEET if item.kind == MEET else ASK if asks else LEASE
         if kind != LEASE:
-            place = now = max(now, place) if place[0] == now[0] else place
+            place = latest = max(latest, place) if place[0] == latest[0] else place
         yield replace(item, kind=kind, index=place[0], turn=place[1])
 
 
-class _Past(InferredStore):
+class _InferredState(InferredStore):
     worker = Worker
     store: Store
     index = "index"
@@ -93,16 +104,18 @@ class _Past(InferredStore):
         self.state = system.initial(self.config)
         self.store = self.state.store
         self._index = 0
-        self._said: list[Record] = []  # in the stores of this life's rounds
-        self._last: dict[str, Record] = {}  # by node, of its machine
-        self._judged: object = None
+        self._published: list[Record] = []  # The addresses that were published in this life.
+        self._last: dict[str, Record] = {}  # The latest record of each node's machine.
+        self._last_checked: object = None
 
     def take(self, event: Event) -> None:
         record = event.record
         if record.index // INDEXES_PER_STATE != self._index // INDEXES_PER_STATE:
-            # Who has not looked since it wrote may have written into the new store.
+            # A new life begins. A node that has not read since its last write may have written into the new store.
             self.lost += [last for last in self._last.values() if isinstance(last.request, Confirm | Publish)]
-            self.store, self._index, self._said = Store(), record.index // INDEXES_PER_STATE * INDEXES_PER_STATE, []
+            self.store = Store()
+            self._index = record.index - record.index % INDEXES_PER_STATE
+            self._published = []
             self.state = self.state._replace(left=Budget(), history=replace(self.state.history, stray=True))
         beating = set(self.store.document.beating)
         super().take(event)
@@ -110,32 +123,37 @@ class _Past(InferredStore):
             self.expiries += len(beating - {*self.store.document.beating, event.worker.id})
         self._index = record.index
         if isinstance(record.request, Publish):
-            self._said.append(record)
+            self._published.append(record)
         if record.kind == MEET:
             self._last[record.by] = record
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Any]:
-        """Any other node may have been paused. The index moves by a write, and by nothing else."""
+        """Apply the request, with any node lost that the reply reports as lost. Only a write advances the index."""
         request = Await() if isinstance(record.request, Poll) else record.request
         lost = getattr(view_of(record.reply), "lost", ())
         view = View(
             store.document, tuple(node for node in store.document.beating if node in lost and node != record.by)
         )
         after, reply = stores.apply(store._replace(silent=view.lost), request, view)
-        due = self._index + (isinstance(request, Swap) and request.seen == store.document)
-        if isinstance(reply, Found) and isinstance(record.reply, Found):  # the value is read before the view
-            former = self._last.get(record.by, record).index // INDEXES_PER_STATE != record.index // INDEXES_PER_STATE
-            reply = Found(record.reply.value, view) if former or record.reply.value is None else reply
+        is_written = isinstance(request, Swap) and request.seen == store.document
+        expected_index = self._index + 1 if is_written else self._index
+        if isinstance(reply, Found) and isinstance(record.reply, Found):  # The value is read before the view.
+            is_from_earlier_life = (
+                self._last.get(record.by, record).index // INDEXES_PER_STATE != record.index // INDEXES_PER_STATE
+            )
+            reply = Found(record.reply.value, view) if is_from_earlier_life or record.reply.value is None else reply
         if isinstance(request, Await | Gather | Find) and request.seen == view and reply in (view, Found(None, view)):
             return store, "no reply yet"
-        return after._replace(silent=()), reply if due == record.index else f"index {due}"
+        return after._replace(silent=()), reply if expected_index == record.index else f"index {expected_index}"
 
     def same(self, record: Record, reply: Any) -> bool:
         return bool(reply == (record.reply.view if isinstance(record.reply, Told) else record.reply))
 
     def proved(self, record: Record) -> Store:
-        """After the writes without a reply that lead to the record's index, and to what it has found."""
-        store, request, gap = self.store, record.request, record.index - self._index
+        """Apply the lost writes that lead to the record's index, and those that explain what it has found."""
+        store = self.store
+        request = record.request
+        gap = record.index - self._index
         swaps = [lost.request for lost in self.lost if isinstance(lost.request, Swap)]
         reached = {store.document}
         for count in range(1, min(gap, len(swaps)) + 1):
@@ -147,22 +165,27 @@ class _Past(InferredStore):
                 self._index += count
                 self.inferred += count
                 break
-        for late in (*self.lost, *self._said):
+        for late in (*self.lost, *self._published):
             if _explains(late.request, request, record.reply):
-                before, store = store, stores.apply(store, late.request, View(store.document))[0]
-                self.inferred += store != before
+                after, _ = stores.apply(store, late.request, View(store.document))
+                if after != store:
+                    self.inferred += 1
+                store = after
         return store
 
     def broken(self, before: Store) -> Iterator[str]:
         history = system.remember(self.rules, self.state.history, before, self.store)
         self.state = state = self.state._replace(store=self.store, workers=tuple(self.workers), history=history)
-        judged = self.store, history, [worker for worker in self.workers if worker.pc == MEMBER]
-        if judged != self._judged:
-            self._judged = judged
-            yield from (it for it, holds in INVARIANTS.items() if it not in UNJUDGED and not holds(self.config, state))
+        inputs = self.store, history, [worker for worker in self.workers if worker.pc == MEMBER]
+        if inputs != self._last_checked:
+            self._last_checked = inputs
+            yield from (
+                name for name, holds in INVARIANTS.items() if name not in UNJUDGED and not holds(self.config, state)
+            )
 
 
 def _explains(write: Any, request: Any, reply: Any) -> bool:
+    """Return whether this write can be the confirmation or the address that a wait has found."""
     if not isinstance(request, Gather | Find) or not isinstance(reply, Found) or reply.value is None:
         return False
     if isinstance(request, Find):
@@ -178,7 +201,7 @@ class Dynamic(Protocol):
     worker = Worker
     request = stores.Request | Poll
     reply = stores.Reply | Told
-    past = _Past
+    past = _InferredState
     specification = DYNAMIC
     closing = ("close",)
     elapsed = "time"
@@ -186,18 +209,23 @@ class Dynamic(Protocol):
 
     def ordered(self, histories: Sequence[History]) -> Sequence[History]:
         lives = _lives(histories)
-        documents = {it.index: view.document for one in histories for it in _views(one) if (view := view_of(it.reply))}
+        documents = {
+            record.index: view.document
+            for history in histories
+            for record in _views(history)
+            if (view := view_of(record.reply))
+        }
         return [list(_placed(history, lives, documents)) for history in histories]
 
     def order(self, record: Record) -> int:
         return LOOK + record.turn
 
     def starts(self, rules: Rules, before: Worker, name: str, first: bool) -> list[Worker]:
-        """To meet, or to withdraw."""
+        """Return the first states of an attempt to join, and of one that only withdraws."""
         return [machine.reenter(rules, before, name), machine.deadline(rules, machine.fresh(name))]
 
     def closer(self, before: Worker, found: Worker) -> Worker:
-        """Without an outcome its round does not matter."""
+        """Return the first state of an attempt to close. The node's round matters only if it gives an outcome."""
         return machine.start_closing(replace(before, id=found.id) if found.outcome else found, found.outcome)
 
     def noticed(self, rules: Rules, worker: Worker, record: Record) -> Worker:
@@ -208,7 +236,10 @@ class Dynamic(Protocol):
         )
 
     def instead(self, rules: Rules, worker: Worker, record: Record) -> str:
-        """It looks, is told how many wait, tends the state, or withdraws. Whom it removes, it has taken for lost."""
+        """Allow a read, a poll with the right count, the member's upkeep, and its withdrawal.
+
+        The nodes that a write removes are taken to be those that its author found lost.
+        """
         match record.request, record.reply:
             case Poll(), Told(waiting, view):
                 due = machine.membership_status(rules, self.noticed(rules, worker, record), view).waiting
@@ -226,11 +257,16 @@ class Dynamic(Protocol):
         return request.address if isinstance(request, Publish) and not worker.address else ""
 
     def shown(self, rules: Rules, record: Record) -> str:
-        """The machine's are "meet" and "lost". Beside it a node is "told" how many wait, has a "look", or writes: that
-        is a "tend", or without a reply "sent"."""
+        """Return the kind of the item. Outside the state machine, a node polls, reads, or writes its upkeep."""
         if record.reply is None:
-            return "" if not isinstance(record.request, stores.WRITES) else "lost" if record.kind == MEET else "sent"
-        return {MEET: "meet", ASK: "told"}.get(record.kind, "tend" if isinstance(record.request, Swap) else "look")
+            if not isinstance(record.request, stores.WRITES):
+                return ""
+            return "lost" if record.kind == MEET else "sent"
+        if record.kind == MEET:
+            return "meet"
+        if record.kind == ASK:
+            return "told"
+        return "tend" if isinstance(record.request, Swap) else "look"
 
     def named(self, rules: Rules, request: Any, reply: Any) -> set[str]:
         view = view_of(reply)

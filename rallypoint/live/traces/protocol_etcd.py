@@ -1,4 +1,4 @@
-"""The protocol over etcd's v2 API, ours and PyTorch's, as its recorded runs need it."""
+"""Trace validation for the protocol on etcd v2, with our nodes or PyTorch's. ``protocol.py`` has the interface."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
@@ -27,19 +28,19 @@ _VERSION = re.compile(r"/v_\d+")
 _LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
 
 
-class _Past(InferredStore):
+class _InferredEtcd(InferredStore):
     worker = Worker
     store: Store
 
     def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
         super().__init__(rules, slots, [record for record in records if isinstance(record.request, etcd.WRITES)])
-        # A lease can be lost early: a machine under load is late now and then.
+        # The budget allows a lease to expire early, because a loaded machine sometimes renews too late.
         self.config = Config(rules, slots, Budget(lost_leases=1, closes=1))
         self.state = system.initial(self.config)._replace(left=Budget())
         self.store = self.state.store
 
     def broken(self, before: Store) -> Iterator[str]:
-        """PyTorch's rules break them: what is judged is whether the model knows how."""
+        """Check the invariants for our nodes only. PyTorch's violate them, and must merely match the model."""
         history = system.remember(self.rules, self.state.history, before, self.store)
         self.state = self.state._replace(store=self.store, workers=tuple(self.workers), history=history)
         if not self.rules.reread:
@@ -49,7 +50,7 @@ class _Past(InferredStore):
         return etcd.apply(store, record.request)
 
     def same(self, record: Record, reply: Reply) -> bool:
-        """But for what is below a version's directory and is not the rendezvous's: store and extra data."""
+        """Compare the replies, ignoring the workers' store and the extra data in a round's directory."""
         found = _found(record)
         if isinstance(found, etcd.Listing):
             foreign = {f"{record.request.key}/kv", f"{record.request.key}/extra_data"}
@@ -57,7 +58,7 @@ class _Past(InferredStore):
         return reply == found
 
     def proved(self, record: Record) -> Store:
-        """Without the keys that are seen gone; if that is not enough, after a write whose reply was lost."""
+        """Expire the keys that the reply shows to be gone. If that is not enough, also apply one lost write."""
         store = self.store
         for key in _absent(store, record.request, _found(record)):
             node = store.get(key)
@@ -69,10 +70,11 @@ class _Past(InferredStore):
         document = machine.active_version_key(self.rules)
         node = store.get(document)
         bases = [store, etcd.expire(store, document)] if node is not None and node.ttl else [store]
-        for lost, base in ((lost, base) for lost in self.lost for base in bases):
+        for lost, base in product(self.lost, bases):
             after = etcd.apply(base, lost.request)[0]
             if self.same(record, self.answer(after, record)[1]):
-                self.expiries += base is not store
+                if base is not store:
+                    self.expiries += 1
                 self.lost.remove(lost)
                 self.inferred += 1
                 return after
@@ -80,13 +82,13 @@ class _Past(InferredStore):
 
 
 def _found(record: Record) -> Reply:
-    """If it was lost, only what is done has an index."""
+    """Return the record's reply. A lost reply has an index only if the write succeeded, so it must be ``Done``."""
     reply: Reply = record.reply or etcd.Done(getattr(record.request, "value", None))
     return reply
 
 
 def _absent(store: Store, request: Request, found: Reply) -> tuple[str, ...]:
-    """The keys whose absence a reply proves."""
+    """Return the keys that must have been absent for etcd to give this reply."""
     match request, found:
         case etcd.Await(crowd=etcd.Crowd(value=None) as crowd), etcd.Snapshot(crowd=there) if there:
             return tuple(key for key, _ in store.nodes if key.startswith(crowd.prefix) and key not in there)
@@ -113,7 +115,7 @@ class Etcd(Protocol):
     worker = Worker
     request = Request
     reply = Reply
-    past = _Past
+    past = _InferredEtcd
     specification = ETCD
 
     def judged_by(self, rules: Rules, whose: str) -> Rules:
@@ -126,23 +128,26 @@ class Etcd(Protocol):
     def starts(self, rules: Rules, before: Worker, name: str, first: bool) -> list[Worker]:
         if before.pc == machine.MEMBER:
             return [machine.reenter(rules, before, name)]
-        return super().starts(rules, before, name, first) + [machine.fresh(rules, name)] * (rules.reread and first)
+        states = super().starts(rules, before, name, first)
+        if rules.reread and first:  # PyTorch's constructor creates the version counter.
+            states.append(machine.fresh(rules, name))
+        return states
 
     def events(self, rules: Rules, worker: Worker, cut: bool) -> Iterator[tuple[str, Worker]]:
-        """PyTorch's workers start over when a request is not answered."""
+        """Add the outage, after which a node of PyTorch starts over."""
         yield from super().events(rules, worker, cut)
         if cut and rules.reread and worker.pc not in system.BETWEEN:
             yield "Outage", machine.cut_off(rules, worker)
 
     def wants(self, rules: Rules, worker: Worker, request: Request) -> bool:
-        """PyTorch's workers look at the leases in a request of its own."""
+        """Ignore the watched keys in a wait of PyTorch's node, which checks them with a separate request."""
         wanted = machine.want(rules, worker)
         if rules.reread and isinstance(wanted, etcd.Await) and isinstance(request, etcd.Await):
             return (wanted.key, wanted.seen) == (request.key, request.seen)
         return wanted == request
 
     def noticed(self, rules: Rules, worker: Worker, record: Record) -> Worker:
-        """It may have seen its version closed, or have left."""
+        """Let a member delete its lease, or see its round closed."""
         if record.request == etcd.Delete(worker.lease or "") and record.reply is not None:
             return replace(worker, lease=None)
         if record.request == etcd.Get(machine.active_version_key(rules)) and isinstance(record.reply, etcd.Done):
@@ -160,15 +165,19 @@ class Etcd(Protocol):
         return WRITE if done and isinstance(record.request, (*etcd.WRITES, etcd.Refresh)) else LOOK
 
     def shown(self, rules: Rules, record: Record) -> str:
-        """A request of the machine is a "meet", a read outside of it a "look", a renewal of the document an "extend",
-        a renewal or the removal of a leased key a "key". The specification knows no store, and no extra data."""
-        request, below = record.request, record.request.key.removeprefix(rules.root)
+        """Return the kind of the item. The specification does not model the workers' store or the extra data.
+
+        A request of the machine is ``meet``, or ``lost`` without a reply. Outside the machine, a read is ``look``, a
+        renewal of the document is ``extend``, and a renewal or deletion of a node's key is ``key``.
+        """
+        request = record.request
+        below = request.key.removeprefix(rules.root)
         if record.kind == MEET:
             return "lost" if record.reply is None else "meet"
         if record.reply is None:
             return ""
         if request.key == machine.active_version_key(rules):
-            return "extend" if isinstance(request, etcd.Cas) else "look" if isinstance(request, etcd.Get) else ""
+            return {etcd.Cas: "extend", etcd.Get: "look"}.get(type(request), "")
         if isinstance(request, etcd.Refresh | etcd.Delete) and _LEASED.fullmatch(below):
             return "key"
         return "look" if isinstance(request, etcd.List) and _VERSION.fullmatch(below) else ""
@@ -180,7 +189,8 @@ class Etcd(Protocol):
                 with contextlib.suppress(BrokenDocumentError):
                     document = docs.parse(text)
                     found |= {owner for _, owner in document.owners or ()} | set(document.waiters or ())
-                    found |= {document.creator} if document.creator is not None else set()
+                    if document.creator is not None:
+                        found.add(document.creator)
         return found
 
 

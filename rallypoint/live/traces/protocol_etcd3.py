@@ -1,4 +1,4 @@
-"""The protocol over etcd's v3 API, as its recorded runs need it."""
+"""Trace validation for the protocol on etcd v3. ``protocol.py`` has the interface."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from rallypoint.tla.tools.trace import Item
 from rallypoint.tla.tools.trace_etcd3 import ETCD3
 
 
-class _Past(InferredStore):
+class _InferredEtcd3(InferredStore):
     worker = Worker
     store: Store
 
@@ -46,40 +46,48 @@ class _Past(InferredStore):
         self.config = Config(rules, slots, Budget())
         lost = dict.fromkeys(record.request for record in self.lost)
         self.store = Store()
-        self._granted = {request.lease for request in lost if isinstance(request, Grant)}  # nobody knows when
-        self._made = {(node.key, node.created) for it in records for node in getattr(it.reply, "view", ())}
-        self._writes = [request for request in lost if isinstance(request, Txn) and request.then]
-        self._unclaimed = sorted(_unclaimed(records).items()) if self._writes else []
+        self._granted = {
+            request.lease for request in lost if isinstance(request, Grant)
+        }  # These may exist at any time.
+        self._created_keys = {
+            (node.key, node.created) for record in records for node in getattr(record.reply, "view", ())
+        }
+        self._lost_writes = [request for request in lost if isinstance(request, Txn) and request.then]
+        self._unclaimed = sorted(_unclaimed(records).items()) if self._lost_writes else []
 
     def take(self, event: Event) -> None:
-        """After the writes without a reply whose revisions somebody has seen."""
+        """First apply the lost writes whose revisions are due before this record, and which some node has seen."""
         while self._unclaimed and self._unclaimed[0][0] <= event.record.index:
             self._write_late(*self._unclaimed.pop(0))
         super().take(event)
 
     def _write_late(self, revision: int, shown: set[tuple[str, str | None]]) -> None:
-        for held, request in product((False, True), self._writes):
+        """Apply a lost write that explains the keys and values which were ``shown`` with this revision."""
+        for held, request in product((False, True), self._lost_writes):
             record = Record(0, MEET, replace(request, read=None), Done(held), revision)
             for before in (self.store, *(store for store, _, _ in self._vanished(record))):
                 after = self.answer(replace(before, revision=revision - 1), record)[0]
                 if shown <= {
-                    (it.key, text) for it in after.nodes if it.modified == revision for text in (it.value, None)
+                    (node.key, text) for node in after.nodes if node.modified == revision for text in (node.value, None)
                 }:
                     self.store = after
                     self.inferred += 1
                     return
 
     def broken(self, before: Store) -> Iterator[str]:
-        """Of those that say what members are told; TLC judges the others."""
+        """Check only the invariants about ranks and world sizes. TLC checks the others."""
         state = State(system.Etcd(self.store), tuple(self.workers), Budget(), History())
-        told = ("RankUnique", "RanksDense", "WorldAgree")
-        yield from (name for name in told if not INVARIANTS[name](self.config, state))
+        checked = ("RankUnique", "RanksDense", "WorldAgree")
+        yield from (name for name in checked if not INVARIANTS[name](self.config, state))
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
-        """What has an index of its own was carried out right after the one before. A lease that is granted has
-        ended, if it was there before; where that reply was lost, it shows in a key that is made anew."""
+        """Apply the request, at the recorded revision if it is a write.
+
+        A lease that is granted again must have expired before. If the reply to that grant was lost, the expiry shows
+        only when one of the lease's keys is created anew.
+        """
         for put in getattr(record.request, "otherwise", ()):
-            if (put.key, record.index) in self._made and put.lease in self._granted:
+            if (put.key, record.index) in self._created_keys and put.lease in self._granted:
                 store = etcd.expire(store, put.lease)
         store = etcd.expire(store, record.request.lease) if isinstance(record.request, Grant) else store
         store = replace(store, leases=tuple({*store.leases, *self._granted}))
@@ -87,7 +95,7 @@ class _Past(InferredStore):
         return etcd.apply(before, record.request)
 
     def same(self, record: Record, reply: Reply) -> bool:
-        return _bare(reply) == _bare(record.reply)
+        return _without_leases(reply) == _without_leases(record.reply)
 
     def proved(self, record: Record) -> Store:
         for store, writes, expiries in chain(self._vanished(record), self._refusing(record)):
@@ -98,29 +106,30 @@ class _Past(InferredStore):
         return self.store
 
     def _vanished(self, record: Record) -> Iterator[tuple[Store, int, int]]:
-        """The store without the keys that the reply lacks, and by how many late writes and ended leases.
+        """Yield stores without the keys that the reply lacks, each with the lost writes and the expiries it took.
 
-        A late removal is tried first: a lease that is taken for ended cannot come back.
+        A lost deletion is tried first, because a lease that was taken for expired cannot come back.
         """
         for store in (*self._after_late(Delete), self.store):
-            ended = set(_ended(store, record)) & set(store.leases)
-            yield reduce(etcd.expire, ended, store), store is not self.store, len(ended)
+            ended = set(_expired_leases(store, record)) & set(store.leases)
+            yield reduce(etcd.expire, ended, store), 0 if store is self.store else 1, len(ended)
 
     def _refusing(self, record: Record) -> Iterator[tuple[Store, int, int]]:
-        """The same for a comparison that has failed, which does not say why."""
+        """Yield the same for a failed comparison, whose reply does not say what had changed."""
         if isinstance(record.request, Txn) and record.reply == Done(held=False):
             yield from ((store, 1, 0) for store in self._after_late(Put))
             nodes = (self.store.get(compare.key) for compare in record.request.compare)
             yield from ((etcd.expire(self.store, node.lease), 0, 1) for node in nodes if node and node.lease)
 
     def _after_late(self, kind: type) -> Iterator[Store]:
+        """Yield the store after each lost write of this kind that would change it."""
         before = replace(self.store, leases=tuple({*self.store.leases, *self._granted}))
-        stores = (etcd.apply(before, request)[0] for request in self._writes if isinstance(request.then[0], kind))
+        stores = (etcd.apply(before, request)[0] for request in self._lost_writes if isinstance(request.then[0], kind))
         return (store for store in stores if store != before)
 
 
 def _unclaimed(records: Sequence[Record]) -> dict[int, set[tuple[str, str | None]]]:
-    """The revisions that no answered write has made: which keys got them, and which values (None: unknown)."""
+    """Return the revisions that no answered write has created, each with its keys and their values, if known."""
     shown: dict[int, set[tuple[str, str | None]]] = defaultdict(set)
     for record in records:
         for node in getattr(record.reply, "view", ()):
@@ -132,8 +141,8 @@ def _unclaimed(records: Sequence[Record]) -> dict[int, set[tuple[str, str | None
     return {revision: keys for revision, keys in shown.items() if revision not in claimed}
 
 
-def _ended(store: Store, record: Record) -> Iterator[str]:
-    """Leases without which the reply would have been another one."""
+def _expired_leases(store: Store, record: Record) -> Iterator[str]:
+    """Yield the leases that must have expired for etcd to give this reply."""
     request, reply = record.request, record.reply
     if isinstance(request, Txn) and isinstance(reply, Done) and reply.held:
         for compare in request.compare:
@@ -148,10 +157,12 @@ def _ended(store: Store, record: Record) -> Iterator[str]:
         yield from (node.lease for node in store.below(prefix) if node.key not in there and node.lease is not None)
 
 
-def _bare(reply: Reply) -> Reply:
-    """Live views tell a lease by its number."""
+def _without_leases(reply: Reply) -> Reply:
+    """Drop the leases from a reply, because real etcd names them by number and the model by text."""
     return (
-        replace(reply, view=tuple(it._replace(lease=None) for it in reply.view)) if isinstance(reply, Done) else reply
+        replace(reply, view=tuple(node._replace(lease=None) for node in reply.view))
+        if isinstance(reply, Done)
+        else reply
     )
 
 
@@ -171,7 +182,7 @@ class Etcd3(Protocol):
     worker = Worker
     request = Request
     reply = Reply
-    past = _Past
+    past = _InferredEtcd3
     specification = ETCD3
     closing = machine.CLOSING
     elapsed = "time"
@@ -184,7 +195,7 @@ class Etcd3(Protocol):
         yield "LeaseLost", machine.lease_lost(rules, worker)
 
     def is_placed(self, record: Record) -> bool:
-        """A refused lease has no index."""
+        """Return whether the reply has an index. One that refuses an unknown lease has none."""
         return record.index > 0
 
     def proves_expiry(self, item: Item) -> bool:
@@ -193,8 +204,10 @@ class Etcd3(Protocol):
         return isinstance(item.request, Txn | Revoke) and item.reply is not None and not item.index
 
     def may_be_needed_early(self, item: Item) -> bool:
-        """Others may have seen a lost write. A write without an else branch names its lease only while its compares
-        hold."""
+        """Return True for a lost write, which others may have seen, and for some refusals of a lease.
+
+        A transaction without an else branch reports a missing lease only while its comparisons still hold.
+        """
         return item.kind == "lost" or (item.kind == "write" and item.reply == NoLease() and not item.request.otherwise)
 
     def address(self, worker: Worker, request: Request) -> str:
@@ -207,18 +220,19 @@ class Etcd3(Protocol):
         return _order(record)
 
     def shown(self, rules: Rules, record: Record) -> str:
-        """The machine's are "write", "grant" and "await"; what a member owes the others, and its farewell, is "ask".
-        Without a reply they are "lost" and "sent"."""
-        meets, writes = record.kind == MEET, isinstance(record.request, Txn | Revoke)
-        if record.reply is None:
-            return "" if not writes else "lost" if meets else "sent"
-        if writes:
-            return "write" if meets else "ask"
-        return "" if not meets else "grant" if isinstance(record.request, Grant) else "await"
+        """Return the kind of the item. Outside the state machine, only writes are shown: a member's upkeep or leave."""
+        is_machine_step = record.kind == MEET
+        if isinstance(record.request, Txn | Revoke):
+            if record.reply is None:
+                return "lost" if is_machine_step else "sent"
+            return "write" if is_machine_step else "ask"
+        if record.reply is None or not is_machine_step:
+            return ""
+        return "grant" if isinstance(record.request, Grant) else "await"
 
     def named(self, rules: Rules, request: Request, reply: Reply | None) -> set[str]:
         found = machine.find_document(rules, getattr(reply, "view", ()))
-        return set() if found is None else {found[1].leader, *found[1].members}
+        return set() if found is None else {found.document.leader, *found.document.members}
 
 
 PROTOCOL = Etcd3()

@@ -1,4 +1,4 @@
-"""The protocols of ``spec/protocols.py``, as their recorded runs need them."""
+"""The protocols whose traces can be validated."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from rallypoint.spec import protocols
 
 _LIVE: tuple[Protocol, ...] = (protocol_etcd.PROTOCOL, protocol_etcd3.PROTOCOL, protocol_dynamic.PROTOCOL)
 PROTOCOLS = dict(zip(_LIVE, protocols.PROTOCOLS, strict=True))
-"""Each with its line in that list, which leads to its other parts."""
+"""Maps each to its entry in ``spec/protocols.py``, which leads to its model and its specification."""
 _BY_RULES = {protocol.rules: protocol for protocol in PROTOCOLS}
 
 
 def of(rules: Any) -> Protocol:
-    """The protocol of a run with these rules."""
+    """Return the protocol that these rules belong to."""
     return _BY_RULES[type(rules)]

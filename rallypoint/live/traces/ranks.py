@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 def find_rank_violations(
     sizes: tuple[int, int], number: int, one: Met, before: Iterable[tuple[int, Met]]
 ) -> Iterator[tuple[str, str]]:
-    """Yield each invariant that this result of a rendezvous breaks, given the results ``before`` it.
+    """Yield each invariant that the result ``one`` of node ``number`` violates, with a description.
 
-    ``sizes``: min and max workers.
+    ``sizes`` is the minimum and the maximum of nodes. ``before`` has the earlier results, each with its node's number.
     """
     what = f"node {number} joined version {one.version} as rank {one.rank} of {one.world}"
     if not sizes[0] <= one.world <= sizes[1]:

@@ -1,6 +1,7 @@
-"""What one worker asked its store and what came back: the history that all judges take, and its JSON form.
+"""The history of one node: the requests that it sent to its store, the replies, and the events in between.
 
-May live here: what a history consists of. Must not live here: judgement.
+Both validators take histories, whether they come from trace files or from a live test. The requests of a history are
+numbered from 0. Every other item has the ``number`` of the request that follows it.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_ori
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET
 
-__all__ = ["ASK", "LEASE", "MEET"]  # the kinds of a record are those of the traces
+__all__ = ["ASK", "LEASE", "MEET"]  # A record has the same kinds as a request in a trace file.
 
 
 class MachinePosition(NamedTuple):
-    """Where a machine says that it is."""
+    """The state of a node's machine, as far as a trace reports it."""
 
     pc: str
     version: int | None = None
@@ -26,29 +27,32 @@ class MachinePosition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One request and its reply (None: no reply came). ``index``: as the client's ``last_index`` has it.
-
-    ``number`` counts the records of one worker, ``kind`` says on whose behalf it was. ``after``: where the machine
-    is then, None if it was not asked. ``by``: the id of its attempt, "" for the last one that began.
-    ``action``: of its machine. ``turn``: among the records with its index, where the record alone does not tell.
-    ``overlap``: how many items other threads added to the history while the request was under way.
-    """
+    """One request and its reply."""
 
     number: int
+    """The position among the requests of this history."""
     kind: str
+    """Who sent it: the state machine (MEET), the handler (ASK), or the thread that renews leases (LEASE)."""
     request: Any
     reply: Any
+    """The reply, or None if none came."""
     index: int
+    """The store's index in the reply, or 0 if it has none."""
     after: MachinePosition | None = None
+    """The machine's state after the reply, if the trace reports it."""
     by: str = ""
+    """The id of the attempt that sent it. An empty text stands for the latest attempt."""
     action: str = ""
+    """The name of the machine's step."""
     turn: int = 0
+    """Orders the records with the same index, where their contents do not."""
     overlap: int = 0
+    """How many items other threads added to the history while the request was in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """The machine was started, as ``worker``, before record ``number``."""
+    """The node's machine was started in the state ``worker``, to join or to close the run."""
 
     number: int
     worker: Any
@@ -56,7 +60,7 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Waited:
-    """The machine's wait told it nothing, before record ``number``: it asks again."""
+    """A wait of the machine ended without a change, so the machine repeats it."""
 
     number: int
     request: Any
@@ -65,7 +69,7 @@ class Waited:
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """The machine went on from ``before`` without a reply, before record ``number``: time has passed."""
+    """The machine left the state ``before`` without a reply, because a timer fired."""
 
     number: int
     before: str
@@ -75,7 +79,7 @@ class Moved:
 
 @dataclass(frozen=True, slots=True)
 class Met:
-    """next_rendezvous returned, before record ``number``."""
+    """``next_rendezvous`` returned these values."""
 
     number: int
     version: int
@@ -86,7 +90,7 @@ class Met:
 
 @dataclass(frozen=True, slots=True)
 class Killed:
-    """The process was killed, after record ``number`` - 1."""
+    """The node's process was killed."""
 
     number: int
 
@@ -95,27 +99,29 @@ History: TypeAlias = "list[Attempt | Record | Waited | Moved | Met | Killed]"
 
 
 def decoded(kind: Any, data: Any) -> Any:
-    """The inverse of ``encoded``: a value of that type, or of one of a union. Raises ValueError."""
+    """Return the value of the type ``kind``, which may be a union, that this JSON data encodes. Raises ValueError."""
     types = _types(kind)
     if isinstance(data, dict):
-        if (named := types.get(str(data.get("is")))) is not None:
-            return built(named, {name: value for name, value in data.items() if name != "is"})
+        if (cls := types.get(str(data.get("is")))) is not None:
+            return built(cls, {name: value for name, value in data.items() if name != "is"})
     elif isinstance(data, list):
-        if (many := types.get("tuple")) is not None:
-            kinds = get_args(many)
-            kinds = kinds[:1] * len(data) if kinds[-1] is ... else kinds
-            if len(kinds) == len(data):
-                return tuple(map(decoded, kinds, data))
+        if (tuple_type := types.get("tuple")) is not None:
+            item_types = get_args(tuple_type)
+            if item_types[-1] is ...:
+                item_types = (item_types[0],) * len(data)
+            if len(item_types) == len(data):
+                return tuple(map(decoded, item_types, data))
     elif type(data).__name__ in types or (isinstance(data, int) and "float" in types):
         return data
     raise ValueError
 
 
 def built(kind: Any, data: dict[str, Any], later: AbstractSet[str] = frozenset()) -> Any:
-    """A value of this class from its fields; those in ``later`` may be missing. Raises ValueError."""
+    """Create an instance of a class from its encoded fields. Those in ``later`` may be missing. Raises ValueError."""
     hints = _hints(kind)
     if data.keys() != hints.keys() and not set(hints) - later <= set(data) <= set(hints):
-        raise ValueError(f"missing or unknown fields: {', '.join(sorted(set(hints) - later ^ set(data) - later))}")
+        differing = (set(hints) ^ set(data)) - later
+        raise ValueError(f"missing or unknown fields: {', '.join(sorted(differing))}")
     values = {}
     for name, value in data.items():
         try:

@@ -10,25 +10,28 @@ from rallypoint.spec.protocols import Protocol
 
 
 class InjectedEvent(NamedTuple):
-    """Something that was done to ``worker`` ("": to the whole job). ``after``: by history, how much came before."""
+    """A fault or another event that a test has injected."""
 
     what: str
     worker: str
+    """The node that it concerns, or an empty text for the whole job."""
     after: tuple[int, ...]
+    """For each history: how many items came before the event."""
 
 
 class RecordedRun(NamedTuple):
-    """One run. ``schedule``: what ``rallypoint replay`` plays again; ``lanes``: by history, whose it is.
-
-    ``failure``: what is wrong with it, None if it holds.
-    """
+    """One live run."""
 
     schedule: str
+    """The schedule with which ``rallypoint replay`` repeats the run."""
     rules: Any
     lanes: tuple[str, ...]
+    """The name of each history's node."""
     histories: tuple[History, ...]
     deeds: tuple[InjectedEvent, ...]
+    """The events that were injected."""
     failure: str | None
+    """What is wrong with the run, or None if nothing is."""
 
     @property
     def protocol(self) -> Protocol:

@@ -1,17 +1,17 @@
-"""Judges a recorded run by the model: could its machine and its etcd have done this?
+"""Validates a recorded run against the Python model, in two passes.
 
-Each worker alone: its recorded replies, fed to the model's worker, must make exactly its recorded requests. All
-together: the writes in the order of etcd's index, the reads and refusals where the index says that they looked, must
-get from the model's etcd exactly the recorded replies.
+First each node is replayed alone. When its recorded replies are fed to the model's state machine, that must make
+exactly the recorded requests. Then the requests of all nodes are applied to the model's store in the order of their
+indices, and must get exactly the recorded replies.
 
-Hidden steps are inferred only where a reply proves them: a lease that ran out, a write whose reply was lost. Time's
-events (last call over, deadline) are inferred from the request that follows them, if they were not recorded.
+Some steps are in no trace. The expiry of a lease, or a write whose reply was lost, is inferred only where a later reply
+proves it. A timer that was not recorded is inferred from the request that follows it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
@@ -36,17 +36,19 @@ __all__ = ["RejectedError", "Replayed", "asking", "replay", "replay_worker", "wa
 
 @dataclass(frozen=True, slots=True)
 class Replayed:
-    """Size of what was accepted. ``expiries`` and ``lost``: hidden steps that were inferred."""
+    """The size of a run that the model has accepted."""
 
     requests: int
     expiries: int
+    """How many expiries were inferred."""
     lost: int
+    """How many writes without a reply were inferred to have taken effect."""
 
 
 def replay(rules: Any, histories: Sequence[History], others: Sequence[Any] = ()) -> Replayed:
-    """Both replays of a run. ``others``: by history, the rules of its worker, if not all have the same.
+    """Run both passes. Raises RejectedError.
 
-    Raises RejectedError.
+    If the nodes were started with different rules, ``others`` has those of each history.
     """
     own = others or [rules] * len(histories)
     histories = of(rules).ordered(histories)
@@ -54,36 +56,44 @@ def replay(rules: Any, histories: Sequence[History], others: Sequence[Any] = ())
     return _replay_store(rules, len(histories), events)
 
 
-# --- each worker alone --------------------------------------------------------------------------------------------
+# --- each node alone ----------------------------------------------------------------------------------------------
 
 
 def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
-    """The records of one worker with the worker after each. Raises RejectedError.
+    """Replay one node alone, and return its records with its state after each. Raises RejectedError.
 
-    A closing is a participant of its own: whoever closes a run stays a member of its version.
+    Closing the run is a second machine beside the node's own, because a node that closes stays a member of its round.
     """
     protocol = of(rules)
-    worker, closing, cut = protocol.worker(f"{slot}"), None, False
+    worker = protocol.worker(f"{slot}")
+    closing = None
+    cut = False
     events: list[Event] = []
     for item in history:
         where = slot, item.number
         if item.number != len(events):
             raise RejectedError(where, f": expected record {len(events)}; records are missing or out of order", "order")
         if isinstance(item, Attempt):
-            started = _started(rules, where, worker, item.worker)
-            worker, closing = (worker, started) if started.pc in protocol.closing else (started, None)
+            started = _check_start(rules, where, worker, item.worker)
+            if started.pc in protocol.closing:
+                closing = started
+            else:
+                worker = started
+                closing = None
         elif isinstance(item, Met):
             _check_outcome(rules, where, worker, item)
         elif isinstance(item, Killed):
             worker = protocol.machine.crash(worker)
-            events[-1:] = [Event(slot, event.record, worker, event.place) for event in events[-1:]]
+            if events:
+                events[-1] = replace(events[-1], worker=worker)
         elif not isinstance(item, Record) or item.kind == MEET:
-            closes = closing is not None and item.by in ("", closing.id)
-            after = _gone_on(rules, where, closing if closes else worker, item, cut)
-            worker, closing = (worker, after) if closes else (after, closing)
+            if closing is not None and item.by in ("", closing.id):
+                closing = _replay_step(rules, where, closing, item, cut)
+            else:
+                worker = _replay_step(rules, where, worker, item, cut)
             cut = isinstance(item, Record) and item.reply is None
         else:
-            worker = _noticed(rules, where, worker, item)
+            worker = _replay_query(rules, where, worker, item)
         if isinstance(item, Record):
             events.append(Event(slot, item, worker, (item.index, protocol.order(item), slot, item.number)))
     if not protocol.tells_late:
@@ -91,7 +101,8 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
     return events
 
 
-def _started(rules: Any, where: Where, before: Any, found: Any) -> Any:
+def _check_start(rules: Any, where: Where, before: Any, found: Any) -> Any:
+    """Check that an attempt can start in the recorded state, and return that state."""
     protocol = of(rules)
     if found.pc in protocol.closing:
         expected = [protocol.closer(before, found)]
@@ -103,8 +114,8 @@ def _started(rules: Any, where: Where, before: Any, found: Any) -> Any:
     return found
 
 
-def _noticed(rules: Any, where: Where, worker: Any, record: Record) -> Any:
-    """It has asked outside its machine."""
+def _replay_query(rules: Any, where: Where, worker: Any, record: Record) -> Any:
+    """Check a request that the node has made outside its state machine, and return the node after it."""
     protocol = of(rules)
     if due := protocol.instead(rules, worker, record):
         raise RejectedError(where, f": expected {due}, found {record.request} and {record.reply}", "request", due)
@@ -115,6 +126,7 @@ def _noticed(rules: Any, where: Where, worker: Any, record: Record) -> Any:
 
 
 def _check_outcome(rules: Any, where: Where, worker: Any, met: Met) -> None:
+    """Check that ``next_rendezvous`` has returned what the model's node knows."""
     expected = (worker.version, worker.rank, worker.world, worker.address or met.address)
     found = (met.version, met.rank, met.world, met.address)
     is_member = worker.pc == of(rules).machine.MEMBER
@@ -130,50 +142,53 @@ def _check_outcome(rules: Any, where: Where, worker: Any, met: Met) -> None:
 
 
 def asking(rules: Any, worker: Any, request: Any, *, cut: bool = False) -> tuple[str | None, Any] | None:
-    """The worker that wants this request, and the event that led it there, if one did; None: it never would."""
+    """Find out how the node comes to send this request, or return None if it never would.
+
+    The result has the event that must happen first, if any, and the state in which the node then sends the request.
+    """
     protocol = of(rules)
     if address := protocol.address(worker, request):
-        worker = protocol.machine.addressed(worker, address)  # it has one now
+        worker = protocol.machine.addressed(worker, address)  # The driver gave it this address, which no trace records.
     return next((way for way in ways(rules, worker, cut=cut) if protocol.wants(rules, way[1], request)), None)
 
 
 def ways(rules: Any, worker: Any, *, cut: bool = False) -> list[tuple[str | None, Any]]:
-    """The worker as it is, and after each event that needs no request: of time, and PyTorch's starting over.
+    """Return the states in which the node may send its next request, each with the event that leads there, if any.
 
-    ``cut``: its last request was not answered.
+    ``cut`` says that the node's last request got no reply.
     """
     protocol = of(rules)
     options = protocol.events(rules, worker, cut)
     return [(None, worker), *(option for option in options if option[1].pc not in protocol.machine.ENDED)]
 
 
-def _gone_on(rules: Any, where: Where, worker: Any, item: Record | Waited | Moved, cut: bool) -> Any:
-    """The worker after an item of its machine."""
+def _replay_step(rules: Any, where: Where, worker: Any, item: Record | Waited | Moved, cut: bool) -> Any:
+    """Return the node after one item of its state machine."""
     if item.by not in ("", worker.id):
         raise RejectedError(where, f": expected something by {worker.id}, found {item}", "order")
     if isinstance(item, Moved):
-        return _moved(rules, where, worker, item, cut)
-    ready = _asked(rules, where, worker, item.request, cut)
-    return _answered(rules, where, ready, item) if isinstance(item, Record) and item.reply is not None else ready
+        return _replay_timer(rules, where, worker, item, cut)
+    ready = _check_request(rules, where, worker, item.request, cut)
+    return _replay_reply(rules, where, ready, item) if isinstance(item, Record) and item.reply is not None else ready
 
 
-def _stand(worker: Any) -> MachinePosition:
+def _position(worker: Any) -> MachinePosition:
     return MachinePosition(worker.pc, worker.version, worker.rank)
 
 
-def _moved(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool) -> Any:
-    """It may just have been told its address."""
+def _replay_timer(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool) -> Any:
+    """Return the node after the event that explains a move without a reply. Getting an address needs no event."""
     options = [worker, *(after for _, after in of(rules).events(rules, worker, cut))]
     for after in options:
-        if _stand(after) == moved.after:
+        if _position(after) == moved.after:
             return after
     text = f": expected to go on from line {worker.pc} as time passes, found {tuple(moved.after)}"
     possible = "; ".join(f"line {after.pc}" for after in options)
     raise RejectedError(where, text, "step", possible, worker.pc)
 
 
-def _asked(rules: Any, where: Where, worker: Any, request: Any, cut: bool) -> Any:
-    """The worker that wants this request."""
+def _check_request(rules: Any, where: Where, worker: Any, request: Any, cut: bool) -> Any:
+    """Check that the node can send this request next, and return the state in which it does."""
     machine = of(rules).machine
     if worker.pc in machine.ENDED:
         text = f": expected no request, the node is {worker.pc}; found {request}"
@@ -191,20 +206,21 @@ def _asked(rules: Any, where: Where, worker: Any, request: Any, cut: bool) -> An
     return found[1]
 
 
-def _answered(rules: Any, where: Where, ready: Any, record: Record) -> Any:
+def _replay_reply(rules: Any, where: Where, ready: Any, record: Record) -> Any:
+    """Return the node after the recorded reply, and check that the real node reached the same state."""
     try:
         after = of(rules).machine.step(rules, ready, record.reply)
     except (AssertionError, ValueError) as error:
         text = f": expected a reply to {record.request}, found {record.reply} ({error or 'no possible reply'})"
         raise RejectedError(where, text, "reply", "a reply of etcd to this request", ready.pc) from error
-    if record.after is not None and record.after != _stand(after):
-        text = f": expected to be at {tuple(_stand(after))} after {record.reply}, found {tuple(record.after)}"
+    if record.after is not None and record.after != _position(after):
+        text = f": expected to be at {tuple(_position(after))} after {record.reply}, found {tuple(record.after)}"
         raise RejectedError(where, text, "state after it", f"line {after.pc}", ready.pc)
     return after
 
 
 def _check_order(events: Sequence[Event]) -> None:
-    """One thread sees etcd move forward only; the keeper's renewals are another thread's."""
+    """Check that the indices of one thread's replies never go down. Renewals come from another thread."""
     of_thread = [event for event in events if event.record.kind != LEASE and event.record.reply is not None]
     for before, event in pairwise(of_thread):
         if event.place < before.place:
@@ -217,7 +233,7 @@ def _check_order(events: Sequence[Event]) -> None:
 
 
 def _replay_store(rules: Any, slots: int, events: Sequence[Event]) -> Replayed:
-    """All workers' records on one model store. Raises RejectedError."""
+    """Apply the records of all nodes to one model of the store. Raises RejectedError."""
     protocol = of(rules)
     placed = sorted((event for event in events if protocol.is_placed(event.record)), key=lambda event: event.place)
     past = protocol.past(rules, slots, [event.record for event in events])

@@ -1,9 +1,7 @@
-"""A recorded run as TLC's judge takes it: all workers' items in etcd's order.
+"""Merges the histories of a run into the one sequence of items that TLC validates.
 
-May live here: the order, and which slot an item belongs to. Must not live here: judgement.
-
-Etcd's index orders what has one. What has none (a start, a return, a lost reply) follows what its worker did before;
-that time has passed, or that a lease was gone, is told as late as what its worker did next allows.
+Items with an index are ordered by it. An item without one, such as a start, a return or a lost reply, directly follows
+the previous item of its node. A timer, or the news that a lease is gone, comes as late as the node's next item allows.
 
 Over etcd's v3 API that is not enough. A reply which says that a lease is gone has no index, and the node may go on
 without one for long. These items have a window: from the last reply with an index before them, to the first request
@@ -27,41 +25,50 @@ from rallypoint.live.traces.record import LEASE, MEET, Attempt, History, Killed,
 from rallypoint.tla.tools.trace import Item, Trace
 
 Place: TypeAlias = "tuple[int, int]"
-"""Index, and WRITE, END or LOOK."""
+"""A position in the store's order: an index, and WRITE, END or LOOK."""
 Key: TypeAlias = "tuple[Place, int, int]"
-"""What orders the items: the place, the number of the history, and the number of the item in it."""
+"""The sort key of an item: its place, the number of the history, and the number of the item in it."""
 END_OF_RUN = sys.maxsize, LOOK
 
 
 class _Entry(NamedTuple):
-    """An item with its earliest ``place``. ``known``: that is its place. ``source``: its number in the history.
-
-    ``is_step``: it belongs to the machine in its slot. ``overlap``: as of its ``Record``.
-    """
+    """An item that has yet to be sorted into the timeline."""
 
     place: Place
+    """The earliest place at which the item can be."""
     known: bool
+    """Whether the item is known to be at exactly that place."""
     source: int
+    """The item's position in its history."""
     item: Item
     is_step: bool = True
+    """Whether the item belongs to the state machine in its slot."""
     overlap: int = 0
+    """The ``overlap`` of its record."""
 
 
 @dataclass(slots=True)
 class Timeline:
-    """``trace``: what TLC judges; ``sources``: by item, the number of its history and of the item in it."""
+    """The items of a run in one order, and where each of them comes from."""
 
     trace: Trace
+    """The input for TLC."""
     sources: list[tuple[int, int]]
+    """For each item: the number of its history, and its position in that history."""
 
     def place_of(self, history: int, item: int) -> int:
-        """Where an item of a history is, or the last one before it that TLC is shown."""
-        places = [place for place, (one, other) in enumerate(self.sources) if one == history and other <= item]
+        """Return the position of an item of a history. If TLC does not get it, return that of the one before."""
+        places = [
+            place for place, (source, position) in enumerate(self.sources) if source == history and position <= item
+        ]
         return max(places, key=lambda place: self.sources[place][1], default=0)
 
 
 def timeline(rules: Any, histories: Sequence[History], others: Sequence[Any] = ()) -> Timeline:
-    """The items of a run. A closer has a slot of its own, as has every history. ``others``: as of ``replay``."""
+    """Merge the histories. If the nodes were started with different rules, ``others`` has those of each history.
+
+    Each history gets a slot of its own, and so does each attempt to close the run.
+    """
     slots: list[Any] = []
     names: dict[str, tuple[int, int]] = {}
     protocol = of(rules)
@@ -71,15 +78,15 @@ def timeline(rules: Any, histories: Sequence[History], others: Sequence[Any] = (
         for entry, place, is_movable in _in_windows(protocol, entries) if protocol.unordered else _in_turn(entries):
             earliest = (entry.place, number, entry.source) if is_movable else None
             placed.append(((place, number, entry.source), earliest, entry.item))
-    placed.sort(key=lambda one: one[0])
+    placed.sort(key=lambda entry: entry[0])
     keys = [key for key, _, _ in placed]
     items = [replace(item, earliest=bisect_left(keys, earliest)) if earliest else item for _, earliest, item in placed]
-    differ = {slot: own for slot, own in enumerate(slots) if own != rules}
-    return Timeline(Trace(rules, items, names, differ), [(number, source) for _, number, source in keys])
+    other_rules = {slot: own for slot, own in enumerate(slots) if own != rules}
+    return Timeline(Trace(rules, items, names, other_rules), [(number, source) for _, number, source in keys])
 
 
 def _in_turn(entries: Sequence[_Entry]) -> Iterator[tuple[_Entry, Place, bool]]:
-    """Yield each entry with its place. None of them may move."""
+    """Yield each entry with its place. One whose place is unknown goes just before the next one that is known."""
     following = (0, 0)
     for entry in reversed(entries):
         following = entry.place if entry.known else max(entry.place, following)
@@ -92,11 +99,11 @@ def _in_windows(protocol: Protocol, entries: Sequence[_Entry]) -> Iterator[tuple
     bounds = list(accumulate((place for _, place in reversed(indexed)), min, initial=END_OF_RUN))[::-1]
     for stretch in _stretches(entries):
         items = [entry.item for entry in stretch]
-        first = next((at for at, item in enumerate(items) if protocol.proves_expiry(item)), len(items))
-        last = max((at for at, item in enumerate(items) if protocol.may_be_needed_early(item)), default=-1)
-        for at, entry in enumerate(stretch):
+        first = next((position for position, item in enumerate(items) if protocol.proves_expiry(item)), len(items))
+        last = max((position for position, item in enumerate(items) if protocol.may_be_needed_early(item)), default=-1)
+        for position, entry in enumerate(stretch):
             latest = bounds[bisect_right(indexed, (entry.source, END_OF_RUN))]
-            yield entry, entry.place if at < first else max(entry.place, latest), first <= at <= last
+            yield entry, entry.place if position < first else max(entry.place, latest), first <= position <= last
 
 
 def _stretches(entries: Sequence[_Entry]) -> Iterator[list[_Entry]]:
@@ -113,48 +120,55 @@ def _stretches(entries: Sequence[_Entry]) -> Iterator[list[_Entry]]:
 
 
 def _entries(rules: Any, history: History, slots: list[Any], names: dict[str, tuple[int, int]]) -> Iterator[_Entry]:
-    """Yield the items of a history. Adds to ``slots``, the rules of each, and to the ``names`` of a ``Trace``."""
+    """Yield the entries of one history. It appends the rules of each new slot to ``slots``, and fills in ``names``."""
 
     def new_slot() -> int:
         slots.append(rules)
         return len(slots) - 1
 
-    protocol, attempts = of(rules), Counter[int]()
-    own = meeting = new_slot()
-    now, by = (0, LOOK), ""
-    reached: list[Place] = []  # before each item of the history
+    protocol = of(rules)
+    attempts = Counter[int]()
+    node_slot = attempt_slot = new_slot()
+    latest = (0, LOOK)
+    by = ""
+    reached: list[Place] = []  # The value of ``latest`` before each item of the history.
     for source, item in enumerate(history):
-        reached.append(now)
+        reached.append(latest)
         if isinstance(item, Killed):
-            own = meeting = new_slot() if source + 1 < len(history) else own  # nobody goes on as the same
+            if source + 1 < len(history):  # A node that starts again is a new one.
+                node_slot = new_slot()
+            attempt_slot = node_slot
         elif isinstance(item, Attempt):
             closes = item.worker.pc in protocol.closing
-            meeting = new_slot() if closes else own
+            attempt_slot = new_slot() if closes else node_slot
             by = item.worker.id
-            names[by] = meeting, attempts[meeting]
-            attempts[meeting] += 1
-            if closes or attempts[meeting] > 1:
-                kind, met = ("close", (item.worker.version or 0, 0, 0)) if closes else ("attempt", (0, 0, 0))
+            names[by] = attempt_slot, attempts[attempt_slot]
+            attempts[attempt_slot] += 1
+            if closes or attempts[attempt_slot] > 1:
                 start = item.worker
-                shown = Item(meeting, kind, None, None, met, start.pc, start.outcome, 0, by, start)
-                yield _Entry(now, True, source, shown)
+                kind = "close" if closes else "attempt"
+                met = (start.version or 0, 0, 0) if closes else (0, 0, 0)
+                shown = Item(attempt_slot, kind, None, None, met, start.pc, start.outcome, 0, by, start)
+                yield _Entry(latest, True, source, shown)
         elif isinstance(item, Met):
             met = item.version, item.rank, item.world
-            yield _Entry(now, True, source, Item(own, "met", met=met, by=by, address=item.address))
+            yield _Entry(latest, True, source, Item(node_slot, "met", met=met, by=by, address=item.address))
         elif isinstance(item, Moved):
             if protocol.elapsed and item.before != item.after.pc:
-                yield _Entry(now, False, source, Item(names[item.by][0], protocol.elapsed, after=item.after.pc, by=by))
+                yield _Entry(
+                    latest, False, source, Item(names[item.by][0], protocol.elapsed, after=item.after.pc, by=by)
+                )
         elif isinstance(item, Record):
             kind = protocol.shown(rules, item)
-            sent = reached[max(source - item.overlap, 0)] if protocol.unordered else now
+            sent = reached[max(source - item.overlap, 0)] if protocol.unordered else latest
             place, known = sent, item.reply is None or protocol.is_placed(item)
             if item.reply is not None and known:
                 place = item.index, protocol.order(item)
                 if place[1] != WRITE and protocol.tells_late:
                     place = max(sent, place)
-                now = now if item.kind == LEASE else max(now, place, (item.index, LOOK))
+                latest = latest if item.kind == LEASE else max(latest, place, (item.index, LOOK))
             if kind:
-                slot = names[item.by][0] if item.by else meeting if item.kind == MEET else own
+                slot = names[item.by][0] if item.by else attempt_slot if item.kind == MEET else node_slot
                 after = item.after.pc if item.after else ""
                 shown = Item(slot, kind, item.request, item.reply, after=after, index=item.index, by=by)
                 yield _Entry(place, known, source, shown, item.kind == MEET, item.overlap)

@@ -1,8 +1,4 @@
-"""Runs that were traced, judged twice: by the model in Python, and by TLC. The two share no judgement.
-
-May live here: the verdict of a run and where it comes from. Must not live here: what a rejected run looks like on
-paper (``cli/trace.py``).
-"""
+"""Validates recorded runs twice, with the Python model and with TLC, which share no decision about a run."""
 
 from __future__ import annotations
 
@@ -25,25 +21,26 @@ SAYS = {
     "returned world size": ("WorldAgree", "WorldBounds"),
     "returned version": ("VersionNeverReused",),
 }
-"""What the guards of a return are there for."""
+"""For each check of what ``next_rendezvous`` has returned: the invariants that it stands for."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """Why one judge refuses a run. ``place``: in its timeline; ``guard``: what refuses it there.
-
-    ``found``: the event; ``possible``: what could have happened instead, as far as the judge can say; ``code``: of the
-    line of the worker's table, where its worker is.
-    """
+    """Why one validator rejects a run."""
 
     place: int
+    """The position of the rejected item in the timeline."""
     guard: str
+    """The invariant or the check that rejects it."""
     found: str
+    """Describes the item."""
     possible: str = ""
+    """What could have happened instead, as far as the validator can say."""
     code: str = ""
+    """The function that handles the node's state there, as FILE:NAME."""
 
     def clauses(self, clauses: Sequence[Clause]) -> list[str]:
-        """The ids of those that name the invariant that is broken, or else the code of the line."""
+        """Return the ids of the clauses that name the violated invariant, or else of those that name ``code``."""
         guards = self.guard.split(", ")
         properties = {name for guard in guards for name in SAYS.get(guard, (guard,))}
         named = [clause.id for clause in clauses if properties & set(clause.properties)]
@@ -51,6 +48,7 @@ class Rejection:
 
 
 def _code(timeline: Timeline, line: str) -> str:
+    """Return the function that handles replies in this state, as FILE:NAME."""
     row = of(timeline.trace.rules).table.get(line)
     if row is None:
         return ""
@@ -59,32 +57,35 @@ def _code(timeline: Timeline, line: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """One judge on one run. ``reason``: why it has none of the first two verdicts. ``version``: of TLC."""
+    """The result of one validator for one run."""
 
     verdict: str
     rejection: Rejection | None = None
     reason: str = ""
+    """Why the run was not checked, or why the harness failed."""
     version: str = field(default="", compare=False)
+    """The version of TLC."""
 
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """One run. ``replayed``: the size of what the model accepted."""
+    """The results of both validators for one run."""
 
     run: Run
     timeline: Timeline
     model: Judgement
     tlc: Judgement
     replayed: Replayed | None
+    """The size of the run, if the model has accepted it."""
 
     @property
     def verdict(self) -> str:
-        """The worse of the two."""
+        """The worse of the two verdicts."""
         return min(self.model.verdict, self.tlc.verdict, key=(VIOLATED, HARNESS_FAILED, NOT_CHECKED, HOLDS).index)
 
     @property
     def untraced(self) -> list[str]:
-        """Ids in the documents that no trace is of: a run is judged whole, so these alone may be why it is refused."""
+        """The nodes that the documents mention but that have no trace. That alone can make a run invalid."""
         trace = self.timeline.trace
         shown = [
             of(trace.rules).named(trace.rules, item.request, item.reply)
@@ -95,35 +96,35 @@ class Judged:
 
     @property
     def rejection(self) -> Rejection | None:
-        """The model's if it has one: it says what was possible."""
+        """The model's rejection if there is one, because it says what was possible instead. Otherwise TLC's."""
         return self.model.rejection or self.tlc.rejection
 
 
 def judge_runs(runs: Sequence[Run]) -> list[Judged]:
-    """Both judges on all runs; TLC sees them together, in one JVM."""
+    """Validate the runs with both validators."""
     timelines = [timeline(run.rules, run.histories, run.others) for run in runs]
-    by_model = [_by_model(run, line) for run, line in zip(runs, timelines, strict=True)]
+    by_model = [_by_model(run, merged) for run, merged in zip(runs, timelines, strict=True)]
     by_tlc = judge_by_tlc(timelines)
     return [
-        Judged(run, line, model, tlc, replayed)
-        for run, line, (model, replayed), tlc in zip(runs, timelines, by_model, by_tlc, strict=True)
+        Judged(run, merged, model, tlc, replayed)
+        for run, merged, (model, replayed), tlc in zip(runs, timelines, by_model, by_tlc, strict=True)
     ]
 
 
-def _by_model(run: Run, line: Timeline) -> tuple[Judgement, Replayed | None]:
-    if not line.trace.items:
+def _by_model(run: Run, merged: Timeline) -> tuple[Judgement, Replayed | None]:
+    if not merged.trace.items:
         return Judgement(NOT_CHECKED, reason="nothing was asked: the trace is empty"), None
     try:
         return Judgement(HOLDS), replay(run.rules, run.histories, run.others)
     except RejectedError as error:
-        place = line.place_of(error.slot, _item(run, error))
+        place = merged.place_of(error.slot, _item(run, error))
         return Judgement(
-            VIOLATED, Rejection(place, error.guard, str(error), error.possible, _code(line, error.line))
+            VIOLATED, Rejection(place, error.guard, str(error), error.possible, _code(merged, error.line))
         ), None
 
 
 def _item(run: Run, error: RejectedError) -> int:
-    """Which item of its history the error is about: of those with its number the record is last."""
+    """Return the position in its history of the item that the error is about. Several items can share a number."""
     kind = {"return": Met, "start": Attempt, "step": Moved}.get(error.guard)
     history = run.histories[error.slot]
     found = [place for place, item in enumerate(history) if item.number == error.number]
@@ -132,30 +133,36 @@ def _item(run: Run, error: RejectedError) -> int:
 
 
 def judge_by_tlc(timelines: Sequence[Timeline]) -> list[Judgement]:
-    """TLC alone; all runs of a protocol in one JVM."""
+    """Validate the runs with TLC alone. All runs of one protocol share a JVM."""
     judged = dict.fromkeys(range(len(timelines)), Judgement(NOT_CHECKED, reason="nothing to validate"))
     for protocol in PROTOCOLS:
-        mine = {at: line for at, line in enumerate(timelines) if of(line.trace.rules) is protocol and line.trace.items}
-        judged |= zip(mine, _validated(protocol.specification, [*mine.values()]), strict=True)
+        selected = {
+            number: merged
+            for number, merged in enumerate(timelines)
+            if of(merged.trace.rules) is protocol and merged.trace.items
+        }
+        judged |= zip(selected, _validated(protocol.specification, [*selected.values()]), strict=True)
     return [*judged.values()]
 
 
 def _validated(specification: Specification, timelines: Sequence[Timeline]) -> list[Judgement]:
     try:
-        validated = validate([line.trace for line in timelines], specification)
+        validated = validate([merged.trace for merged in timelines], specification)
     except UnusableError as error:
         return [Judgement(NOT_CHECKED, reason=str(error))] * len(timelines)
     if validated.failure:
         return [Judgement(HARNESS_FAILED, reason=validated.failure, version=validated.version)] * len(timelines)
-    return [replace(one, version=validated.version) for one in map(_judgement, timelines, validated.refusals)]
+    return [
+        replace(judgement, version=validated.version) for judgement in map(_judgement, timelines, validated.refusals)
+    ]
 
 
-def _judgement(line: Timeline, refusal: Refusal | None) -> Judgement:
+def _judgement(merged: Timeline, refusal: Refusal | None) -> Judgement:
     if refusal is None:
         return Judgement(HOLDS)
-    item = line.trace.items[refusal.place]
-    row = of(line.trace.rules).table.get(refusal.line)
+    item = merged.trace.items[refusal.place]
+    row = of(merged.trace.rules).table.get(refusal.line)
     where = f"line {refusal.line}" + (f", whose action is {row.action}" if row else "")
     guard = ", ".join(refusal.wrong) or "event"
     text = f"slot {item.slot} at {where}: TLC refuses the {guard}"
-    return Judgement(VIOLATED, Rejection(refusal.place, guard, text, where, _code(line, refusal.line)))
+    return Judgement(VIOLATED, Rejection(refusal.place, guard, text, where, _code(merged, refusal.line)))
