@@ -1,8 +1,11 @@
-"""The manual and the help texts use torchrun's words: a node joins a round, and a worker is a training process."""
+"""The manual, help texts and docstrings use torchrun's words: a node joins a round, a worker is a training process."""
 
 from __future__ import annotations
 
+import ast
+import io
 import re
+import tokenize
 from pathlib import Path
 
 import pytest
@@ -32,3 +35,37 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
     texts = {defect.id: f"{defect.title}; {defect.required}" for defect in DEFECTS.values()}
     assert [text for text in texts.values() if UNWANTED.search(text)] == []
     assert [text for name, text in texts.items() if name.startswith("L-") and "worker" in text] == []
+
+
+SOURCES = (
+    *("model/*.py", "model/*/*.py", "impl/agent/*.py"),
+    *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
+    *(f"rallypoint/{folder}/*.py" for folder in ("cli/status", "live/traces", "live/proxies")),
+    *(f"rallypoint/{folder}/*.py" for folder in ("live/model_walks", "live/mutants")),
+)
+TERSE = re.compile(r"(?:May|Must not) live here|\bplain nodes?\b|^Who (?:has|is|waits)\b|^``\w+``: ", re.M)
+"""Say what the module does, write "node of PyTorch", and begin a sentence with its subject."""
+
+
+def wording_faults(source: str) -> list[str]:
+    """Return the unwanted words in the docstrings and comments of a module. Code and quoted values are exempt."""
+    statements = (node.value for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Expr))
+    docstrings = [node.value for node in statements if isinstance(node, ast.Constant) and isinstance(node.value, str)]
+    tokens = tokenize.generate_tokens(io.StringIO(source).readline)
+    texts = [*docstrings, *(token.string for token in tokens if token.type == tokenize.COMMENT)]
+    prose = re.sub(r'``.*?``|"\w+"', "", "\n".join(texts))
+    return [word for word in UNWANTED.findall(prose) if not word.isupper()] + TERSE.findall("\n".join(texts))
+
+
+@pytest.mark.parametrize("pattern", SOURCES)
+def test_docstrings_and_comments_have_the_standard_terms(pattern: str) -> None:
+    faults = {file.name: wording_faults(file.read_text(encoding="utf-8")) for file in ROOT.glob(pattern)}
+    assert faults
+    if "spares.py" in faults:  # There, a spare is an idle process that becomes a worker, and no standby node.
+        faults["spares.py"] = [word for word in faults["spares.py"] if word != "spare"]
+    assert {name: words for name, words in faults.items() if words} == {}
+
+
+def test_wording_faults_are_found_in_prose_only() -> None:
+    source = 'meet = "a spare"  # All have met.\n"""May live here: ``judge``, and the state "spare"."""\n'
+    assert wording_faults(source) == ["met", "May live here"]
