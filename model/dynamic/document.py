@@ -71,12 +71,13 @@ def _excluding(nodes: tuple[str, ...], gone: Collection[str]) -> tuple[str, ...]
     return tuple(node for node in nodes if node not in gone)
 
 
+def _listed_nodes(document: Document) -> set[str]:
+    return {*document.beating, *document.waiting, *document.spares, *participant_names(document)}
+
+
 def remove_nodes(document: Document, gone: Collection[str], low: int) -> Document:
     """Remove nodes that have left or are lost. When a complete round loses its last participant, the next one opens."""
-    if not gone:
-        return document
-    listed = {*document.beating, *document.waiting, *document.spares, *participant_names(document)}
-    if listed.isdisjoint(gone):
+    if not gone or _listed_nodes(document).isdisjoint(gone):
         return document
     remaining = tuple((node, rank) for node, rank in document.participants if node not in gone)
     after = document._replace(

@@ -40,6 +40,9 @@ MEMBER: Final = "member"
 ENDED: tuple[NodeState, ...] = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "crashed")
 """The end states of our node."""
 
+LEAVING: tuple[NodeState, ...] = ("withdraw", "close")
+"""The states in which our node is on its way out of the run."""
+
 REJOIN: Final = "wait"
 """The value of ``Worker.then`` for a member that must join again, even if its round is intact."""
 

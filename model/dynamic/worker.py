@@ -54,7 +54,7 @@ from rallypoint.model.dynamic.membership import (
     upkeep,
     without_lost,
 )
-from rallypoint.model.dynamic.participant import ENDED, MEMBER, NodeState, Worker, is_broken
+from rallypoint.model.dynamic.participant import ENDED, LEAVING, MEMBER, NodeState, Worker, is_broken
 from rallypoint.model.dynamic.rules import Rules
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Found, Gather, Publish, Reply, Request, Swap, View
 from rallypoint.model.job import FAILED
@@ -319,7 +319,7 @@ def action(worker: Worker) -> str:
 
 def is_leaving(worker: Worker) -> bool:
     """Return whether the node is on its way out of the run, and no longer waits for a rendezvous."""
-    return worker.is_at("withdraw", "close")
+    return worker.pc in LEAVING
 
 
 def want(rules: Rules, worker: Worker) -> Request:

@@ -102,7 +102,7 @@ class Rules:
         return record._replace(expected=expected, admitted=call.waiting[:vacant] if is_full else None)
 
     def regrouping(self, record: Record, call: RollCall) -> Record:
-        """All members join again while their workers run. With ``node_unit``, spare nodes join them on the bench."""
+        """All members join again while their workers run. With ``node_unit``, extra nodes join them on the bench."""
         waiting = call.waiting if self.node_unit > 1 else ()
         expected = len(call.members) + len(waiting)
         is_full = expected >= self.max_nodes or self.node_unit == 1

@@ -12,7 +12,6 @@ REASONS: dict[str, str] = {
     "ConfirmedBy: repetitions count": _NO_REPETITION,
     "Announced: not once": _NO_REPETITION,
     "etcd3.document.parse constant 2": _QUOTE,
-    "etcd3.participant._find constant 1": "The slice is only asked whether it is empty, so its length does not matter.",
     "etcd3.participant._opened_at constant 1": "Callers pass a view without a document only if it is empty.",
     "etcd3.participant.other_candidates comparison 2": "Only the leader, who is left out, has that revision.",
     "etcd3.system._normalize constant 3": _PLACEHOLDER,
