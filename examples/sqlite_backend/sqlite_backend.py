@@ -4,6 +4,7 @@ pip install -e examples/sqlite_backend
 torchrun --rdzv-backend=sqlite --rdzv-conf=folder=/tmp --rdzv-id=job --nnodes=1:2 train.py
 """
 
+import os
 import sqlite3
 from contextlib import closing, contextmanager
 
@@ -49,6 +50,7 @@ class SqliteBackend(RendezvousBackend):
 
 
 def create_sqlite_handler(parameters):
+    os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")  # With that store, a job that grows can hang.
     folder, run_id = parameters.get("folder", "."), parameters.run_id
     backend = SqliteBackend(f"{folder}/runs.db", run_id)
     return create_handler(FileStore(f"{folder}/{run_id}.store"), backend, parameters)

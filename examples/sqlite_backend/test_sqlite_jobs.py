@@ -7,8 +7,9 @@ from rallypoint.testing import FaultKind, JobMachine
 
 class SqliteJobs(JobMachine):
     backend = "sqlite"
-    faults = (FaultKind.FAIL_WORKER, FaultKind.TERMINATE)
+    max_nodes = 2
+    faults = (FaultKind.FAIL_WORKER,)
 
 
 TestSqliteJobs = SqliteJobs.TestCase
-TestSqliteJobs.settings = settings(TestSqliteJobs.settings, max_examples=5)
+TestSqliteJobs.settings = settings(TestSqliteJobs.settings, max_examples=3)

@@ -73,7 +73,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
     lines = [
         "# Backends compared",
         "",
-        f"`{command}` wrote this page, with {_versions()}.",
+        f"`{command}` makes this page. These results are from {_versions()}.",
         "Each backend ran seven fixed jobs and some random ones on real agents, with a last call of 1 s.",
         "The workers talk over plain sockets, and fail when a peer dies.",
         '"holds" means that none of these jobs violated the property, which is no proof. Each "violated" links to the',

@@ -125,7 +125,7 @@ class RealCluster(Cluster):
         if super().wait_until(condition, timeout_s):
             return True
         waits = (seconds - before.get(pid, 0) for pid, seconds in self._snapshot.starved_s.items())
-        if (starved_s := max(waits, default=0)) > self.slack_s / 2:
+        if (starved_s := max(waits, default=0)) > self.slack_s:
             raise ClusterError(
                 f"{HARNESS_FAILED}: a process of the job has waited for a processor for {starved_s:.0f} s of "
                 f"{timeout_s:.0f} s; run the test again when this machine is less busy"

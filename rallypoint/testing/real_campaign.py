@@ -22,6 +22,7 @@ from rallypoint.testing.campaign import BYTES_PER_JOB
 from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeSpec
 from rallypoint.testing.invariants import Invariant
 from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
+from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import JobRun, Violation, simplifications
 from rallypoint.testing.schedule import Schedule, Start
@@ -199,19 +200,30 @@ class _RecordingRun(JobRun):
         super().__init__(cluster, policies=policies)
         self.violations: dict[str, Violation] = {}
 
-    def check(self, invariants: Mapping[str, Invariant]) -> None:
+    def _record(self, invariants: Mapping[str, Invariant]) -> None:
         for name, invariant in invariants.items():
             try:
                 super().check({name: invariant})
             except Violation as violation:
                 self.violations.setdefault(name, violation)
+
+    def check(self, invariants: Mapping[str, Invariant]) -> None:
+        self._record(invariants)
         if "JobGrows" in self.violations:
             self.history.must_grow = False  # Otherwise each further step would wait for it again.
         for name in self.violations.keys() & STUCK:
+            if self.schedule.policies:
+                self._record(POLICIES)  # This is their last chance.
             raise self.violations[name]
 
 
 def _play(task: _Task) -> Result:
+    """A job that gives no verdict gets a second try, because the machine may have been busy."""
+    result = _play_once(task)
+    return _play_once(task) if result.errors else result
+
+
+def _play_once(task: _Task) -> Result:
     try:
         if isinstance(task.job, Schedule):
             run = _play_schedule(task.target, task.job)

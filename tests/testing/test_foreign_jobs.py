@@ -13,6 +13,7 @@ from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 
 from rallypoint.cli.main import main
 from rallypoint.testing import Fault, FaultKind, JobMachine, Settle, Violation, comparison, real_campaign
+from rallypoint.testing.schedule import load_schedule
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = runpy.run_path(str(ROOT / "examples/sqlite_backend/sqlite_backend.py"))
@@ -109,3 +110,11 @@ def test_live_says_what_it_cannot_do(capsys):
     assert "the part walks does not take --examples" in capsys.readouterr().err
     assert main(["live", "--backend", "absent", "--examples", "1"]) == 1
     assert "absent: not checked" in capsys.readouterr().out
+
+
+def test_each_stored_schedule_is_that_of_its_cell():
+    files = sorted((ROOT / "docs/verification/comparison").glob("*.json"))
+    assert files
+    for file in files:
+        schedule = load_schedule(file.read_text())
+        assert file.stem == f"{schedule.job.backend}-{schedule.only[0]}"
