@@ -76,6 +76,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
         f"`{command}` makes this page. These results are from {_versions()}.",
         "Each backend ran seven fixed jobs and some random ones on real agents, with a last call of 1 s.",
         "The workers talk over plain sockets, and fail when a peer dies.",
+        "A job that fails or hangs tests the other properties only up to that point.",
         '"holds" means that none of these jobs violated the property, which is no proof. Each "violated" links to the',
         "smallest schedule that was found. `rallypoint replay FILE` runs it again; real timing may need several tries.",
         "The other backends do not make the promises of the second table, so there a violation is only a difference.",
