@@ -30,3 +30,25 @@ def test_text_json_and_metrics_show_a_lost_node(backend, tmp_path):
     metrics = CliRunner().invoke(command, [*where[:2], "--metrics"]).output
     for sample in ('job_nodes{run_id="job"} 1', 'job_largest_nodes{run_id="job"} 2', '{round="1",run_id="job"} 2'):
         assert sample in metrics
+
+
+@pytest.mark.ci
+@isolated(300)
+def test_text_and_json_name_the_first_failure(tmp_path):
+    job = Job("rallypoint-c10d", "2", "--max-restarts=1").started("AB")
+    where = ["--endpoint", job.endpoint, "--json", str(tmp_path / "status")]
+
+    def status():
+        printed = CliRunner().invoke(command, where, catch_exceptions=False).output
+        return " ".join(printed.split()), json.loads((tmp_path / "status").read_text())["runs"]["job"]["job"]
+
+    printed, told = status()
+    assert ("first failure" in printed, told["first_failure"]) == (False, None)
+    job.touch("fail-B")
+    job.trains("AB", restarts=1)
+    printed, told = status()
+    failure = told["first_failure"]
+    assert (failure["round"], failure["host"], bool(failure["exit_code"])) == (1, "127.0.0.2", True)
+    assert (
+        f"first failure in round 1, a worker failed on 127.0.0.2: rank 1, exit code {failure['exit_code']}" in printed
+    )
