@@ -446,7 +446,7 @@ CONTRACTS = (
     Contract(confirm_once, ("confirm",), {"size": _size, "confirmed": _keys, "key": st.integers(0, 4)}),
     Contract(confirm_counting, ("confirm",), {"size": _size, "confirmed": _keys, "key": st.integers(0, 4)}),
     Contract(confirm_twice_is_once, ("confirm",), {"size": _size, "confirmed": _keys, "key": st.integers(0, 4)}),
-    Contract(covered_counts_different_keys, ("covered",), {"size": _size, "confirmed": _keys}),
+    Contract(covered_counts_different_keys, ("is_fully_confirmed",), {"size": _size, "confirmed": _keys}),
     Contract(announce_counts_once, ("announce",), {"waiting": _keys, "me": st.integers(0, 4)}),
     Contract(close_changes_only_the_status, ("close",), {"moves": _moves, "owned": _flag}),
     Contract(

@@ -133,7 +133,9 @@ _writes = st.lists(_write, max_size=2)
 _document = {"size": _few, "low": _few, "waiting": _three}
 
 CONTRACTS = (
-    Contract(each_transition_changes_its_own_fields, ("opened", "freeze", "thaw", "finalise", "tell_of"), _document),
+    Contract(
+        each_transition_changes_its_own_fields, ("open_round", "freeze", "thaw", "finalise", "set_waiting"), _document
+    ),
     Contract(documents_survive_their_text, ("render", "parse"), _document, False),
     Contract(
         only_what_a_leader_writes_is_read,
