@@ -44,7 +44,7 @@ def test_a_restart_keeps_all_places_until_one_node_has_failed_twice(backend):
     for restarts, nodes in enumerate(["ACD", "ABD"], 1):
         job.touch("fail-C")
         job.trains(nodes, restarts)
-    job.says("A", "a worker failed on 127.0.0.3 (restart 2 of 2); 127.0.0.3 gave its place to a standby")
+    job.says("A", "127.0.0.3 (restart 2 of 2): rank 1, exit code 3; 127.0.0.3 gave its place to a standby")
     job.says("C", "rallypoint: waiting")
     job.kill("B")
     job.trains("ACD", 2).finishes("ACD", failures=2)
