@@ -11,7 +11,7 @@ import pytest
 
 from rallypoint.cli.explore.page import Walker
 from rallypoint.cli.shared import spaces
-from rallypoint.model.dynamic import agent, pytorch, system, variants
+from rallypoint.model.dynamic import agent, membership, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
@@ -20,6 +20,7 @@ from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import VARIANTS
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.model.explorer import Code, Explorer
+from rallypoint.model.job import MembershipStatus
 from rallypoint.spec import liveness
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla import SPEC_DIR
@@ -91,16 +92,16 @@ def test_each_rule_can_be_taken_away_and_all_that_must_be_violated_is_in_the_man
 
 def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     config = Config(Rules(1, 2), 2, Budget(failures=1, rejoins=1))
-    completed, tidied = docs.complete_round, machine._without_lost
+    completed, tidied = docs.complete_round, membership.without_lost
 
     def all_first(document: Document, size: int) -> Document:
         return completed(document, size)._replace(participants=document.participants)
 
     for name, planted in {
-        "TypeOK": (docs, "asked", lambda document, node: document._replace(waiting=(node,))),
-        "RankUnique": (docs, "completed", all_first),
-        "ClosedIsFinal": (machine, "_without_lost", lambda *arguments: tidied(*arguments)._replace(closed=False)),
-        "FailureIsTold": (machine, "membership_status", lambda *_: machine.MembershipStatus(0, False, "")),
+        "TypeOK": (docs, "add_waiting", lambda document, node: document._replace(waiting=(node,))),
+        "RankUnique": (docs, "complete_round", all_first),
+        "ClosedIsFinal": (membership, "without_lost", lambda *arguments: tidied(*arguments)._replace(closed=False)),
+        "FailureIsTold": (machine, "membership_status", lambda *_: MembershipStatus(0, False, "")),
     }.items():
         with monkeypatch.context() as patch:
             patch.setattr(*planted)
