@@ -8,7 +8,7 @@
 (* the agent's, which no trace has.  Any node may have been paused, so a   *)
 (* view may call any other one lost.  A closing has a slot of its own.     *)
 (***************************************************************************)
-EXTENDS Dynamic, Recorded
+EXTENDS DynamicBatch, Recorded
 
 VARIABLES
     life,       \* how often the store has begun anew
@@ -44,6 +44,13 @@ WrongAnswer(e) ==
     ELSE Unless(e.view = Reply(Apply(store, e.ask), e.ask, e.view).view /\ e.id \notin e.view.lost, "view")
          \cup Unless(e.found \/ CanAnswer(Empty, e.ask, e.view), "end of the wait") \cup WrongValue(e)
 
+\* A batch consists of the nodes that it has moved to another round or to another list.
+PlaceOf(d, id) == <<IF id \in Inside(d) THEN {d.round} ELSE {}, id \in d.waiting, id \in d.spares>>
+IsBatch(x, r) ==
+    /\ r.what = "swap"
+    /\ LET moved == {id \in r.document.beating : PlaceOf(r.seen, id) # PlaceOf(r.document, id)}
+       IN  moved # {} /\ r.document = Batched(x, r.seen, moved)
+
 \* Outside its machine a node tends the document, or withdraws.  Whom it removes, it has taken for lost.
 IsOwed(x, r) ==
     /\ r.what = "swap"
@@ -53,7 +60,7 @@ IsOwed(x, r) ==
 Wrong(e) ==
     LET x == Me(e)
     IN  CASE e.kind \in {"meet", "lost"} -> Unless(x.pc \in Lines /\ Want(x).what = e.ask.what /\ Want(x) = e.ask, "request")
-          [] e.kind \in {"tend", "sent"} -> Unless(IsOwed(x, e.ask), "upkeep")
+          [] e.kind \in {"tend", "sent"} -> Unless(IsOwed(x, e.ask) \/ IsBatch(x, e.ask), "upkeep")
           [] e.kind = "look" -> Unless(e.ask.what = "await", "request")
           [] e.kind = "told" -> Unless(MembershipStatus(Noticed(e), e.view) = e.waiting, "number of waiting nodes")
           [] e.kind = "attempt" -> Unless(e.worker \in {Reenter(x), Deadline(Fresh(x.id))}, "start")

@@ -17,7 +17,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, fields
 from typing import Any, NamedTuple
 
@@ -131,6 +131,15 @@ class Trace:
             return LEASE
         return MEET if getattr(self._meets, "worker", None) is not None else ASK
 
+    @contextlib.contextmanager
+    def outside_machine(self) -> Iterator[None]:
+        """Record the calling thread's requests as those of the keeper, so that they are no steps of the machine."""
+        self._meets.renews = True
+        try:
+            yield
+        finally:
+            self._meets.renews = False
+
     def record_attempt(self, worker: Any) -> None:
         """Record that the machine starts."""
         self._meets.worker = worker
@@ -195,11 +204,8 @@ class Trace:
         return reply
 
     def _renew(self, renew: Callable[[Any, float], bool], lease: Any, deadline: float) -> bool:
-        self._meets.renews = True
-        try:
+        with self.outside_machine():
             return renew(lease, deadline)
-        finally:
-            self._meets.renews = False
 
     def _run(self, run: Callable[..., Any], worker: Any, deadline: float, last_call: float, on_step: Any) -> Any:
         def note(after: Any) -> None:

@@ -19,7 +19,7 @@ from rallypoint.impl.dynamic.wire import is_follower_name
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.store import Await, Swap, View
+from rallypoint.model.dynamic.store import Swap, View
 from rallypoint.model.dynamic.worker import Rules, Worker
 
 POLL_INTERVAL_S = 0.005
@@ -132,7 +132,7 @@ class Batcher:
         stage = batch.list_name(self._rules, worker)
         while True:
             until = min(deadline, entry.check_at)
-            while self._is_pending(worker, stage) and (view := self._client.perform(Await(worker.seen), until)):
+            while self._is_pending(worker, stage) and (view := self._client.wait_for_view(worker.seen, until)):
                 worker = machine.step(self._rules, worker, view)
             if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
                 worker = machine.step(self._rules, worker, self._client.current_view())

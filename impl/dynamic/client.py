@@ -181,12 +181,16 @@ class StateClient:
         with self._lock:
             return self.read_view() if time.monotonic() - self._read_at >= self._period else self._view()
 
+    def wait_for_view(self, seen: View | None, deadline: float) -> View | None:
+        """Return a view that differs from ``seen``, or None at the deadline. Raises Unavailable."""
+        with unavailable_on_error():
+            return self._wait_for_change(seen, deadline)
+
     def wait_for_other_document(self, document: Document, deadline: float) -> None:
         """Return when the state says something else, or at the deadline. Raises Unavailable."""
-        with unavailable_on_error():
-            view: View | None = self.recent_view()
-            while view is not None and view.document == document:
-                view = self._wait_for_change(view, deadline)
+        view: View | None = self.recent_view()
+        while view is not None and view.document == document:
+            view = self.wait_for_view(view, deadline)
 
     def renew(self, _: Any, deadline: float) -> bool:
         """Send a heartbeat if one is due, and return whether the state still names this node."""

@@ -25,6 +25,7 @@ from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
+from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import MAX_POLL_INTERVAL_S, StateClient, StoreLocation, job_key, round_key
 from rallypoint.impl.dynamic.kv import JobKeys, RoundStore
@@ -60,6 +61,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     client: StateClient
     batcher: Batcher | None = None
+    trace: Trace | None = None
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
@@ -95,7 +97,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     def _send_next_request(self, worker: Worker, until: float) -> Any:
         if self.batcher is not None:
-            self.batcher.submit(worker, until)
+            with contextlib.nullcontext() if self.trace is None else self.trace.outside_machine():
+                self.batcher.submit(worker, until)
         if worker.seen is not None and self.client.incarnation != self._former_incarnation:
             self._wait_for_former_members(worker, worker.seen.document, until)
         return super()._send_next_request(worker, until)
@@ -171,8 +174,8 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self.trace = trace.open_trace(self.rules, TRACE_FORMAT, self._run_id)
         if self.trace is not None:
             self.trace.attach(self._driver, self._side_driver)
-        elif isinstance(register, LeaderClient) and self.rules.max_workers >= batch.MIN_NODES:
-            # A traced node writes by itself, because the format of traces has no batches.
+            self._driver.trace = self.trace
+        if isinstance(register, LeaderClient) and self.rules.max_workers >= batch.MIN_NODES:
             self._driver.batcher = Batcher(register, self._place.rounds, self._run_id, self.rules)
         self._ending = weakref.finalize(self, self._driver.withdraw)
 

@@ -76,6 +76,18 @@ def apply_batch(rules: Rules, now: Document, nodes: Collection[str]) -> Document
     return document._replace(spares=tuple(sorted((*document.spares, *applicants))))
 
 
+def is_batch(rules: Rules, before: Document, after: Document) -> bool:
+    """Return whether one batch leads from one shared state to the other. It consists of the nodes that have moved."""
+    moved = {node for node in after.beating if _place_of(before, node) != _place_of(after, node)}
+    return bool(moved) and apply_batch(rules, before, moved) == after
+
+
+def _place_of(document: Document, node: str) -> tuple[int | None, bool, bool]:
+    """Return the round in which the node takes part, whether it is waiting, and whether it is a standby."""
+    round_number = document.round if node in docs.participant_names(document) else None
+    return round_number, node in document.waiting, node in document.spares
+
+
 def _add_participants(rules: Rules, document: Document, nodes: Collection[str]) -> Document:
     """Add nodes to an open round. Start its last call if it reaches its minimum, and complete it if it is full."""
     participants = tuple(sorted((*document.participants, *((node, 0) for node in nodes))))

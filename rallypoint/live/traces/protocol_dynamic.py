@@ -19,6 +19,7 @@ from rallypoint.live.traces.record import Attempt, History, Met, Record
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic import system
 from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.batch import is_batch
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Found, Gather, Publish, Store, Swap, View
 from rallypoint.model.dynamic.system import Budget, Config
@@ -244,6 +245,8 @@ class Dynamic(Protocol):
             case Poll(), Told(waiting, view):
                 due = machine.membership_status(rules, self.noticed(rules, worker, record), view).waiting
                 return "" if record.kind != ASK or due == waiting else f"to be told that {due} wait"
+            case Swap(seen, document), View() | None if is_batch(rules, seen, document):
+                return ""
             case Swap(seen, document), View() | None:
                 view = View(seen, tuple(node for node in seen.beating if node not in document.beating))
                 tends = machine.upkeep(rules, Worker(worker.id, MEMBER), view)

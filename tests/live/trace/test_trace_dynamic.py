@@ -3,6 +3,7 @@
 import json
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from unittest import mock
 
@@ -22,7 +23,7 @@ from rallypoint.live.traces.record import Attempt, Met, Record
 from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.live.traces.timeline import timeline
 from rallypoint.live.traces.validation import judge_by_tlc
-from rallypoint.model.dynamic import variants
+from rallypoint.model.dynamic import batch, variants
 from rallypoint.model.dynamic.document import NOTHING
 from rallypoint.model.dynamic.store import Find, Swap, View
 
@@ -231,3 +232,30 @@ def test_the_command_names_the_line_and_draws_the_run(recorded, tmp_path):
         assert '"event":"met"' in (wrong / rejection["file"]).read_text().splitlines()[rejection["line"] - 1]
     drawn = (tmp_path / "run.svg").read_text()
     assert all(words in drawn for words in ("refused by return", "Confirm", "round 1 complete"))
+
+
+@pytest.mark.ci
+def test_a_run_with_batches_holds_and_a_wrong_batch_does_not(tmp_path):
+    @isolated(300)
+    def job():
+        server = serve(PORT)
+        batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = 0.1  # A busy machine must not end a batch early.
+        nodes = [node(*C10D, tmp_path, low=3, high=batch.MIN_NODES) for _ in range(3)]
+        with ThreadPoolExecutor(3) as pool:
+            for _ in range(2):
+                assert sorted(pool.map(lambda handler: handler.next_rendezvous().rank, nodes)) == [0, 1, 2]
+        del server
+
+    def admits_several(item):
+        return tends(item) and len(item.request.document.beating) > len(item.request.seen.beating) + 1
+
+    def without_last_call(item):
+        return replace(item, **with_document(item, last_call=not item.request.document.last_call))
+
+    job()
+    rules, histories = run_of(tmp_path)
+    assert any(admits_several(item) for history in histories for item in history)
+    forged = [[without_last_call(item) if admits_several(item) else item for item in history] for history in histories]
+    verdicts = by_both({"real": (rules, histories), "forged": (rules, forged)})
+    assert verdicts["real"] == ("holds", "holds")
+    assert "holds" not in verdicts["forged"]
