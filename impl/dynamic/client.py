@@ -284,8 +284,12 @@ class StateClient:
         return max(0.0, min(self._period, deadline - time.monotonic()))
 
     def _heartbeat_scale(self) -> float:
-        """Return by how much heartbeats slow down. They all go into one value, so many nodes need longer."""
-        return max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)
+        """Return by how much heartbeats slow down. They all go into one value, so many nodes need longer.
+
+        On a slow store, every node gets the time for one operation within a heartbeat timeout.
+        """
+        nodes = len(self._beats)
+        return max(1.0, nodes / HEARTBEAT_SCALING_NODES, nodes * self._slack() / self._ttl)
 
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_pytorch_node(name) else self._ttl

@@ -52,6 +52,15 @@ def test_a_job_starts_restarts_and_ends_on_a_slow_store(backend, overload, conf)
 
 
 @pytest.mark.ci
+def test_heartbeats_that_share_one_value_slow_down_with_the_store():
+    with SimulatedCluster(JobSpec(ETCD_V2, 4, 4)) as cluster:
+        cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=3000))
+        for name in "ABCD":
+            cluster.start_node(name)
+        seconds_until_training(cluster, "ABCD", 300)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize("when", ["start", "restart"])
 def test_a_full_etcd_is_waited_for(when):
     with SimulatedCluster(JobSpec(ETCD3, 2, 2, max_restarts=1)) as cluster:
