@@ -111,6 +111,9 @@ class Admission:
             stopping=len(stopping) if is_in_time else 0,
             is_settled=now - self._changed_at > self._doubt_timeout(),
             can_tell_losses=knows_round and not self._rendezvous.had_outage_recently(),
+            is_owner_expected=admission.is_expected(
+                record, len(self._members), self.round_id, self._rendezvous.node_id
+            ),
         )
 
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:

@@ -40,11 +40,19 @@ class Arrivals(NamedTuple):
     """Whether the living nodes have been the same for longer than that moment."""
     can_tell_losses: bool
     """Whether a node without a lease is surely lost. After an outage of the store, it may be about to come back."""
+    is_owner_expected: bool = True
+    """Whether the record has counted the owner. If not, the owner must not stand in for a member that is on its way."""
 
 
 def is_between_rounds(record: Record) -> bool:
     """Are the members of the recorded round on their way into the next one?"""
     return record.phase in (INTERRUPTED, REGROUPING)
+
+
+def is_expected(record: Record, member_count: int, own_round_id: str, rendezvous_id: str) -> bool:
+    """Has the record counted this node: as a member, as an admitted standby, or as one by which the round grows?"""
+    is_admitted = rendezvous_id in (record.admitted or ())
+    return record.round_id == own_round_id or is_admitted or record.expected > member_count
 
 
 def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
@@ -53,7 +61,8 @@ def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
         return LastCall.AS_CONFIGURED
     if arrivals.stopping:
         return LastCall.EXTEND
-    if planning.is_everyone_here(record, arrivals.joined, arrivals.living):
+    unexpected = 0 if arrivals.is_owner_expected else 1
+    if planning.is_everyone_here(record, arrivals.joined - unexpected, arrivals.living - unexpected):
         return LastCall.END
     if not arrivals.is_settled:
         return LastCall.EXTEND

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rallypoint.model.job.admission import Arrivals, LastCall, judge_last_call, must_give_way
+from rallypoint.model.job.admission import Arrivals, LastCall, is_expected, judge_last_call, must_give_way
 from rallypoint.model.job.record import INTERRUPTED, NOT_STARTED, REGROUPING, RUNNING, Record
 
 ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell_losses=True)
@@ -17,6 +17,8 @@ ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell
         (INTERRUPTED, {"is_settled": False}, LastCall.EXTEND),
         (INTERRUPTED, {"living": 3}, LastCall.AS_CONFIGURED),
         (INTERRUPTED, {"can_tell_losses": False}, LastCall.AS_CONFIGURED),
+        (INTERRUPTED, {"joined": 3, "living": 3, "is_settled": False, "is_owner_expected": False}, LastCall.EXTEND),
+        (INTERRUPTED, {"joined": 4, "living": 4, "is_settled": False, "is_owner_expected": False}, LastCall.END),
         (REGROUPING, {}, LastCall.AS_CONFIGURED),
         (REGROUPING, {"joined": 3, "living": 3}, LastCall.END),
         (NOT_STARTED, {"joined": 3, "living": 3}, LastCall.AS_CONFIGURED),
@@ -33,3 +35,11 @@ def test_only_other_nodes_give_way_and_only_to_members_that_regroup():
     assert not must_give_way(regrouping, "first", "on the bench")
     assert not must_give_way(regrouping, "second", "member")
     assert not must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
+
+
+def test_a_node_that_arrives_as_a_member_is_lost_is_not_among_the_expected_ones():
+    record = Record(round_id="second", phase=INTERRUPTED, expected=2)
+    assert not is_expected(record, 3, "", "newcomer")
+    assert is_expected(record, 3, "second", "member")
+    assert is_expected(record._replace(admitted=("standby",)), 2, "", "standby")
+    assert is_expected(record, 1, "", "newcomer")
