@@ -30,6 +30,8 @@ from rallypoint.testing.simulation.cluster import C10D, ETCD3, SimulatedCluster,
 from rallypoint.testing.simulation.loader import PACKAGE
 
 FOLDERS = {"agent": (C10D, ETCD3), "core": (C10D, ETCD3), "dynamic": (C10D,), "etcd3": (ETCD3,)}
+NOT_SIMULATED = ("guard", "health", "hooks", "launch_line", "processes", "spares", "trace")
+"""These modules handle real processes, files and command lines."""
 JOB_CPU_LIMIT_S = 10
 KILLED, SURVIVES, UNCHANGED = "killed", "survives", "changes no job"
 
@@ -58,7 +60,8 @@ def draw_jobs(count: int, seed: int) -> list[tuple[Schedule, int]]:
 
 def every_mutant() -> list[Mutant]:
     files = (file for folder in FOLDERS for file in sorted((PACKAGE / "impl" / folder).glob("[!_]*.py")))
-    return [mutant for file in files for mutant in candidates(f"impl.{file.parent.name}.{file.stem}")]
+    modules = (f"impl.{file.parent.name}.{file.stem}" for file in files if file.stem not in NOT_SIMULATED)
+    return [mutant for module in modules for mutant in candidates(module)]
 
 
 def try_mutant(mutant: Mutant) -> tuple[str, str]:

@@ -147,8 +147,8 @@ class JobMachine(RuleBasedStateMachine):
                 conf.update({"keep_alive_interval": "1"} if has_heartbeats else {"keep_alive_ttl": "3"})
             return {**conf, **self.conf}
         conf = {"last_call_timeout": data.draw(weighted({"1": 6, "30": 1})), "join_timeout": "400"}
-        if data.draw(weighted({False: 5, True: 1})):
-            conf["ports"] = "29500-29503"
+        if ports := data.draw(weighted({"": 12, "29500-29503": 3, "29500": 1})):
+            conf["ports"] = ports
         return {**conf, "outage_timeout": "40", **self.conf}
 
     def perform(self, *steps: Step) -> None:

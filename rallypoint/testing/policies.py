@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, ROUND, Group, History
-from rallypoint.testing.invariants import Invariant, overdue_recovery
+from rallypoint.testing.invariants import STORE_GRACE_S, Invariant, overdue_recovery
 from rallypoint.testing.timing import TIMING_POLICIES
 
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
@@ -91,10 +91,12 @@ def only_failures_cost(history: History) -> Iterator[str]:
 
 
 def every_restart_is_counted(history: History) -> Iterator[str]:
-    """TORCHELASTIC_RESTART_COUNT counts all rounds before this one."""
-    for group in history.rounds:
-        if FAILURES in group.workers[0].environment and group.number(RESTARTS) != group.number(ROUND) - 1:
-            yield f"{group} has the restart count {group.number(RESTARTS)}"
+    """TORCHELASTIC_RESTART_COUNT goes up with every round. If all nodes are new, they may count as a new job."""
+    for before, after in pairwise(history.rounds):
+        if FAILURES in after.workers[0].environment and before.nodes.keys() & after.nodes.keys():
+            rounds, restarts = (after.number(name) - before.number(name) for name in (ROUND, RESTARTS))
+            if rounds != restarts:
+                yield f"{before} and {after} have the restart counts {before.number(RESTARTS)} and {after.number(RESTARTS)}"
 
 
 def healthy_nodes_go_on(history: History) -> Iterator[str]:
@@ -107,7 +109,9 @@ def healthy_nodes_go_on(history: History) -> Iterator[str]:
 def _may_fail(history: History, name: str) -> bool:
     job, exited_at = history.cluster.job, history.nodes[name].exited_at
     restarts_left = job.max_restarts - history.count_failures()
-    has_timed_out = exited_at - history.calm_at >= history.option("join_timeout", 900)
+    troubles = [incident.time for incident in history.incidents if incident.time >= history.calm_at]
+    troubled_since = min(troubles, default=exited_at) if history.calm_at else 0
+    has_timed_out = exited_at - troubled_since >= history.option("join_timeout", 900)
     is_ended_by_host = any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
     if restarts_left < 0 or is_ended_by_host or _may_give_up_on_address(history):
         return True
@@ -154,10 +158,20 @@ def _has_missed_end(history: History, name: str) -> bool:
 
 def nodes_that_must_exit(history: History) -> list[str]:
     """Return the nodes that still run, although the job is to end."""
-    if _may_give_up_on_address(history):
+    if _may_give_up_on_address(history) or _have_only_cut_off_nodes_exited(history):
         return []
     remaining = [name for name, node in history.nodes.items() if node.exit_code is None]
     return [name for name in remaining if not (_has_missed_end(history, name) or _is_next_job(history, name))]
+
+
+def _have_only_cut_off_nodes_exited(history: History) -> bool:
+    """A node that gives up on the store exits alone, and the job may go on without it."""
+    exits = [node.exited_at for node in history.nodes.values() if node.has_exited_by_itself]
+    is_decided = history.count_failures() > history.cluster.job.max_restarts
+    if not exits or is_decided or any(group.has_succeeded for group in history.groups):
+        return False
+    outages = [incident for incident in history.incidents if incident.fault.seconds]
+    return all(any(each.time <= time <= each.end + STORE_GRACE_S for each in outages) for time in exits)
 
 
 def _is_next_job(history: History, name: str) -> bool:

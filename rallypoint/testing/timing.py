@@ -62,7 +62,9 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
         return False
     is_of_host = any(map(history.hosts_store, nodes))
     is_outage = fault.kind in STORE_OUTAGES or (is_of_host and fault.kind is FaultKind.PAUSE)
-    if is_outage or (fault.kind is FaultKind.DELAY_REPLY and fault.seconds < history.heartbeat_timeout_s):
+    # On a TCPStore, heartbeats queue behind a late reply. On etcd they take another connection.
+    is_late_reply = fault.kind is FaultKind.DELAY_REPLY and history.cluster.store_node is None
+    if is_outage or (is_late_reply and fault.seconds < history.heartbeat_timeout_s):
         return True
     if is_of_host and fault.kind in (FaultKind.ISOLATE, FaultKind.CUT_STORE, FaultKind.CUT_INBOUND):
         return history.cluster.job.min_nodes > 1  # Only the host itself still reaches the store.
@@ -114,6 +116,9 @@ def _needs_no_wait(history: History, episode: Sequence[Incident], deadline: floa
     groups = [group for group in history.groups if group.connected_at <= began_at <= group.ended_at]
     remaining = history.healthy_nodes(deadline)
     if not groups or history.has_ended or history.store_losses() or any(each.fault.seconds for each in episode):
+        return False
+    has_one_port = history.cluster.job.conf.get("ports", "").isdigit()
+    if has_one_port and history.faults_of(FATAL_FAULTS):  # The port is not used again while a worker may have it.
         return False
     members = groups[-1].nodes.keys()
     if any(node.started_at > began_at - 2 and name not in members for name, node in history.nodes.items()):

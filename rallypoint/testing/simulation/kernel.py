@@ -50,7 +50,7 @@ class World:
         self.processes: list[Process] = []
         self.pids = itertools.count(FIRST_PID)
         self.scheduler = greenlet.getcurrent()
-        self.is_interrupted = False
+        self.is_interrupted = self.is_closed = False
         # Each run has a character of its own: on some machines threads switch often, and some are overloaded.
         self.stall_chance = self.random.choice((0.0, 0.0, 0.01, 0.1))
         self.preemption_period = self.random.choice((1000, 100, 20))
@@ -96,7 +96,7 @@ class World:
 
     def close(self) -> None:
         """Unwind all threads. Nothing that they still do has an effect."""
-        self.scheduler = greenlet.getcurrent()
+        self.scheduler, self.is_closed = greenlet.getcurrent(), True
         for process in self.processes:
             process.is_dead = True
         for process in self.processes:

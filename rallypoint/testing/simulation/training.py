@@ -144,7 +144,7 @@ class WorkerProcess:
             self.end(Outcome.FINISHED, 0)
 
     def end(self, outcome: Outcome, exit_code: int, error: str = "") -> None:
-        if not self.record.is_running:
+        if self.agent.world.is_closed or not self.record.is_running:
             return
         self._error = error or ERRORS.get(outcome, "")
         self.exit_code, self.record.outcome, self.record.ended_at = exit_code, outcome, self.agent.world.now
