@@ -21,7 +21,8 @@ REGISTRATION_S = 3
 
 def job_grows(history: History) -> Iterator[str]:
     """Once the faults have ended, a job that trains admits all healthy nodes that it has room for."""
-    if history.cluster.training_nodes():
+    members = set(history.cluster.training_nodes())
+    if members and members <= set(history.healthy_nodes()):
         yield from overdue_recovery(history)
 
 
@@ -96,7 +97,7 @@ def every_restart_is_counted(history: History) -> Iterator[str]:
         if FAILURES in after.workers[0].environment and before.nodes.keys() & after.nodes.keys():
             rounds, restarts = (after.number(name) - before.number(name) for name in (ROUND, RESTARTS))
             if rounds != restarts:
-                yield f"{before} and {after} have the restart counts {before.number(RESTARTS)} and {after.number(RESTARTS)}"
+                yield f"{before} and {after} are {rounds} rounds apart, and {restarts} restarts"
 
 
 def healthy_nodes_go_on(history: History) -> Iterator[str]:

@@ -111,6 +111,7 @@ def test_the_machine_finds_a_planted_bug_and_saves_the_smallest_job(wrong_ranks,
         program = wrong_ranks
         schedule_folder = tmp_path
         only = ("WorkerRanksDense",)
+        max_nodes = max_workers = 2
 
     with pytest.raises(Violation, match="WorkerRanksDense"):
         run_state_machine_as_test(
