@@ -1,5 +1,7 @@
 """One job with real process groups, for ``preload`` and ``hang_timeout`` on each kind of device."""
 
+import os
+
 from scripts import ScriptJob
 
 from rallypoint.live.jobs.cluster import C10D
@@ -42,7 +44,8 @@ SCRIPT = """
 
 def check_warm_workers_and_a_hang(prepare):
     """``prepare`` sets up an agent's environment, which names the DEVICE."""
-    job = ScriptJob(C10D, "2", "--max-restarts=1", "--shutdown-timeout=600", conf="preload=torch,hang_timeout=2")
+    os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "600"  # An older torchrun has no option for it.
+    job = ScriptJob(C10D, "2", "--max-restarts=1", conf="preload=torch,hang_timeout=2")
     job.runs(SCRIPT, "AB", prepare=prepare)
     job.hears("trained", 2, is_warm=True, round=1)
     job.says("B", "the stacks of rank 1")

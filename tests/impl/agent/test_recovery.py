@@ -62,7 +62,7 @@ def test_too_few_nodes_without_a_restart_fail_the_job_and_name_the_lost_one(back
 @isolated(300)
 def test_a_standby_that_is_lost_with_a_member_is_not_waited_for_until_the_join_timeout(backend):
     supervisor.GRACE_S = 20
-    job = Job(backend, "2", conf="last_call_timeout=1").started("AB")
+    job = Job(backend, "2", "--shutdown-timeout=1", conf="last_call_timeout=1").started("AB")
     job.add_standby("C")
     for node in "CB":
         job.kill(node)
