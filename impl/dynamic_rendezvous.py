@@ -17,7 +17,7 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.open_files import reserve_open_files
-from rallypoint.impl.core.options import NO_ID, Options, parse_options
+from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS, NO_ID, Options, parse_options
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.retry import retry_while_unavailable, wait_for_store
@@ -30,10 +30,6 @@ from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
 from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.job.record import Member
 
-HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS = (
-    3,
-    3,
-)  # a node is lost after so many intervals, in seconds, without a heartbeat
 HOST_SHUTDOWN_TIMEOUT_S = 30 + 2 * STORE_LINGER_S  # For a job without a roster, with torchrun's default time to stop.
 USUAL_WORKERS_PER_NODE = 8  # A handler is not told their number. Our agent reserves more files if it has more.
 PYTORCH_HEARTBEAT_TTL_S = 12  # seconds: PyTorch's handler sends one every 5 s

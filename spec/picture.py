@@ -49,7 +49,7 @@ VERBS: dict[type[Request], str] = {
 
 def worker_table() -> str:
     """The lines of ours and of PyTorch's worker as Markdown: where it stands, action, request, and what for."""
-    rows = ["| line | action | request | what for | whose |", "|---|---|---|---|---|"]
+    rows = ["| state | action | request | what for | whose |", "|---|---|---|---|---|"]
     for line, row in {**machine.TABLE, **pytorch.TABLE}.items():
         whose = "both" if line in machine.TABLE and line in pytorch.TABLE else "ours"
         whose = "PyTorch's" if line not in machine.TABLE else whose
@@ -75,7 +75,7 @@ def _request(line: NodeState, whose: str) -> str:
 def worker3_table() -> str:
     """The same for a worker on etcd v3."""
     rows = [f"| `{line}` | {row.action} | {row.about} |" for line, row in worker3.TABLE.items()]
-    return "\n".join(["| line | action | what for |", "|---|---|---|", *rows])
+    return "\n".join(["| state | action | what for |", "|---|---|---|", *rows])
 
 
 def update(page: Path, block: str) -> None:

@@ -19,6 +19,8 @@ logger = logging.getLogger(__name__)
 MAX_DURATION_S = 10**9
 NO_ID = "none"  # torchrun's run id for a job that was given none
 ANY_PORT = (0,)
+HEARTBEAT_INTERVAL_S = 3
+MAX_MISSED_HEARTBEATS = 3
 DEFAULT_PRELOAD = ("torch", "torch._dynamo")  # Every optimizer imports the second.
 
 BACKENDS = ("c10d", "etcd3", "etcd", "etcd-v2")
@@ -208,13 +210,13 @@ OPTION_TABLE = {
         _WITH_HEARTBEATS,
         ("read_timeout", parse_duration, "s", "how long an operation on the store may take"),
         ("close_timeout", parse_duration, "s", "how long closing the run may take"),
-        ("keep_alive_interval", parse_duration, "s", "default 3; see `keep_alive_max_attempt`"),
         (
-            "keep_alive_max_attempt",
+            "keep_alive_interval",
             parse_duration,
-            "number",
-            "default 3; a node is lost after `keep_alive_interval` times this many seconds without a heartbeat",
+            "s",
+            "a node counts as lost after `keep_alive_max_attempt` such intervals without a heartbeat",
         ),
+        ("keep_alive_max_attempt", parse_duration, "number", "how many intervals may pass without a heartbeat"),
     ),
     **_rows(
         _WITH_ETCD,
@@ -308,10 +310,13 @@ def resolve_run_id(run_id: str, max_workers: int) -> str:
 def options_table() -> str:
     """Return the table of options as Markdown."""
     rows = ["| option | backends | unit | default | meaning |", "|---|---|---|---|---|"]
+    # These two are None in ``Options``, because nodes of PyTorch get a longer timeout unless one of them is given.
+    implied = {"keep_alive_interval": HEARTBEAT_INTERVAL_S, "keep_alive_max_attempt": MAX_MISSED_HEARTBEATS}
     for own, option in OPTION_TABLE.items():
         names = ", ".join(f"`{name}`" for name in (own, *option.aliases))
         backends = "all" if option.backends == BACKENDS else ", ".join(option.backends)
-        default = "" if option.default in (None, (), ANY_PORT) else f"`{option.default}`"
+        value = implied.get(own, option.default)
+        default = "" if value in (None, (), ANY_PORT) else f"`{value}`"
         rows.append(f"| {names} | {backends} | {option.unit} | {default} | {option.meaning} |")
     return "\n".join(rows)
 

@@ -13,7 +13,16 @@ import pytest
 from rallypoint.cli.main import rallypoint
 
 ROOT = Path(__file__).parents[2]
-PUBLIC = re.findall(r"^\| `(rallypoint\.[\w.]+)` \|", (ROOT / "docs/reference/python_api.md").read_text(), re.M)
+OFFERED = re.findall(r"^\| `(rallypoint\.[\w.]+)` \|", (ROOT / "docs/reference/python_api.md").read_text(), re.M)
+FORMERLY_OFFERED = (
+    "impl.torchrun",
+    "model.rules",
+    "model.system",
+    "tla.manifest",
+    "tla.tools.manifest",
+    "cli.shared.steps",
+)
+PUBLIC = [*OFFERED, *(f"rallypoint.{name}" for name in FORMERLY_OFFERED)]
 SHIPPED = ("model", "impl", "spec", "tla", "cli", "tests/live", "tests/defects", "tests/npu")
 
 
