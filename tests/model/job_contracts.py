@@ -128,6 +128,19 @@ def a_newcomer_runs_the_program_of_its_role(program: int, argument: int, has_rol
     assert identity.runs_other_command(mine, [theirs], is_relaunch=is_relaunch) == is_foreign
 
 
+def only_the_launch_time_is_no_difference(text: int, is_dated: bool, extra: int, late: bool) -> None:
+    """The argument has another digest. Without the time it has the same one, unless its ``text`` differs."""
+    member = Launch("r", ("train", "then", "last"), undated=("train", "a", "last"))
+    command, undated = ("train", "now", "last", "more"), ("train", NAMES[text], "last", "more")
+    mine = Launch("r", command[: 2 + extra], undated=undated[: 2 + extra] if is_dated else ())
+    launches = (Launch("other", mine.command), *identity.merge_launches([member, member]))
+    expected = (() if is_dated and text == 0 else (1,)) + ((2,), (), (3,))[extra]
+    assert identity.find_differing_words(mine, launches) == expected
+    assert identity.runs_other_command(mine, launches, is_relaunch=True) == bool(expected)
+    why = identity.why_another_job(mine, launches[1:], came_late=late, ran_before=False)
+    assert bool(why) == (late or bool(expected))
+
+
 def another_slurm_step_is_another_job(job: int, step: int, late: bool) -> None:
     theirs, mine = Launch("r", ("train",), ("0", "0")), Launch("r", ("train",), (str(job), str(step)))
     why = identity.why_another_job(mine, [theirs], came_late=late, ran_before=False)
@@ -277,6 +290,12 @@ CONTRACTS = (
         {"is_over": _flag, "is_change": _flag, "expected": _four, "left": _two},
     ),
     Contract(
+        only_the_launch_time_is_no_difference,
+        ("find_differing_words",),
+        {"text": _two, "is_dated": _flag, "extra": _three, "late": _flag},
+        False,
+    ),
+    Contract(
         a_newcomer_runs_the_program_of_its_role,
         ("runs_other_command",),
         {"program": _two, "argument": _two, "has_role": _flag, "is_relaunch": _flag},
@@ -393,6 +412,7 @@ PLANTS = (
     ),
     Plant(planning, "find_unit_conflict", "finds none", instead(lambda offers: None), "all_nodes_need_one_unit"),
     Plant(planning, "counts_on_next_round", "always", _ALWAYS, "without_a_restart_the_job_counts_on_enough_nodes"),
+    Plant(identity, "find_differing_words", "never", _NEVER, "only_the_launch_time_is_no_difference"),
     Plant(identity, "runs_other_command", "never", _NEVER, "a_newcomer_runs_the_program_of_its_role"),
     Plant(identity, "host_of", "keeps the pid", instead(str), "a_host_is_free_once_its_node_has_finished_and_left"),
     Plant(
