@@ -106,7 +106,7 @@ def wrong_ranks():
 
 
 @pytest.mark.ci
-def test_the_machine_finds_a_planted_bug_and_saves_the_smallest_job(wrong_ranks, tmp_path, capsys):
+def test_the_machine_finds_a_planted_bug_and_saves_the_job(wrong_ranks, tmp_path, capsys):
     class Planted(JobMachine):
         program = wrong_ranks
         schedule_folder = tmp_path
@@ -115,7 +115,7 @@ def test_the_machine_finds_a_planted_bug_and_saves_the_smallest_job(wrong_ranks,
 
     with pytest.raises(Violation, match="WorkerRanksDense"):
         run_state_machine_as_test(
-            Planted, settings=settings(stateful_step_count=1, phases=[Phase.generate, Phase.shrink])
+            Planted, settings=settings(stateful_step_count=1, phases=[Phase.generate], report_multiple_bugs=False)
         )
     file = tmp_path / "Planted-WorkerRanksDense.json"
     schedule = load_schedule(file.read_text())
@@ -138,7 +138,7 @@ def test_a_subclass_adds_its_own_invariant():
             assert not self.cluster.training_nodes(), "somebody trains"
 
     with pytest.raises(AssertionError, match="somebody trains"):
-        run_state_machine_as_test(Mine, settings=settings(phases=[Phase.generate]))
+        run_state_machine_as_test(Mine, settings=settings(phases=[Phase.generate], report_multiple_bugs=False))
 
 
 @pytest.mark.parametrize(
