@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
@@ -17,7 +18,14 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.open_files import reserve_open_files
-from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS, NO_ID, Options, parse_options
+from rallypoint.impl.core.options import (
+    HEARTBEAT_INTERVAL_S,
+    MAX_DURATION_S,
+    MAX_MISSED_HEARTBEATS,
+    NO_ID,
+    Options,
+    parse_options,
+)
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.retry import retry_while_unavailable, wait_for_store
@@ -70,6 +78,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             retry_while_unavailable(store.check_endpoint, time.monotonic() + min(timeout, options.timeout))
             if not store.serves() and store.holds_closed_run():
                 store.wait_for_previous_job(min(_host_exit_timeout(store, params.run_id), options.timeout))
+        if params.max_nodes == 1 and store.serves() and (is_alone or not port):
+            options = replace(options, outage_timeout=MAX_DURATION_S)  # No other node can take this job over.
         port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (

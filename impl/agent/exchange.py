@@ -25,6 +25,7 @@ from rallypoint.impl.agent.record import JobStore, decode_stored
 from rallypoint.impl.agent.story import NO_HEARTBEAT, OTHER_COMMAND, describe_changes, describe_repeated_loss
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.events import Planned
+from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch, host_of, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
 from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, find_unit_conflict, plan_round
@@ -38,9 +39,10 @@ _KEYS = "rallypoint/job"
 
 
 class Application(NamedTuple):
-    """A node's offer, with the facts that no decision depends on.
+    """A node's offer, with the facts that the plan does not depend on.
 
     ``down_s`` is how long it has had no workers, and ``joining_s`` how long it has known that its last round is over.
+    ``ports`` are those that were in use in that round.
     """
 
     offer: Offer
@@ -49,6 +51,7 @@ class Application(NamedTuple):
     liveness_port: int
     down_s: float
     joining_s: float = 0.0
+    ports: tuple[GivenPort, ...] = ()
 
 
 class Address(NamedTuple):
@@ -56,6 +59,14 @@ class Address(NamedTuple):
 
     host: str
     port: int
+
+
+class _Announcement(NamedTuple):
+    """An ``Address``, and all ports that workers may connect to."""
+
+    host: str
+    port: int
+    ports: tuple[GivenPort, ...] = ()
 
 
 class Neighbour(NamedTuple):
@@ -121,11 +132,13 @@ class RankExchange:
     def wait_for_assignment(self) -> Assignment:
         return decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
 
-    def publish_address(self, address: Address) -> None:
-        self._store.set(f"{_KEYS}/address", encode(address))
+    def publish_address(self, address: Address, ports: tuple[GivenPort, ...]) -> None:
+        self._store.set(f"{_KEYS}/address", encode(_Announcement(address.host, address.port, ports)))
 
-    def wait_for_address(self) -> Address:
-        return decode_stored(Address, self._store.get(f"{_KEYS}/address"))
+    def wait_for_address(self) -> tuple[Address, tuple[GivenPort, ...]]:
+        """Return the address of the workers' store, and the ports that are in use."""
+        announced = decode_stored(_Announcement, self._store.get(f"{_KEYS}/address"))
+        return Address(announced.host, announced.port), announced.ports
 
 
 def coordinate(

@@ -20,10 +20,18 @@ class WorkerLifetime:
 
     ``outage_timeout`` seconds after the last renewal, the agent must stop its workers. ``stop_timeout`` seconds later,
     the guard kills them, even if the agent is paused. ``limit`` tells the guard how many seconds remain.
+    ``has_expired`` asks it whether it has struck. The agent's own clock cannot tell: it stands still in a suspend.
     """
 
-    def __init__(self, outage_timeout: float, stop_timeout: float, limit: Callable[[float | None], None]) -> None:
+    def __init__(
+        self,
+        outage_timeout: float,
+        stop_timeout: float,
+        limit: Callable[[float | None], None],
+        has_expired: Callable[[], bool],
+    ) -> None:
         self.outage_timeout = outage_timeout
+        self.has_expired = has_expired
         self._until_kill = outage_timeout + stop_timeout + KILL_DELAY_S
         self._limit = limit
         self._renewed_at = self._guard_told_at = -math.inf

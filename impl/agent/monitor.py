@@ -14,6 +14,7 @@ from rallypoint.impl.agent.liveness import LivenessWatcher
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.agent.story import list_nodes, tell
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.job import node as model
@@ -86,7 +87,7 @@ class RoundMonitor:
         Raises RendezvousConnectionError if the store stays unreachable.
         """
         was_running = self.node.workers == RUNNING
-        if workers == FAILED and was_running and time.monotonic() > self._lifetime.kill_time:
+        if workers == FAILED and was_running and self._lifetime.has_expired():
             return self._cut_off()  # The guard has killed them.
         self.node = self.node._replace(workers=workers, leaving=leaving)
         if workers == FAILED and was_running:
@@ -96,6 +97,9 @@ class RoundMonitor:
         limit = None
         if model.gives_up_without_store(self.node, restarts_left, barrier_over):
             limit = 0.0 if leaving else STORE_GRACE_S
+        elif workers == RUNNING and self._lifetime.outage_timeout != DEFAULTS.outage_timeout:
+            # A short join_timeout overrides only the default, for the jobs that use it to give up early.
+            limit = self._lifetime.outage_timeout + self._rendezvous.timeout
         try:
             action = self._outage.ask(lambda: self._act(barrier_over), model.WAIT, limit)
         except RendezvousConnectionError as error:

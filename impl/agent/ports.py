@@ -1,32 +1,38 @@
 """Chooses the port of the workers' store, so that no worker of an earlier round can connect to it.
 
 The job's store lists the ports that workers were given. Rank 0 adds its port before it publishes it, and drops the
-ports whose workers have all stopped. ``model/job/fencing.py`` decides which those are.
+ports whose workers have all stopped. ``model/job/fencing.py`` decides which those are. Every member gets a copy of the
+list with the address, because the store may be lost together with rank 0.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import cache
 
 from rallypoint.impl.agent import story
-from rallypoint.impl.agent.exchange import Assignment
+from rallypoint.impl.agent.exchange import Application, Assignment
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.worker_store import WorkerStore
-from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, GivenPort, find_ports_in_use
+from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, GivenPort, are_users_back, find_ports_in_use
 
 POLL_INTERVAL_S = 0.5
 LOOKUP_TIMEOUT_S = 2.0
 
 
 class PortKeeper:
-    """Remembers since when this node has known each port that workers were given, also if the store loses the list."""
+    """Remembers since when this node has known each port that workers were given.
 
-    def __init__(self, job: JobStore) -> None:
+    ``in_use`` is the list as of this node's last round. ``agent_store`` says whether agents serve the workers' store.
+    """
+
+    def __init__(self, job: JobStore, *, agent_store: bool) -> None:
         self._job = job
-        self._own: GivenPort | None = None
+        self._agent_store = agent_store
+        self.in_use: tuple[GivenPort, ...] = ()
         self._known_since: dict[GivenPort, float] = {}
 
     def open_store(
@@ -35,21 +41,28 @@ class PortKeeper:
         host: str,
         opened: int | None,
         assignment: Assignment,
+        collect_offers: Callable[[], Sequence[Application]],
         keep_waiting: Callable[[], None],
     ) -> int:
         """Serve the store of the assigned round and return its port. ``opened`` is the port that it already has.
 
         If every port may still be in use, this waits, and calls ``keep_waiting``, which raises once the round is over.
         """
-        has_warned = False
+        assert assignment.ranks is not None
+        record, nodes = assignment.record, assignment.ranks.group_world_size
+        applications, has_warned = cache(collect_offers), False  # They are read only if they are needed.
         while True:
-            in_use = self._find_ports_in_use(assignment)
-            if (port := self._open(store, host, opened, in_use)) is not None:
-                record = assignment.record
+            in_use = self._find_ports_in_use(assignment, applications)
+            if (port := self._open(store, host, opened, in_use)) is None:
+                # A coordinator names no stopped round if it has lost the roster, or if it is of an earlier release.
+                offers = [application.offer for application in applications()]
+                in_use = tuple(old for old in in_use if not are_users_back(old, offers, agent_store=self._agent_store))
+                port = self._open(store, host, None, in_use)
+            if port is not None:
                 lifetime = CLOCK_RATE_MARGIN * assignment.lifetime
-                given = GivenPort(record.round, record.round_id, host, port, lifetime)
-                if self._job.replace_ports((*in_use, given)):
-                    self._own = given
+                listed = (*in_use, GivenPort(record.round, record.round_id, host, port, lifetime, nodes))
+                if self._job.replace_ports(listed):
+                    self.in_use = listed
                     return port
                 opened = port
                 continue
@@ -66,10 +79,12 @@ class PortKeeper:
             keep_waiting()
             time.sleep(POLL_INTERVAL_S)
 
-    def _find_ports_in_use(self, assignment: Assignment) -> tuple[GivenPort, ...]:
+    def _find_ports_in_use(
+        self, assignment: Assignment, applications: Callable[[], Sequence[Application]]
+    ) -> tuple[GivenPort, ...]:
         listed, now = self._job.read_ports(), time.monotonic()
-        if not listed and self._own is not None:  # The store has lost the list.
-            listed = (*self._known_since, self._own)
+        if not listed and assignment.record.round > 1:  # The store has lost the list.
+            listed = tuple(port for application in applications() for port in application.ports)
         self._known_since = {port: self._known_since.get(port, now) for port in listed}
         return find_ports_in_use(self._known_since, assignment.record.round, assignment.stopped_round, now)
 

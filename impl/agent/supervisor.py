@@ -75,6 +75,8 @@ class NodeSpec(NamedTuple):
     """Tells how the workers have failed, and how far they have come."""
     limit_lifetime: Callable[[float | None], None] = lambda seconds: None
     """Has the workers killed in so many seconds, even if the agent no longer acts. A later call replaces the limit."""
+    has_lifetime_expired: Callable[[], bool] = lambda: False
+    """Tells whether that limit has killed the workers."""
 
 
 class Round(NamedTuple):
@@ -112,7 +114,8 @@ class Supervisor:
         self._handler = handler
         self._rendezvous = handler.rendezvous
         self._spec = spec
-        self._rules = Rules(*self._rendezvous.bounds, handler.options.node_unit)
+        with story.without_traceback(ValueError):
+            self._rules = Rules(*self._rendezvous.bounds, handler.options.node_unit)
         reserve_open_files(self._rules.max_nodes, spec.workers, hosts_store=self._rendezvous.hosts_store)
         trace = JobTrace(handler.run_id, self._rules)
         self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell(), trace)
@@ -122,9 +125,11 @@ class Supervisor:
         self.monitor: RoundMonitor | None = None
         self.restarts = 0
         self._name = secrets.token_hex(6)
-        self._lifetime = WorkerLifetime(handler.options.outage_timeout, spec.stop_timeout, spec.limit_lifetime)
+        self._lifetime = WorkerLifetime(
+            handler.options.outage_timeout, spec.stop_timeout, spec.limit_lifetime, spec.has_lifetime_expired
+        )
         self._takeover = Takeover(self._rendezvous, self._job, self._name, self._lifetime.seconds)
-        self._ports = PortKeeper(self._job)
+        self._ports = PortKeeper(self._job, agent_store=handler.use_agent_store)
         self._tickets: list[str] = []
         self._member_ticket = ""
         self._known = Record()
@@ -163,6 +168,7 @@ class Supervisor:
             self._must_withdraw = False
         if self._stands_down:
             story.tell("the workers of this node keep causing failures, so it gives its place to a standby")
+            self._confirm_stop()
             self._rendezvous.leave()
             self._stands_down, self._admission.round_id = False, ""
         if not self._tickets:
@@ -211,9 +217,10 @@ class Supervisor:
         self._close_round()
         self._admission.round_id, self._down_since = "", None
         outage = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where)
-        while not outage.ask(is_over, False):
-            self._admission.watchdog.feed()
-            time.sleep(BENCH_POLL_INTERVAL_S)
+        with self._takeover.watching_members():
+            while not outage.ask(is_over, False):
+                self._admission.watchdog.feed()
+                time.sleep(BENCH_POLL_INTERVAL_S)
         self._admission.wait_for_turn(is_standby=True)
 
     def step(self, workers: str) -> str:
@@ -266,12 +273,16 @@ class Supervisor:
         """Leave the job, after the workers have stopped. The store's host stays for the others, unless ``at_once``."""
         try:
             self._close_round()
-            if self._member_ticket:
-                with suppress(RendezvousError):
-                    self._job.mark_stopped(self._member_ticket)
+            self._confirm_stop()
             self.ending.leave(at_once=at_once)
         finally:
             self._liveness.close()
+
+    def _confirm_stop(self) -> None:
+        """Spare the next round, which gets no offer from this node, the wait for the end of its workers."""
+        if self._member_ticket:
+            with suppress(RendezvousError):
+                self._job.mark_stopped(self._member_ticket)
 
     def _next_rendezvous(self) -> RendezvousInfo:
         """Join. Of several nodes that are lost together, some still seem alive when their round is given up."""
@@ -329,10 +340,13 @@ class Supervisor:
             with rendezvous_errors(f"run {self._handler.run_id!r}"):
                 host = store.host(result.neighbour.host)
                 assignment = result._replace(lifetime=result.lifetime or self._lifetime.seconds)
-                address = Address(host, self._ports.open_store(store, host, opened, assignment, self._keep_waiting))
-            exchange.publish_address(address)
+                port = self._ports.open_store(
+                    store, host, opened, assignment, exchange.collect_offers, self._keep_waiting
+                )
+            address = Address(host, port)
+            exchange.publish_address(address, self._ports.in_use)
         else:
-            address = exchange.wait_for_address()
+            address, self._ports.in_use = exchange.wait_for_address()
         if self._handler.use_agent_store:
             self._check_address(address, monitor)
         self._forget_earlier_rounds()
@@ -399,9 +413,10 @@ class Supervisor:
         )
         now = time.monotonic()
         down_s = 0.0 if self._down_since is None else now - self._down_since
+        joining_s = now - self._joining_since
         self._liveness.drain_backlog()
         exchange.publish_offer(
-            Application(offer, os.getpid(), self._host, self._liveness.port, down_s, now - self._joining_since)
+            Application(offer, os.getpid(), self._host, self._liveness.port, down_s, joining_s, self._ports.in_use)
         )
         ranks = spec.exchange_as_pytorch(info)
         if exchange.is_mixed():

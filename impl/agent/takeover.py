@@ -97,7 +97,8 @@ class Takeover:
     def _settle(self, doubted: Record, doubted_at: float) -> bool:
         """End the doubt if that is possible now, and return whether it has ended."""
         asked_at = time.monotonic()
-        if self._job.read_record().doubt != doubted.doubt:
+        record = self._job.read_record()
+        if record.doubt != doubted.doubt or record.phase in ENDED:
             return True
         roster = self._job.read_roster(doubted.round_id)
         lifetime = self._longest_lifetime(roster.members)

@@ -20,13 +20,14 @@ CLOCK_RATE_MARGIN = 1.01  # The clock of a node that waits may be 1 % faster tha
 
 
 class GivenPort(NamedTuple):
-    """The address of the workers' store in one round, and the longest ``lifetime`` among that round's members."""
+    """The address of the workers' store in one round of so many ``nodes``, and the longest ``lifetime`` among them."""
 
     round: int
     round_id: str
     host: str
     port: int
     lifetime: float
+    nodes: int = 0
 
 
 def find_stopped_members(
@@ -63,6 +64,15 @@ def is_lost_round_unsettled(record: Record, offers: Sequence[Offer]) -> bool:
         return False
     witnessed = {offer.witnessed_round for offer in offers if offer.witnessed_round}
     return bool(witnessed) and not any(offer.known.round_id in witnessed for offer in offers)
+
+
+def are_users_back(port: GivenPort, offers: Sequence[Offer], *, agent_store: bool) -> bool:
+    """Do the offers alone show that no worker can enter a new store on this port?
+
+    An agent that serves the store holds its port until its own workers have ended, so it need not be among them.
+    """
+    back = {offer.last_rank for offer in offers if offer.known.round_id == port.round_id and not offer.workers_running}
+    return port.nodes > 0 and back.issuperset(range(1 if agent_store else 0, port.nodes))
 
 
 def find_ports_in_use(

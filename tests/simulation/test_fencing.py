@@ -6,6 +6,7 @@ import pytest
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
+from rallypoint.testing.simulation.workers import WorkerProcesses
 
 C10D, ETCD3 = "rallypoint-c10d", "rallypoint-etcd3"
 both = pytest.mark.parametrize("backend", [C10D, ETCD3])
@@ -132,6 +133,78 @@ def test_a_port_is_not_opened_again_while_a_stale_worker_may_use_it(backend, por
         job.trains("AS", wait_s + 45)
         assert not any(worker.token for worker in job.workers() if worker.node == "B"), job.timeline()
         assert all(a.environment["MASTER_PORT"] != b.environment["MASTER_PORT"] for a, b in job.overlaps())
+
+
+def test_a_port_is_not_opened_again_by_a_host_that_comes_back_with_an_empty_store():
+    with Job(C10D, 3, 3, 1, ports="29500-29503") as job:
+        job.start_node("A")
+        job.start_node("B")
+        job.start_node("C", NodeSpec(start_s=10))
+        job.advance(3)
+        job.hit(FaultKind.PAUSE, "C", 500)
+        job.hit(FaultKind.KILL, "A")
+        job.start_node("D", NodeSpec(host="A"))
+        job.start_node("S", NodeSpec(start_s=15))
+        job.trains("DBS", 25)
+        assert not any(worker.token for worker in job.workers() if worker.node == "C"), job.timeline()
+
+
+def test_a_host_that_comes_back_uses_its_only_port_at_once_if_all_other_members_are_there():
+    with Job(C10D, 3, 3, 1, ports="29500").started("ABC") as job:
+        job.hit(FaultKind.KILL, "A")
+        job.start_node("D", NodeSpec(host="A"))
+        job.trains("DBC", 10)
+
+
+@both
+@pytest.mark.parametrize(("members", "after"), [("A", "S"), ("AB", "AS")])
+def test_nobody_waits_for_the_workers_of_a_node_that_gives_its_place_to_a_standby(backend, members, after):
+    with Job(backend, len(members), len(members), 2, ports="29500").started(members, "S") as job:
+        job.hit(FaultKind.FAIL_WORKER, members[-1])
+        job.advance(4)
+        job.hit(FaultKind.FAIL_WORKER, members[-1])
+        job.trains(after, 2)
+
+
+def test_a_node_that_is_left_over_by_node_unit_does_not_delay_a_host_that_comes_back():
+    with Job(C10D, 2, 4, 1, node_unit="2").started("ABCD", "S") as job:
+        job.hit(FaultKind.POWER_OFF, "CD")
+        job.trains("AB", 30)
+        job.advance(5)
+        job.hit(FaultKind.KILL, "A")
+        job.start_node("E", NodeSpec(host="A"))
+        job.trains("EB", 15)
+
+
+def test_an_outage_timeout_above_the_join_timeout_is_obeyed():
+    with Job(ETCD3, 2, 2, join_timeout="20", outage_timeout="60").started("AB") as job:
+        job.hit(FaultKind.CUT_STORE, "AB", 40)
+        job.advance(55)
+        assert (job.rounds(), job.training_nodes()) == (1, ["A", "B"]), job.timeline()
+
+
+def test_workers_that_the_guard_kills_after_a_suspend_cost_no_restart(monkeypatch):
+    """The guard's clock goes on while the machine is suspended, and the agent's does not."""
+    guards, limit_lifetime = [], WorkerProcesses.limit_lifetime
+
+    def remember(processes, seconds):
+        guards.append(processes)
+        limit_lifetime(processes, seconds)
+
+    monkeypatch.setattr(WorkerProcesses, "limit_lifetime", remember)
+    with Job(ETCD3, 1, 1).started("A") as job:
+        limit_lifetime(guards[-1], 0)
+        job.advance(5)
+        assert (job.rounds(), job.training_nodes()) == (2, ["A"]), job.timeline()
+
+
+def test_a_job_that_no_other_node_can_join_keeps_its_workers_while_its_agent_is_paused():
+    with Job(C10D, 1, 1, **SHORT) as job:
+        job.start_node("A", run_id="none")
+        job.trains("A", 10)
+        job.hit(FaultKind.PAUSE, "A", 200)
+        job.advance(210)
+        assert (job.rounds(), job.training_nodes()) == (1, ["A"]), job.timeline()
 
 
 @both

@@ -240,6 +240,30 @@ def test_a_node_of_the_last_release_shares_the_job_under_its_rules(backend, rele
     assert [("release 1e64590" in job.log(node)) for node in "AB"] == [node == old for node in "AB"]
 
 
+@pytest.fixture(scope="module")
+def release_with_record(unpack_release):
+    return unpack_release("cf02cc5")
+
+
+@pytest.mark.parametrize("old", "AB")
+@isolated(300)
+def test_a_node_of_cf02cc5_shares_the_record_and_a_single_port(release_with_record, old):
+    """A coordinates the rounds, and B serves the workers' store."""
+    job = Job(C10D, "1:2", "--max-restarts=1", conf=f"{NO_TIMERS},ports=29500")
+    for node, rank in ("A", 1), ("B", 0):
+        prepare = (lambda: use_release(release_with_record, C10D)) if node == old else None
+        job.start(node, conf=f"node_rank={rank}", prepare=prepare)
+    job.trains("BA")
+    job.touch("fail-B")
+    job.trains("BA", restarts=1)
+    job.send_signal("B", signal.SIGTERM)
+    job.trains("A", restarts=1)
+    job.touch("finish")
+    job.ends(A=0, B=1)
+    assert "release cf02cc5" in job.log(old)
+    assert "PyTorch's rules apply" not in job.logs()
+
+
 @pytest.mark.parametrize("theirs", ["c10d", "etcd", "etcd-v2"])
 @isolated(300)
 def test_a_node_of_pytorch_shares_the_job_under_its_rules(theirs, monkeypatch):
