@@ -6,7 +6,7 @@ import importlib
 import importlib.util
 import os
 import tempfile
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,19 +25,31 @@ class Launcher:
     environment: dict[str, str] = field(default_factory=dict)
 
     @property
+    def is_ft(self) -> bool:
+        return self.name.startswith("ft_launcher")
+
+    @property
+    def is_ours(self) -> bool:
+        return self.backend.startswith("rallypoint")
+
+    @property
+    def preloads(self) -> bool:
+        return "preload=" in self.conf
+
+    @property
     def is_installed(self) -> bool:
-        return self != FT or importlib.util.find_spec(FT_PACKAGE) is not None
+        return not self.is_ft or importlib.util.find_spec(FT_PACKAGE) is not None
 
     @property
     def settings(self) -> list[str]:
         variables = [f"{name}={value}" for name, value in self.environment.items()]
         return [*variables, *self.options, *([f"--rdzv-conf={self.conf}"] if self.conf else [])]
 
-    def preload(self) -> None:
+    def import_modules(self) -> None:
         """Import what its nodes would, so that their forks need not."""
-        for module in FT_MODULES if self == FT else ():
+        for module in FT_MODULES if self.is_ft else ():
             importlib.import_module(module)
-        for module in ("dynamic_rendezvous", "etcd_rendezvous", "agent.elastic_agent") if self in OURS else ():
+        for module in ("dynamic_rendezvous", "etcd_rendezvous", "agent.elastic_agent") if self.is_ours else ():
             importlib.import_module(f"rallypoint.impl.{module}")
 
     def prepare_agent(self) -> None:
@@ -45,7 +57,7 @@ class Launcher:
         from rallypoint.live.jobs import cluster
 
         os.environ.update(self.environment)
-        if self == FT:
+        if self.is_ft:
             cluster.torchrun = _ft_launcher_in_fork()
 
     def create_handler(self, endpoint: str, size: int, number: int) -> Any:
@@ -56,14 +68,14 @@ class Launcher:
         config: dict[str, Any] = {"c10d": {"is_host": number == 0}, "static": {"rank": number}}.get(
             self.backend.removeprefix("rallypoint-"), {}
         )
-        if self == FT:
+        if self.is_ft:
             _ft_launcher_in_fork()._register_ft_rdzv_handler()
             config["is_store_host"] = number == 0
         address = f"127.0.{number // 250}.{number % 250 + 1}"
         handler = get_rendezvous_handler(
             RendezvousParameters(self.backend, endpoint, "job", size, size, address, **config)
         )
-        if self == FT:
+        if self.is_ft:
             handler.set_worker_group(SimpleNamespace(spec=SimpleNamespace(local_world_size=1)))
             handler.num_nodes_waiting = handler.is_next_round_open  # This is what its agent polls.
         return handler
@@ -80,7 +92,6 @@ def _ft_launcher_in_fork() -> Any:
 UNSHARED_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 STATIC = Launcher("static", "static")
 C10D = Launcher("c10d", "c10d")
-C10D_UNSHARED = Launcher("c10d, unshared store", "c10d", environment=UNSHARED_STORE)
 C10D_TUNED = Launcher(
     "c10d, tuned", "c10d", conf="last_call_timeout=1,keep_alive_interval=1", environment=UNSHARED_STORE
 )
@@ -97,3 +108,15 @@ FT = Launcher(
 OUR_C10D = Launcher("rallypoint-c10d", "rallypoint-c10d")
 OUR_ETCD3 = Launcher("rallypoint-etcd3", "rallypoint-etcd3")
 OURS = (OUR_C10D, OUR_ETCD3)
+OUR_PRELOAD = replace(OUR_C10D, name="rallypoint-c10d, preload", conf="preload=true")
+
+# These notice a silent node or a hung worker after the same time as C10D_TUNED notices a silent node.
+TIMEOUT_S = 3
+FT_HEARTBEATS = replace(
+    FT,
+    name="ft_launcher, heartbeats",
+    options=(*FT.options, f"--ft-rank-heartbeat-timeout={TIMEOUT_S}", "--ft-workload-check-interval=0.1"),
+    environment={"FT_HEARTBEATS": "1"},
+)
+OUR_HEARTBEATS = replace(OUR_C10D, name="rallypoint-c10d, fast heartbeats", conf="keep_alive_interval=1")
+OUR_HANG_TIMEOUT = replace(OUR_C10D, name="rallypoint-c10d, hang timeout", conf=f"hang_timeout={TIMEOUT_S}")

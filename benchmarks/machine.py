@@ -29,11 +29,6 @@ def process_tree(pid: int) -> list[int]:
     return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
 
 
-def heap_kb(pid: int) -> int:
-    """Return the resident memory of a process, without the files that it has mapped."""
-    return int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0])
-
-
 def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # This is the id that clock_getcpuclockid(3) returns.
 

@@ -7,12 +7,27 @@ import statistics
 import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import machine
 import recovery
 import simulation
-from launchers import C10D, C10D_TUNED, C10D_UNSHARED, FT, OUR_C10D, OUR_ETCD3, OURS, STATIC, Launcher
+from launchers import (
+    C10D,
+    C10D_TUNED,
+    FT,
+    FT_HEARTBEATS,
+    OUR_C10D,
+    OUR_ETCD3,
+    OUR_HANG_TIMEOUT,
+    OUR_HEARTBEATS,
+    OUR_PRELOAD,
+    OURS,
+    STATIC,
+    TIMEOUT_S,
+    Launcher,
+)
 from results import ALONE, RESULTS, RUNS, SIDE_BY_SIDE, Record, Results
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -21,32 +36,42 @@ PLOT = PAGE.parent / "performance/scale.svg"
 TEMPLATE = Path(__file__).with_name("page.md.in")
 README_BLOCK = re.compile(r"(?<=<!-- figures: python benchmarks/report.py -->\n).*?(?=<!-- end of figures -->)", re.S)
 SIZES = (16, 64, 256)
-AGENTS = (C10D, C10D_UNSHARED, C10D_TUNED, FT, *OURS)
+AGENTS = (C10D, C10D_TUNED, FT, *OURS)
 HANDLERS = (STATIC, C10D, FT, *OURS)
 EVENTS = {
     "failure": "a worker fails",
     "standby": "a standby replaces a killed node",
     "shrink": "the job shrinks after a kill",
     "grow": "a node joins",
-    "silent": "a standby replaces a silent node",
 }
+FAULT_PERIOD_S = 30
+KILL, SILENT, HANG = "training-kill", "training-silent", "training-hang"
+FAULTS = {
+    KILL: ("a node is killed", (C10D_TUNED, FT, OUR_C10D, OUR_PRELOAD)),
+    SILENT: (f"a node falls silent (timeout {TIMEOUT_S} s)", (C10D_TUNED, FT_HEARTBEATS, OUR_HEARTBEATS)),
+    HANG: (f"a worker hangs (timeout {TIMEOUT_S} s)", (FT_HEARTBEATS, OUR_HANG_TIMEOUT)),
+}
+SHARE = f"% of the time spent training, at one kill in {FAULT_PERIOD_S} s"
+EARLIER = "‡"
 ENGLISH = {
-    "head": "Seconds until the workers of a job on 3 nodes communicate again (median of {runs} runs, {cores} cores, "
-    "`make figures`). `c10d` of torch {torch} and ft_launcher {ft} are tuned, and rallypoint has its defaults.",
-    "caveat": "Some of these runs ran side by side, which can add a second. ",
+    "head": "Seconds from a fault to the next step of [the example training](examples/train.py), on 2 nodes with a "
+    "core each and a standby (median of {runs} faults, `make figures`). `c10d` of torch {torch} and ft_launcher {ft} "
+    "are tuned. The last row is computed from the time that a kill costs.",
+    "earlier": f"{EARLIER} was measured at an earlier commit or on another processor. ",
     "link": "[Settings, ranges, and up to 1,024 nodes](docs/reference/benchmarks.md).",
 }
 CHINESE = {
-    "head": "3 个节点的作业，从事件发生到 worker 恢复通信所需的秒数（{runs} 次运行的中位数，{cores} 核，"
-    "`make figures`）。torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优，rallypoint 使用默认设置。",
-    "caveat": "其中一些运行是并行测量的，可能因此多出约一秒。",
+    "head": "从故障发生到[示例训练](examples/train.py)完成下一步所需的秒数：2 个节点各占一核，另有一个备用节点"
+    "（{runs} 次故障的中位数，`make figures`）。torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。"
+    "最后一行由每次杀死节点所损失的时间算出。",
+    "earlier": f"{EARLIER} 表示在较早的提交或另一种处理器上测得。",
     "link": "[设置、波动范围，以及多达 1,024 个节点的结果](docs/reference/benchmarks.md)。",
-    "a worker fails": "一个 worker 失败",
-    "a standby replaces a killed node": "备用节点接替被杀死的节点",
-    "the job shrinks after a kill": "节点被杀死后作业缩容",
-    "a node joins": "新节点加入",
-    "a standby replaces a silent node": "备用节点接替无响应的节点",
-    "not supported": "不支持",
+    FAULTS[KILL][0]: "节点被杀死",
+    FAULTS[SILENT][0]: f"节点无响应（超时 {TIMEOUT_S} 秒）",
+    FAULTS[HANG][0]: f"worker 卡住（超时 {TIMEOUT_S} 秒）",
+    SHARE: f"每 {FAULT_PERIOD_S} 秒杀死一个节点时，训练时间所占的百分比",
+    "with `preload`": "使用 `preload`",
+    "not noticed": "无法察觉",
     "not measured": "未测量",
     "the job fails": "作业失败",
     f"not in {recovery.RECOVERY_TIMEOUT_S} s": f"{recovery.RECOVERY_TIMEOUT_S} 秒内未恢复",
@@ -63,7 +88,7 @@ def spread(values: Sequence[float]) -> str:
     return middle if lowest == highest else f"{middle} ({lowest}–{highest})"
 
 
-def cell(runs: Sequence[Record], name: str, *, brief: bool = False) -> str:
+def cell(results: Results, runs: Sequence[Record], name: str, *, brief: bool = False) -> str:
     """Sum up one value. A run that did not reach it is never left out, and too few runs are counted."""
     if not runs:
         return "not measured"
@@ -73,7 +98,11 @@ def cell(runs: Sequence[Record], name: str, *, brief: bool = False) -> str:
     texts += [text if count == len(runs) else f"{count} of {len(runs)}: {text}" for text, count in problems.items()]
     if len(runs) < RUNS:
         texts.append("1 run" if len(runs) == 1 else f"{len(runs)} runs")
-    return "; ".join(texts) + " †" * (runs[0].mode == SIDE_BY_SIDE and not brief)
+    return "; ".join(texts) + " †" * (runs[0].mode == SIDE_BY_SIDE) + _age_mark(results, runs)
+
+
+def _age_mark(results: Results, runs: Sequence[Record]) -> str:
+    return f" {EARLIER}" if any(map(results.is_earlier, runs)) else ""
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]], align: str = "---:") -> str:
@@ -85,10 +114,10 @@ def label(launcher: Launcher) -> str:
     return re.sub(r"^[^,]+", r"`\g<0>`", launcher.name)
 
 
-def event_cell(results: Results, event: str, launcher: Launcher, *, brief: bool = False) -> str:
+def event_cell(results: Results, event: str, launcher: Launcher) -> str:
     if launcher == FT and event in ("shrink", "grow"):
         return "not supported"
-    return cell(results.runs(event, launcher.name, 3), "seconds", brief=brief)
+    return cell(results, results.runs(event, launcher.name, 3), "seconds")
 
 
 def handler_runs(results: Results, launcher: Launcher, size: int, name: str) -> list[Record]:
@@ -100,17 +129,28 @@ def handler_runs(results: Results, launcher: Launcher, size: int, name: str) -> 
 
 
 def _size_table(results: Results, unit: str, launchers: Sequence[Launcher], name: str) -> str:
-    rows = [[label(one), *(cell(handler_runs(results, one, size, name), name) for size in SIZES)] for one in launchers]
+    rows = [
+        [label(one), *(cell(results, handler_runs(results, one, size, name), name) for size in SIZES)]
+        for one in launchers
+    ]
     return table([unit, *(f"{size} nodes" for size in SIZES)], rows)
 
 
-def _training_table(results: Results) -> str:
-    rows = []
-    for launcher in (C10D_TUNED, FT, OUR_C10D):
-        runs = results.runs("training", launcher.name, 2)
-        shares = [value for run in runs for name, value in run.values.items() if name.startswith("percent")]
-        rows.append([label(launcher), spread(shares) if shares else "not measured"])
-    return table(["", "% of the time"], rows)
+def training_cell(results: Results, part: str, launcher: Launcher, name: str, *, brief: bool = False) -> str:
+    """Besides the stored values, ``name`` can be "percent": what a fault leaves of a period."""
+    runs = results.runs(part, launcher.name, 2)
+    for index, run in enumerate(runs):
+        if "lost_s" in run.values:
+            percent = 100 * max(0, 1 - run.values["lost_s"] / FAULT_PERIOD_S)
+            runs[index] = replace(run, values={**run.values, "percent": percent})
+    return cell(results, runs, name, brief=brief)
+
+
+def _training_table(results: Results, part: str, **more_columns: str) -> str:
+    columns = {"restart_s": "until the new workers start, s", "seconds": "until the next step, s", **more_columns}
+    title, launchers = FAULTS[part]
+    rows = [[label(one), *(training_cell(results, part, one, name) for name in columns)] for one in launchers]
+    return table([title, *columns.values()], rows)
 
 
 def _large_table(results: Results) -> str:
@@ -119,14 +159,16 @@ def _large_table(results: Results) -> str:
         "first_noticed_s": "kill until the first node notices",
         "rejoin_s": "from then until the next round",
     }
-    rows = [[label(one), *(cell(results.runs("large", one.name, 1024), name) for name in columns)] for one in OURS]
+    rows = [
+        [label(one), *(cell(results, results.runs("large", one.name, 1024), name) for name in columns)] for one in OURS
+    ]
     return table(["seconds", *columns.values()], rows)
 
 
 def _single(results: Results, part: str, launcher: Launcher, size: int, name: str) -> str:
     """Show a value that is measured in one run."""
     for run in results.runs(part, launcher.name, size):
-        return digits(run.values[name]) if name in run.values else run.problem
+        return (digits(run.values[name]) if name in run.values else run.problem) + _age_mark(results, [run])
     return "not measured"
 
 
@@ -146,17 +188,17 @@ def _simulation_table(results: Results) -> str:
     return table(["simulated", *columns.values()], rows)
 
 
-def _memory_table(results: Results) -> str:
-    nodes = {"host": "the node that hosts the store", "other": "the other node"}
-    rows = [
-        [text, *(_single(results, "memory", OUR_C10D, 2, f"{at}_{node}_kb") for at in recovery.SAMPLES)]
-        for node, text in nodes.items()
-    ]
-    return table(["KiB", *(f"round {recovery.ROUNDS * share:,.0f}" for share in recovery.SAMPLES.values())], rows)
+def _origin(results: Results) -> str:
+    if (latest := results.latest) is None:
+        return "No stored run names its commit."
+    return (
+        f"The latest run is of {latest.date}, with the code of commit {latest.commit}, on this processor: {latest.cpu}."
+    )
 
 
 def page(results: Results) -> str:
     shares = [run.values["cpu_share"] for run in results.records if run.mode == SIDE_BY_SIDE]
+    launchers = sorted((*AGENTS, FT_HEARTBEATS, OUR_PRELOAD, OUR_HEARTBEATS, OUR_HANG_TIMEOUT), key=label)
     idle_agents = [(one, results.runs("idle-agents", one.name, 16)) for one in HANDLERS[1:]]
     return TEMPLATE.read_text(encoding="utf-8").format(
         machine=results.machine,
@@ -164,48 +206,53 @@ def page(results: Results) -> str:
         runs=RUNS,
         shared_load=statistics.median(shares or [0]),
         idle_s=machine.IDLE_S,
-        recovery=recovery,
+        origin=_origin(results),
+        period_s=FAULT_PERIOD_S,
+        timeout_s=TIMEOUT_S,
         cluster=simulation.CLUSTER,
         latency_ms=simulation.CLUSTER.latency * 1000,
         commit_ms=simulation.CLUSTER.commit * 1000,
         settings=table(
             ["launcher", "settings"],
-            [[label(one), " ".join(f"`{word}`" for word in one.settings) or "defaults"] for one in AGENTS],
+            [[label(one), " ".join(f"`{word}`" for word in one.settings) or "defaults"] for one in launchers],
             "---",
         ),
         events=table(
             ["seconds", *EVENTS.values()],
             [[label(one), *(event_cell(results, event, one) for event in EVENTS)] for one in AGENTS],
         ),
-        training=_training_table(results),
+        killed=_training_table(results, KILL, lost_s="time lost, s", percent="time spent training, %"),
+        silent=_training_table(results, SILENT),
+        hung=_training_table(results, HANG),
         rendezvous=_size_table(results, "seconds", HANDLERS, "rendezvous_s"),
         idle=_size_table(results, "kB/s per node", HANDLERS[1:], "idle_kb_s"),
         idle_agents=table(
-            ["kB/s per node", "16 agents"], [[label(one), cell(runs, "idle_kb_s")] for one, runs in idle_agents]
+            ["kB/s per node", "16 agents"],
+            [[label(one), cell(results, runs, "idle_kb_s")] for one, runs in idle_agents],
         ),
-        noticed=_size_table(results, "seconds", OURS, "noticed_s"),
         large=_large_table(results),
         simulated=_simulation_table(results),
-        memory=_memory_table(results),
     )
 
 
 def summary(results: Results, words: dict[str, str]) -> str:
     """Return the block of a README. ``words`` translates from English."""
 
-    def translate(text: str) -> str:
-        return words.get(text, text)
+    def cells(part: str, name: str = "seconds") -> list[str]:
+        return [training_cell(results, part, launcher, name, brief=True) for launcher in FAULTS[part][1]]
 
-    launchers, versions = (C10D_TUNED, FT, OUR_C10D), results.versions
-    rows = [
-        [translate(text), *(translate(event_cell(results, event, one, brief=True)) for one in launchers)]
-        for event, text in EVENTS.items()
+    lines = [
+        ["", "`c10d`", "`ft_launcher`", "`rallypoint-c10d`", "with `preload`"],
+        [FAULTS[KILL][0], *cells(KILL)],
+        [FAULTS[SILENT][0], *cells(SILENT), "–"],
+        [FAULTS[HANG][0], "not noticed", *cells(HANG), "–"],
+        [SHARE, *cells(KILL, "percent")],
     ]
-    torch = str(versions.get("torch")).partition("+")[0]
-    head = words["head"].format(runs=RUNS, cores=results.machine["cores"], torch=torch, ft=versions.get(FT.name, ""))
-    figures = table(["", *(f"`{one.name.partition(',')[0]}`" for one in launchers)], rows)
-    runs = [run for event in EVENTS for one in launchers for run in results.runs(event, one.name, 3)]
-    caveat = words["caveat"] * any(run.mode == SIDE_BY_SIDE and "seconds" in run.values for run in runs)
+    titles, *rows = ([words.get(text, text) for text in line] for line in lines)
+    figures = table(titles, rows)
+    torch = str(results.versions.get("torch")).partition("+")[0]
+    head = words["head"].format(runs=RUNS, torch=torch, ft=results.versions.get(FT.name, ""))
+    caveat = words["earlier"] if EARLIER in figures else ""
     return f"{head}\n\n{figures}\n\n{caveat}{words['link']}\n"
 
 
@@ -234,14 +281,17 @@ def draw(results: Results) -> None:
 def main() -> int:
     try:
         results = Results.load(RESULTS)
-        draw(results)
-    except (OSError, ValueError, ImportError) as error:
+    except (OSError, ValueError) as error:
         print(f"report.py: {error}: run `make figures`", file=sys.stderr)
         return 2
     PAGE.write_text(page(results), encoding="utf-8")
     for readme, words in READMES.items():
         text = README_BLOCK.sub(summary(results, words), readme.read_text(encoding="utf-8"))
         readme.write_text(text, encoding="utf-8")
+    try:
+        draw(results)
+    except ImportError as error:
+        print(f"report.py: the text is written, but the plot stays as it was: {error}", file=sys.stderr)
     return 0
 
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
+import subprocess
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
 from importlib.metadata import distributions, version
 from pathlib import Path
+from typing import NamedTuple
 
 from rallypoint.impl.etcd_server import find_etcd
 
@@ -30,9 +34,29 @@ def today() -> str:
     return datetime.now(timezone.utc).date().isoformat()
 
 
+class Origin(NamedTuple):
+    """Runs are summed up in one figure only if they agree in this."""
+
+    commit: str
+    cpu: str
+
+
+def current_origin() -> Origin:
+    command = ["git", "log", "-1", "--format=%H", "--", "impl", "model"]
+    try:
+        commit = subprocess.run(command, cwd=RESULTS.parents[2], capture_output=True, text=True, check=False).stdout
+    except OSError:
+        commit = ""
+    model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return Origin(commit[:7] or "unknown", model[1] if model else platform.machine())
+
+
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One run on ``size`` nodes. ``took`` is its whole time in seconds, and ``problem`` says why values are missing."""
+    """One run on ``size`` nodes. ``took`` is its whole time in seconds, and ``problem`` says why values are missing.
+
+    ``commit`` is the last one that had changed the measured code, and ``cpu`` is the processor's model.
+    """
 
     part: str
     backend: str
@@ -43,6 +67,12 @@ class Record:
     date: str = field(default_factory=today)
     problem: str = ""
     mode: str = ALONE
+    commit: str = ""
+    cpu: str = ""
+
+    @property
+    def origin(self) -> Origin:
+        return Origin(self.commit, self.cpu)
 
     @property
     def key(self) -> tuple[str, str, int, int]:
@@ -67,7 +97,7 @@ def surroundings() -> dict[str, dict[str, str | int]]:
 
 @dataclass(slots=True)
 class Results:
-    """The records of one machine with one set of versions. ``date`` is that of the last one."""
+    """The records of one kind of machine with one set of versions, oldest first."""
 
     machine: dict[str, str | int]
     versions: dict[str, str | int]
@@ -96,3 +126,18 @@ class Results:
 
     def runs(self, part: str, backend: str, size: int) -> list[Record]:
         return [record for record in self.records if record.key[:3] == (part, backend, size)]
+
+    def add(self, records: Sequence[Record]) -> None:
+        """A new run replaces its predecessor, and all runs of its kind that have another origin."""
+        for new in records:
+            rivals = self.runs(*new.key[:3])
+            outdated = [old for old in rivals if old.key == new.key or old.origin != new.origin]
+            self.records = [*(record for record in self.records if record not in outdated), new]
+
+    @property
+    def latest(self) -> Record | None:
+        """The last run whose origin is known."""
+        return next((record for record in reversed(self.records) if record.commit), None)
+
+    def is_earlier(self, record: Record) -> bool:
+        return self.latest is None or record.origin != self.latest.origin

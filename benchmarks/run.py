@@ -1,6 +1,7 @@
-"""Measure the figures of docs/reference/benchmarks.md. It takes about 40 minutes, on a machine that does nothing else.
+"""Measure the figures of docs/reference/benchmarks.md. It takes about 45 minutes, on a machine that does nothing else.
 
-Every run has a network of its own, and is saved when it ends. The exit code is 1 if the harness failed in a run.
+Every run has a network of its own, and replaces the stored one when it ends, so you can interrupt this at any time.
+The exit code is 1 if the harness failed in a run.
 """
 
 from __future__ import annotations
@@ -25,7 +26,21 @@ os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
 import recovery
 import scale
 import simulation
-from launchers import C10D, C10D_TUNED, C10D_UNSHARED, FT, OUR_C10D, OUR_ETCD3, OURS, STATIC, Launcher
+import training
+from launchers import (
+    C10D,
+    C10D_TUNED,
+    FT,
+    FT_HEARTBEATS,
+    OUR_C10D,
+    OUR_ETCD3,
+    OUR_HANG_TIMEOUT,
+    OUR_HEARTBEATS,
+    OUR_PRELOAD,
+    OURS,
+    STATIC,
+    Launcher,
+)
 from machine import CpuLoad
 from results import (
     ALONE,
@@ -38,20 +53,21 @@ from results import (
     Record,
     Results,
     Values,
+    current_origin,
     surroundings,
 )
 
 from rallypoint.live.processes.network import isolated, why_unavailable
 
-PARTS: dict[str, Callable[[Launcher, int], Values]] = {
+PARTS: dict[str, Callable[[Launcher, int], Values | Iterator[Values]]] = {
+    "training-kill": training.kill_nodes,
+    "training-silent": training.silence_nodes,
+    "training-hang": training.hang_workers,
     "failure": recovery.fail_worker,
     "standby": recovery.replace_node,
     "shrink": recovery.shrink,
     "grow": recovery.grow,
-    "silent": recovery.replace_silent_node,
     "idle-agents": recovery.idle_agents,
-    "training": recovery.train,
-    "memory": recovery.restart_often,
     "rendezvous": scale.join,
     "idle-handlers": scale.join_and_idle,
     "large": scale.join_and_recover,
@@ -71,6 +87,8 @@ class Run(NamedTuple):
     size: int
     repetition: int
     mode: str
+    faults: int = 1
+    """A training suffers several faults in one run, and each gives a record."""
 
     @property
     def key(self) -> tuple[str, str, int, int]:
@@ -91,13 +109,15 @@ def _runs(
 
 ONCE = range(1)
 PLAN = (
+    *(Run("training-kill", launcher, 2, 0, ALONE, RUNS) for launcher in (OUR_PRELOAD, OUR_C10D, FT, C10D_TUNED)),
+    *(Run("training-silent", launcher, 2, 0, ALONE, RUNS) for launcher in (OUR_HEARTBEATS, FT_HEARTBEATS, C10D_TUNED)),
+    *(Run("training-hang", launcher, 2, 0, ALONE, RUNS) for launcher in (OUR_HANG_TIMEOUT, FT_HEARTBEATS)),
     *_runs(
         ALONE,
-        ("failure", (*OURS, FT, C10D_TUNED, C10D, C10D_UNSHARED), [3]),
+        ("failure", (*OURS, FT, C10D_TUNED, C10D), [3]),
         ("standby", (*OURS, FT, C10D_TUNED), [3]),
         ("shrink", (*OURS, C10D_TUNED), [3]),
         ("grow", [C10D_TUNED], [3]),
-        ("silent", (OUR_C10D, C10D_TUNED), [3]),
     ),
     *_runs(STAGGERED, ("grow", [OUR_C10D], [3])),
     *_runs(ALONE, ("rendezvous", (*OURS, FT, C10D, STATIC), (16, 64)), ("rendezvous", [STATIC], [256])),
@@ -106,18 +126,15 @@ PLAN = (
     *_runs(ALONE, ("large", OURS, [1024])),
     *_runs(
         OWN_CORE,
-        ("memory", [OUR_C10D], [2]),
-        ("training", (OUR_C10D, FT, C10D_TUNED), [2]),
         ("simulated-cluster", [OUR_ETCD3], (10_000, 1024)),
         ("simulated-here", [OUR_ETCD3], [1024]),
         repetitions=ONCE,
     ),
     *_runs(
         SIDE_BY_SIDE,
-        ("grow", (C10D, C10D_UNSHARED, OUR_ETCD3), [3]),
-        ("shrink", (C10D, C10D_UNSHARED), [3]),
-        ("silent", (FT, C10D, C10D_UNSHARED, OUR_ETCD3), [3]),
-        ("standby", (C10D, C10D_UNSHARED), [3]),
+        ("grow", (C10D, OUR_ETCD3), [3]),
+        ("shrink", [C10D], [3]),
+        ("standby", [C10D], [3]),
         ("idle-handlers", (*OURS, FT), (16, 64)),
         ("idle-handlers", [C10D], [16]),
         ("idle-agents", (*OURS, FT, C10D), [16]),
@@ -127,20 +144,29 @@ PLAN = (
 )
 
 
-def measure(run: Run) -> Record:
+def measure(run: Run) -> list[Record]:
     """Raises AssertionError or TimeoutError if the harness fails."""
 
     @isolated(RUN_TIMEOUT_S)
-    def outcome() -> tuple[Values, str]:
+    def outcomes() -> list[tuple[Values, str]]:
+        found = []
         try:
-            return PARTS[run.part](run.launcher, run.size), ""
+            measured = PARTS[run.part](run.launcher, run.size)
+            for values in [measured] if isinstance(measured, dict) else itertools.islice(measured, run.faults):
+                found.append((values, ""))
         except NotReachedError as error:
-            return error.values, str(error)
+            found.append((error.values, str(error)))
+        return found
 
     started, load = time.monotonic(), CpuLoad()
-    values, problem = outcome()
-    rounded = {name: round(value, 3) for name, value in {**values, "cpu_share": load.share()}.items()}
-    return Record(*run.key, round(time.monotonic() - started, 1), rounded, problem=problem, mode=run.mode)
+    found = outcomes()
+    took, cpu_share = round((time.monotonic() - started) / len(found), 1), load.share()
+    common = {"mode": run.mode, **current_origin()._asdict()}
+    records = []
+    for repetition, (values, problem) in enumerate(found, run.repetition):
+        rounded = {name: round(value, 3) for name, value in {**values, "cpu_share": cpu_share}.items()}
+        records.append(Record(*run.key[:3], repetition, took, rounded, problem=problem, **common))
+    return records
 
 
 def _measure_in_fork(run: Run, cores: set[int], pipe: Connection) -> None:
@@ -151,8 +177,8 @@ def _measure_in_fork(run: Run, cores: set[int], pipe: Connection) -> None:
         pipe.send(str(error))
 
 
-def execute(runs: Sequence[Run]) -> Iterator[tuple[Run, Record | str]]:
-    """Yield each run when it has ended, with its record or the failure of the harness."""
+def execute(runs: Sequence[Run]) -> Iterator[tuple[Run, list[Record] | str]]:
+    """Yield each run when it has ended, with its records or the failure of the harness."""
     fork, all_cores = get_context("fork"), os.sched_getaffinity(0)
     for mode, group in itertools.groupby(runs, lambda run: run.mode):
         waiting, is_quiet = list(group), True
@@ -176,13 +202,15 @@ def execute(runs: Sequence[Run]) -> Iterator[tuple[Run, Record | str]]:
             is_quiet = load.share() < MAX_CPU_SHARE
 
 
-def open_results(file: Path, runs: Sequence[Run], *, resume: bool) -> Results:
-    """Return the stored records that stay. Raises ValueError if they cannot stand beside new ones."""
-    results, planned = Results(**surroundings()), {run.key for run in runs}
+def open_results(file: Path, runs: Sequence[Run]) -> Results:
+    """Return the stored records of the plan. Raises ValueError if some of them would stay and cannot."""
+    results = Results(**surroundings())
     stored = Results.load(file) if file.exists() else results
-    known = {run.key for run in PLAN}
-    results.records = [one for one in stored.records if one.key in known and (resume or one.key not in planned)]
-    if results.records and (stored.machine, stored.versions) != (results.machine, results.versions):
+    known = {run.key[:3] for run in PLAN}
+    records = [record for record in stored.records if record.key[:3] in known]
+    if (stored.machine, stored.versions) == (results.machine, results.versions):
+        results.records = records
+    elif {record.key[:3] for record in records} - {run.key[:3] for run in runs}:
         raise ValueError(f"{file} is from another machine or other versions: delete it, or name another with --out")
     return results
 
@@ -190,37 +218,48 @@ def open_results(file: Path, runs: Sequence[Run], *, resume: bool) -> Results:
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), metavar="PART", help=", ".join(PARTS))
+    names = sorted({run.launcher.name for run in PLAN})
+    parser.add_argument("--launchers", nargs="+", choices=names, default=names, metavar="NAME", help="; ".join(names))
     parser.add_argument("--sizes", nargs="+", type=int, metavar="NODES", help="only the runs with so many nodes")
     parser.add_argument("--runs", type=int, default=RUNS, help="at most so many runs of each kind")
-    parser.add_argument("--resume", action="store_true", help="skip the runs that are already in the file")
+    parser.add_argument("--resume", action="store_true", help="skip the runs that are stored for this commit")
     parser.add_argument("--out", type=Path, default=RESULTS, help="the result file")
     args = parser.parse_args(arguments)
     runs = [run for run in PLAN if run.part in args.parts and run.repetition < args.runs]
-    runs = [run for run in runs if args.sizes is None or run.size in args.sizes]
+    runs = [run for run in runs if run.launcher.name in args.launchers and run.size in (args.sizes or [run.size])]
+    runs = [run._replace(faults=min(run.faults, args.runs)) for run in runs]
     try:
-        if problem := why_unavailable() if runs else "no run has these parts and sizes: see PLAN in this file":
+        if (
+            problem := why_unavailable()
+            if runs
+            else "no run has these parts, launchers and sizes: see PLAN in this file"
+        ):
             raise ValueError(problem)
-        results = open_results(args.out, runs, resume=args.resume)
+        results = open_results(args.out, [] if args.resume else runs)
     except (OSError, ValueError) as error:
         print(f"run.py: {error}", file=sys.stderr)
         return 2
     if not FT.is_installed:
         print(f"not measured: {FT.name} (docs/reference/benchmarks.md says how to install it)")
-    done = {record.key for record in results.records}
+    origin = current_origin()
+    done = {record.key for record in results.records if args.resume and record.origin == origin}
     runs = [run for run in runs if run.key not in done and run.launcher.is_installed]
     for run in runs:
-        run.launcher.preload()
+        run.launcher.import_modules()
     inspect.stack()  # PyTorch's handlers call it, and the first call looks at every module.
     gc.freeze()  # Otherwise a collection in a fork would copy all of torch.
-    print(f"{len(runs)} runs; all {len(PLAN)} take about 40 minutes", flush=True)
+    print(f"{len(runs)} runs; all {len(PLAN)} take about 45 minutes", flush=True)
     failed = False
-    for run, record in execute(runs):
-        if isinstance(record, Record):
-            results.records.append(record)
-            results.save(args.out)
-        failed |= isinstance(record, str)
-        outcome = f"harness failed: {record}" if isinstance(record, str) else f"{record.values} {record.problem}"
-        print(f"{run.part}, {run.launcher.name}, {run.size} nodes: {outcome}", flush=True)
+    for run, outcome in execute(runs):
+        title = f"{run.part}, {run.launcher.name}, {run.size} nodes"
+        if isinstance(outcome, str):
+            failed = True
+            print(f"{title}: harness failed: {outcome}", flush=True)
+            continue
+        results.add(outcome)
+        results.save(args.out)
+        for record in outcome:
+            print(f"{title}: {record.values} {record.problem}", flush=True)
     return int(failed)
 
 

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from launchers import OURS, Launcher
+from launchers import Launcher
 from machine import idle_traffic
 from results import NotReachedError, Values
 
@@ -67,27 +67,22 @@ class Nodes:
         self._check_nobody_is_called_back()
         self.values["idle_kb_s"] = traffic
 
-    def silence_node(self) -> None:
-        """Stop a node, and wait until all others are called back."""
-        others, event = self._lose_node(signal.SIGSTOP)
-        self.values["noticed_s"] = self._wait_for("called back", others, event)
-
     def replace_node(self) -> None:
         """Kill a node while a standby waits, and wait for the next round. This needs rallypoint's handlers."""
         self._start([self._size])
         self._wait_for("found the standby", [0], time.monotonic())
         time.sleep(SETTLE_S_PER_NODE * self._size + random.random())  # The other nodes hear of it, too.
-        others, event = self._lose_node(signal.SIGKILL)
+        others, event = self._kill_node()
         members = [*others, self._size]
         recovered = self._wait_for("joined again", members, event)
         self._check_ranks(members)
         noticed = min(self._times["called back"][number] for number in others) - event
         self.values |= {"first_noticed_s": noticed, "rejoin_s": recovered - noticed, "recovered_s": recovered}
 
-    def _lose_node(self, number: int) -> tuple[list[int], float]:
+    def _kill_node(self) -> tuple[list[int], float]:
         self._check_nobody_is_called_back()
         victim = random.randrange(1, self._size)
-        os.kill(self._pids[victim], number)
+        os.kill(self._pids[victim], signal.SIGKILL)
         return [other for other in range(self._size) if other != victim], time.monotonic()
 
     def _check_nobody_is_called_back(self) -> None:
@@ -163,12 +158,9 @@ def join(launcher: Launcher, size: int) -> Values:
 
 
 def join_and_idle(launcher: Launcher, size: int) -> Values:
-    """Only rallypoint's handlers tell their agent about a lost node, so only they lose one."""
     nodes = Nodes(launcher, size)
     nodes.join()
     nodes.stay_idle()
-    if launcher in OURS:
-        nodes.silence_node()
     return nodes.values
 
 

@@ -23,8 +23,9 @@ import recovery  # noqa: E402
 import report  # noqa: E402
 import scale  # noqa: E402
 import simulation  # noqa: E402
-from launchers import FT, OUR_C10D, OUR_ETCD3, STATIC, Launcher  # noqa: E402
-from results import RESULTS, SIDE_BY_SIDE, NotReachedError, Record, Results, surroundings  # noqa: E402
+import training  # noqa: E402
+from launchers import FT, OUR_C10D, OUR_ETCD3, OUR_HANG_TIMEOUT, OUR_PRELOAD, STATIC, Launcher  # noqa: E402
+from results import RESULTS, SIDE_BY_SIDE, NotReachedError, Record, Results, current_origin, surroundings  # noqa: E402
 
 COSTS = simulation.Costs(first=0.0, request=0.001, request_byte=0.0, read=0.0001, write=0.0002, byte=0.0)
 
@@ -38,15 +39,17 @@ def run() -> ModuleType:
 
 
 def record(repetition: int = 0, problem: str = "", **values: float) -> Record:
-    return Record("standby", OUR_C10D.name, 3, repetition, 1.0, values, problem=problem)
+    return Record("standby", OUR_C10D.name, 3, repetition, 1.0, values, problem=problem, commit="new")
 
 
 @pytest.mark.ci
 def test_a_measurement_is_stored_and_resumed(tmp_path: Path) -> None:
     file = tmp_path / "results.json"
     command = [sys.executable, str(BENCHMARKS / "run.py"), "--parts=failure", "--runs=1", f"--out={file}", "--resume"]
-    kept = [Record("failure", name, 3, 0, 1.0, {"seconds": 99}) for name in (one.name for one in report.AGENTS[:-2])]
-    Results(**surroundings(), records=kept).save(file)
+    origin = current_origin()._asdict()
+    kept = [Record("failure", peer.name, 3, 0, 1.0, {"seconds": 99}, **origin) for peer in report.AGENTS[:-2]]
+    outdated = Record("failure", OUR_C10D.name, 3, 0, 1.0, {"seconds": -1})
+    Results(**surroundings(), records=[*kept, outdated]).save(file)
     ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     *old, c10d, etcd3 = Results.load(file).records
@@ -100,10 +103,24 @@ def test_wrong_ranks_are_not_timed() -> None:
     assert (str(raised.value), raised.value.values) == ("wrong ranks", {})
 
 
-def test_progress_counts_neither_restarts_nor_repeated_steps() -> None:
-    assert recovery.progress_share(range(21), 5, 10) == 1
-    assert recovery.progress_share([*range(6), *range(10, 21)], 5, 10) == 0.6
-    assert recovery.progress_share(range(6), 5, 10) == 0
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("faults", "launcher"), [(training.kill_nodes, OUR_PRELOAD), (training.hang_workers, OUR_HANG_TIMEOUT)]
+)
+@isolated(400)
+def test_the_training_goes_on_after_a_fault(faults: Any, launcher: Launcher) -> None:
+    values = next(faults(launcher, 2))
+    assert 0 < values["restart_s"] < values["seconds"]
+
+
+def test_the_time_lost_counts_the_pause_and_repeated_and_slow_steps() -> None:
+    def lost(*steps: tuple[float, int]) -> float:
+        return training.lost_seconds(training.Note("A", 1, 10, 10), [training.Note("A", 2, *step) for step in steps])
+
+    assert lost((11, 11), (12, 12), (13, 13)) == 0
+    assert lost((15, 11), (16, 12), (17, 13)) == 4
+    assert lost((15, 6), (16, 7), (17, 8)) == 9
+    assert lost((11, 11), (12, 12), (15, 13), (16, 14)) == 2
 
 
 @pytest.mark.parametrize("site", [simulation.CLUSTER, simulation.Site(shared_cores=2)])
@@ -122,35 +139,52 @@ def test_the_simulated_job_replaces_its_lost_node_with_a_linear_number_of_reques
 
 def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
     runs = [record(number, seconds=seconds) for number, seconds in enumerate((1, 2, 3, 4, 50))]
+    results = Results({}, {}, records=runs)
     stalled = record(problem="not in 60 s")
-    assert report.cell(runs, "seconds") == "3.0 (1.0–50.0)"
-    assert report.cell([*runs[:4], stalled], "seconds", brief=True) == "2.5; 1 of 5: not in 60 s"
-    assert report.cell([stalled] * 5, "seconds") == "not in 60 s"
-    assert report.cell([dataclasses.replace(runs[0], mode=SIDE_BY_SIDE)], "seconds") == "1.0; 1 run †"
-    assert report.cell([], "seconds") == "not measured"
+    assert report.cell(results, runs, "seconds") == "3.0 (1.0–50.0)"
+    assert report.cell(results, [*runs[:4], stalled], "seconds", brief=True) == "2.5; 1 of 5: not in 60 s"
+    assert report.cell(results, [stalled] * 5, "seconds") == "not in 60 s"
+    assert report.cell(results, [dataclasses.replace(runs[0], mode=SIDE_BY_SIDE)], "seconds") == "1.0; 1 run †"
+    assert report.cell(results, [], "seconds") == "not measured"
 
 
-def test_the_plan_times_the_figures_of_the_readme_without_load(run: ModuleType) -> None:
-    """ft_launcher never replaces a silent node, so that run has no time."""
+def test_the_plan_measures_every_figure_and_those_of_the_readme_without_load(run: ModuleType) -> None:
+    names = ("seconds", "restart_s", "lost_s", "rendezvous_s", "idle_kb_s", "first_noticed_s", "rejoin_s")
+    values = dict.fromkeys((*names, "requests", "etcd_cpu_s", "mb", "cpu_share"), 3.0)
     records = [
-        Record(*one.key, 1.0, {} if one.key[:2] == ("silent", FT.name) else {"seconds": 1}, problem="no", mode=one.mode)
+        Record(*one.key[:3], one.repetition + fault, 1.0, values, mode=one.mode, commit="new")
         for one in run.PLAN
+        for fault in range(one.faults)
     ]
-    results = Results({"cores": 2}, {}, records=records)
+    results = Results({"cores": 2, "architecture": "", "system": ""}, {}, records=records)
     for size in report.SIZES:
         assert [len(report.handler_runs(results, one, size, "rendezvous_s")) for one in (FT, OUR_C10D)] == [5, 5]
+    assert "not measured" not in report.page(results)
     summary = report.summary(results, report.ENGLISH)
-    assert [text for text in ("side by side", "not measured", "; ") if text in summary] == []
-    results.records = [dataclasses.replace(one, mode=SIDE_BY_SIDE) for one in records]
-    assert "side by side" in report.summary(results, report.ENGLISH)
+    assert [text for text in ("†", "‡", "not measured", "; ") if text in summary] == []
+    assert "| 90.0 | 90.0 | 90.0 | 90.0 |" in summary
 
 
-def test_only_the_chosen_runs_are_measured_anew(run: ModuleType, tmp_path: Path) -> None:
+def test_a_run_replaces_only_its_predecessor() -> None:
+    results = Results({}, {}, records=[record(0, seconds=1), record(1, seconds=2)])
+    results.add([record(0, seconds=3)])
+    assert results.records == [record(1, seconds=2), record(0, seconds=3)]
+
+
+@pytest.mark.parametrize("change", [{"commit": "newer"}, {"cpu": "faster"}])
+def test_figures_of_another_origin_are_marked_and_never_mixed(change: dict[str, Any]) -> None:
+    shrink = dataclasses.replace(record(seconds=7), part="shrink")
+    results = Results({}, {}, records=[shrink, record(0, seconds=1), record(1, seconds=2)])
+    assert report.event_cell(results, "shrink", OUR_C10D) == "7.0; 1 run"
+    results.add([dataclasses.replace(record(0, seconds=3), **change)])
+    assert report.event_cell(results, "standby", OUR_C10D) == "3.0; 1 run"
+    assert report.event_cell(results, "shrink", OUR_C10D) == "7.0; 1 run ‡"
+
+
+def test_stored_runs_stay_until_new_ones_have_ended(run: ModuleType, tmp_path: Path) -> None:
     file, records = tmp_path / "results.json", [record(0, seconds=1), record(1, seconds=2)]
     Results(**surroundings(), records=records).save(file)
-    chosen = [one for one in run.PLAN if one.key == records[0].key]
-    assert run.open_results(file, chosen, resume=False).records == records[1:]
-    assert run.open_results(file, chosen, resume=True).records == records
+    assert run.open_results(file, run.PLAN).records == records
 
 
 @pytest.mark.parametrize("is_result", [False, True])
