@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from torch.distributed import DistError
@@ -12,6 +12,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.options import Options
+from rallypoint.impl.core.outage import retry_during_outage
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job import admission, planning
@@ -29,10 +30,19 @@ MAX_SHARE_OF_JOIN_TIMEOUT = 0.9
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
-    ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
+    ``stop_timeout`` is the time in seconds that this node's workers may take to stop. ``has_seen_round`` tells
+    whether this node has watched a round as a standby.
     """
 
-    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, options: Options, stop_timeout: float) -> None:
+    def __init__(
+        self,
+        rendezvous: AnyRendezvous,
+        job: JobStore,
+        options: Options,
+        stop_timeout: float,
+        has_seen_round: Callable[[], bool],
+    ) -> None:
+        self._has_seen_round = has_seen_round
         self._rendezvous = rendezvous
         self._job = job
         self._bell = rendezvous.job_bell()
@@ -67,13 +77,8 @@ class Admission:
         self._may_have_to_give_way = True
         self._judged_record = None
         with suppress(RendezvousConnectionError):
-            record = self._job.read_record()
-            self._may_have_to_give_way = self._is_outside_of(record)
-            if is_standby:
-                self._witnessed_round_id = record.round_id
-            round_id = record.round_id
-            while record.round_id == round_id != self.round_id and (changed := self._stay_out(record, is_standby)):
-                record = changed
+            patience = self._doubt_timeout() if is_standby else 0.0
+            retry_during_outage(lambda: self._wait_outside(is_standby), patience, self._rendezvous.where)
 
     def must_give_way(self) -> bool:
         if self._may_have_to_give_way:
@@ -82,6 +87,20 @@ class Admission:
                 self._may_have_to_give_way = self._is_outside_of(record)
                 return admission.must_give_way(record, self.round_id, self._rendezvous.node_id)
         return False
+
+    def _wait_outside(self, is_standby: bool) -> None:
+        record = self._job.read_record()
+        self._may_have_to_give_way = self._is_outside_of(record)
+        if is_standby:
+            self._witnessed_round_id = record.round_id
+            if not record.round_id and self._has_seen_round():  # The store was lost, and with it all reservations.
+                record = self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack) or record
+        round_id = record.round_id
+        while record.round_id != self.round_id and (changed := self._stay_out(record, is_standby)):
+            # A standby also stays out of the next round for a moment, because its exchange may have to be repeated.
+            if changed.round_id != round_id and not is_standby:
+                break
+            record = changed
 
     def _is_outside_of(self, record: Record) -> bool:
         return record.phase in ACTIVE and record.round_id != self.round_id

@@ -119,7 +119,13 @@ class Supervisor:
         reserve_open_files(self._rules.max_nodes, spec.workers, hosts_store=self._rendezvous.hosts_store)
         trace = JobTrace(handler.run_id, self._rules)
         self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell(), trace)
-        self._admission = Admission(self._rendezvous, self._job, handler.options, spec.stop_timeout)
+        self._admission = Admission(
+            self._rendezvous,
+            self._job,
+            handler.options,
+            spec.stop_timeout,
+            lambda: bool(self._takeover.witnessed_round),
+        )
         self._label = handler.local_addr or socket.gethostname()
         self.ending = JobEnding(handler, self._job, self._rules, spec.launch, self._label)
         self.monitor: RoundMonitor | None = None

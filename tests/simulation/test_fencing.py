@@ -327,3 +327,21 @@ def test_the_time_down_includes_the_time_until_a_silent_node_was_noticed():
         job.hit(FaultKind.POWER_OFF, "B")
         job.trains("A", 15)
         job.says("A", "(no heartbeat); down 9.")
+
+
+@pytest.mark.parametrize(("node", "within"), [("A", "coordinate"), ("S", "wait_for_turn")])
+def test_no_lost_reply_in_a_restart_gives_a_members_place_to_a_standby(node, within):
+    for request in range(1, 11):
+        with Job(C10D, 2, 2, 1).started("AB", "S") as job:
+            job.hit(FaultKind.LOSE_REPLY, node, at_request=request, within=within)
+            job.hit(FaultKind.FAIL_WORKER, "B")
+            job.advance(1)
+            job.trains("AB", 10)
+
+
+def test_members_keep_their_places_when_the_host_of_the_store_comes_back():
+    with Job(C10D, 2, 2).started("AB", "S", stop_s=5, workers=2) as job:
+        job.hit(FaultKind.KILL, "A")
+        job.start_node("R", NodeSpec(host="A"))
+        job.advance(1)
+        job.trains("RB", 20)
