@@ -34,6 +34,11 @@ class PortKeeper:
         self._agent_store = agent_store
         self.in_use: tuple[GivenPort, ...] = ()
         self._known_since: dict[GivenPort, float] = {}
+        self._stopped_rounds: set[str] = set()
+
+    def note_stopped(self, round_id: str) -> None:
+        """Remember a round whose members have all stopped. The next one may break before it has updated the list."""
+        self._stopped_rounds.add(round_id)
 
     def open_store(
         self,
@@ -85,6 +90,7 @@ class PortKeeper:
         listed, now = self._job.read_ports(), time.monotonic()
         if not listed and assignment.record.round > 1:  # The store has lost the list.
             listed = tuple(port for application in applications() for port in application.ports)
+        listed = tuple(port for port in listed if port.round_id not in self._stopped_rounds)
         self._known_since = {port: self._known_since.get(port, now) for port in listed}
         return find_ports_in_use(self._known_since, assignment.record.round, assignment.stopped_round, now)
 

@@ -190,11 +190,16 @@ class Supervisor:
         """Return the next round, or None if it has formed and has no place for this node."""
         deadline, attempts = None, itertools.count()
         while True:
-            if self._takeover.wait(self._admission.watchdog):
+            if self._wait_for_takeover():
                 deadline = None
-                self._admission.wait_for_turn(is_standby=True)
-            with story.progress_logged(lambda: self._rendezvous.waiting_for), self._takeover.watching_members():
-                info = self._next_rendezvous()
+            try:
+                with story.progress_logged(lambda: self._rendezvous.waiting_for), self._takeover.watching_members():
+                    info = self._next_rendezvous()
+            except RendezvousTimeoutError:
+                if not self._wait_for_takeover():  # During a takeover, the other nodes stay out of the rendezvous.
+                    raise
+                deadline = None
+                continue
             deadline = deadline or time.monotonic() + self._rendezvous.timeout
             self._tickets.append(secrets.token_hex(6))
             try:
@@ -207,6 +212,12 @@ class Supervisor:
                     raise RendezvousTimeoutError(f"the rank exchange timed out after {timeout:g} s: {error}") from error
                 story.tell(f"the rank exchange was interrupted, so this node joins again: {error}", logging.WARNING)
                 time.sleep(min(MAX_RETRY_PAUSE_S, RETRY_PAUSE_S * next(attempts)))
+
+    def _wait_for_takeover(self) -> bool:
+        """Wait while the last round is in doubt, and return whether it was."""
+        if was_in_doubt := self._takeover.wait(self._admission.watchdog):
+            self._admission.wait_for_turn(is_standby=True)
+        return was_in_doubt
 
     def _wait_on_bench(self) -> None:
         """Stay a member of the rendezvous, without workers, until that rendezvous is over."""
@@ -341,6 +352,7 @@ class Supervisor:
         if result.ranks is None or result.neighbour is None:
             raise DistStoreError("the last round is not over yet")
         monitor = self._monitor_round(result)
+        self._ports.note_stopped(result.stopped_round)
         if result.ranks.group_rank == 0:
             opened = None if info.rank else address.port  # The rendezvous has opened the store of its own rank 0.
             with rendezvous_errors(f"run {self._handler.run_id!r}"):

@@ -176,6 +176,22 @@ def test_a_node_that_is_left_over_by_node_unit_does_not_delay_a_host_that_comes_
         job.trains("EB", 15)
 
 
+def test_a_round_that_breaks_before_it_has_a_port_does_not_make_the_next_one_wait_for_it():
+    with Job(ETCD3, 2, 2, 1, ports="29500").started("AB") as job:
+        job.inject(Fault(FaultKind.CUT_STORE, "A", 12, at_request=1, within="open_store"))
+        job.hit(FaultKind.FAIL_WORKER, "B")
+        job.trains("AB", 20)
+        job.says("B", "the rank exchange was interrupted")
+
+
+def test_a_spare_standby_outlasts_a_takeover_that_is_longer_than_its_join_timeout():
+    with Job(ETCD3, 2, 2, join_timeout="30", **SHORT).started("AB", "STU") as job:
+        job.hit(FaultKind.POWER_OFF, "AB")
+        job.advance(LIFETIME_S + 20)
+        job.finish_training()
+        job.ends(10, S=0, T=0, U=0)
+
+
 def test_an_outage_timeout_above_the_join_timeout_is_obeyed():
     with Job(ETCD3, 2, 2, join_timeout="20", outage_timeout="60").started("AB") as job:
         job.hit(FaultKind.CUT_STORE, "AB", 40)
