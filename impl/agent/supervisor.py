@@ -178,7 +178,7 @@ class Supervisor:
             self._rendezvous.leave()
             self._stands_down, self._admission.round_id = False, ""
         if not self._tickets:
-            self._takeover.report_local_losses(self._handler.local_addr or "", self._liveness.port)
+            self._takeover.report_local_losses(self._label, self._liveness.port)
         self._admission.watchdog.feed()
         self._admission.wait_for_turn(is_standby=False)
         while (started := self._join_until_assigned()) is None:

@@ -19,11 +19,12 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 from rallypoint.impl.agent import story
 from rallypoint.impl.agent.liveness import LivenessWatcher, is_refused
 from rallypoint.impl.agent.record import JobStore
-from rallypoint.impl.core.addresses import is_ip_address, is_this_host
+from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
+from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.record import ACTIVE, ENDED, Member, Record
 
 POLL_INTERVAL_S = 0.25
@@ -47,18 +48,20 @@ class Takeover:
         self._has_left = False
         self.witnessed_round = ""
 
-    def report_local_losses(self, own_host: str, own_liveness_port: int) -> None:
+    def report_local_losses(self, label: str, own_liveness_port: int) -> None:
         """Record which members of the last round ran on this machine and have ended. No firewall lies in between."""
 
-        def is_local(host: str) -> bool:
-            return host == own_host or (is_ip_address(host) and is_this_host(host))  # Dead names resolve slowly.
+        def is_local(member: Member) -> bool:
+            """The address alone says nothing, because containers on different machines can have the same one."""
+            is_loopback = member.host.startswith("127.") and label.startswith("127.")  # Both were given --local-addr.
+            return is_loopback or (host_of(member.label) == label and is_this_host(member.host))
 
         with suppress(RendezvousConnectionError):
             record = self._job.read_record()
             if not record.round_id or record.phase in ENDED:
                 return
             members = self._job.read_roster(record.round_id).members
-            local = (member for member in members if member.liveness_port and is_local(member.host))
+            local = (member for member in members if member.liveness_port and is_local(member))
             for member in islice(local, MAX_LOCAL_MEMBERS):
                 if member.liveness_port == own_liveness_port or is_refused(member.host, member.liveness_port):
                     self._job.mark_dead(member.ticket)

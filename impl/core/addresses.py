@@ -116,13 +116,6 @@ def connect(host: str, port: int, timeout: float) -> socket.socket:
     raise problem
 
 
-def is_ip_address(host: str) -> bool:
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return True
-    return False
-
-
 def is_this_host(host: str, timeout: float = LOOKUP_TIMEOUT_S) -> bool:
     """Is that one of this machine's own names or addresses?"""
     if host == socket.gethostname():

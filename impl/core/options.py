@@ -109,6 +109,12 @@ def parse_duration_or_zero(name: str, value: object) -> float:
     return 0 if _parse_seconds(name, value) == 0 else parse_duration(name, value)
 
 
+def _parse_one_second_or_more(name: str, value: object) -> float:
+    if (seconds := parse_duration(name, value)) < 1:
+        raise ValueError(f"{name}={seconds}: it must be at least 1 s, or ordinary delays would stop the workers")
+    return seconds
+
+
 def parse_ttl(name: str, value: object) -> int:
     """Parse a TTL, which etcd counts in whole seconds."""
     seconds = _parse_seconds(name, value)
@@ -196,7 +202,12 @@ OPTION_TABLE = {
         ("ports", _parse_ports, "PORT or FIRST-LAST", "where this node may listen, apart from the endpoint"),
         ("health_command", parse_text, "shell command", "must exit with 0 before this node joins a round"),
         ("health_timeout", parse_duration, "s", "how long the health command may take"),
-        ("outage_timeout", parse_duration, "s", "how long workers go on while their node cannot reach the store"),
+        (
+            "outage_timeout",
+            _parse_one_second_or_more,
+            "s",
+            "how long workers go on while their node cannot reach the store",
+        ),
         ("hang_timeout", parse_duration, "s", "restarts the workers if no collective advances for this long"),
         ("preload", _parse_modules, "true, or A+B", "keeps a warm interpreter for each worker, with modules imported"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
