@@ -155,7 +155,7 @@ def endpoints(stage: Stage) -> Observation:
             raise ConnectionRefusedError
 
     sys.addaudithook(refuse)
-    ipv6 = tried(lambda: stage.side.registered("etcd-v2", "::1", read_timeout=1), 10)
+    ipv6 = tried(lambda: stage.side.registered("etcd-v2", "::1", read_timeout=1, join_timeout=1), 10)
     named = "[::1]:2379" in _reasons(ipv6.error)
     several = Attempt(partial(stage.side.registered, "etcd-v2", f"{stage.nowhere()},{stage.direct}", read_timeout=5))
     served = several.returned(10)
