@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 
 from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.agent.health import check_health
+from rallypoint.impl.agent.lifetime import WorkerLifetime
 from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.core.identity import process_of
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.outage import retry_during_outage
 from rallypoint.impl.core.policy import Watchdog
@@ -30,19 +32,13 @@ MAX_SHARE_OF_JOIN_TIMEOUT = 0.9
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
-    ``stop_timeout`` is the time in seconds that this node's workers may take to stop. ``has_seen_round`` tells
-    whether this node has watched a round as a standby.
+    ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
     """
 
     def __init__(
-        self,
-        rendezvous: AnyRendezvous,
-        job: JobStore,
-        options: Options,
-        stop_timeout: float,
-        has_seen_round: Callable[[], bool],
+        self, rendezvous: AnyRendezvous, job: JobStore, options: Options, stop_timeout: float, lifetime: WorkerLifetime
     ) -> None:
-        self._has_seen_round = has_seen_round
+        self._lifetime = lifetime
         self._rendezvous = rendezvous
         self._job = job
         self._bell = rendezvous.job_bell()
@@ -54,11 +50,25 @@ class Admission:
         self._was_extended = False
         self._judged_record: Record | None = None
         self._members: tuple[Member, ...] = ()
-        self._judging_since = self._changed_at = 0.0
+        self._judging_since = self._changed_at = self._regrouping_until = 0.0
         self._living: frozenset[str] = frozenset()
+
+    def begin_regrouping(self) -> None:
+        """Note that this node joins again while its workers run."""
+        self._regrouping_until = time.monotonic() + RETURN_TIMEOUT_S + self._rendezvous.slack
+
+    def awaits_members(self, joined: int) -> bool:
+        if time.monotonic() >= self._regrouping_until:
+            return False
+        try:
+            return admission.awaits_members(self._job.read_record(), joined)
+        except RendezvousConnectionError:
+            return True
 
     def judge_last_call(self, joined: int) -> LastCall:
         """A last call that was extended stays so while the store does not answer."""
+        if self.awaits_members(joined):
+            return LastCall.EXTEND
         try:
             record = self._job.read_record()
             verdict = LastCall.AS_CONFIGURED
@@ -93,7 +103,7 @@ class Admission:
         self._may_have_to_give_way = self._is_outside_of(record)
         if is_standby:
             self._witnessed_round_id = record.round_id
-            if not record.round_id and self._has_seen_round():  # The store was lost, and with it all reservations.
+            if not record.round_id and self._rendezvous.has_outlived_store:  # All reservations are lost.
                 record = self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack) or record
         round_id = record.round_id
         while record.round_id != self.round_id and (changed := self._stay_out(record, is_standby)):
@@ -106,7 +116,10 @@ class Admission:
         return record.phase in ACTIVE and record.round_id != self.round_id
 
     def _is_awaited(self) -> bool:
-        return not self._rendezvous.is_member or self._rendezvous.membership_status().stale
+        """Do other nodes wait for this one? Their collectives may do so for ever once its guard has struck."""
+        return (
+            not self._rendezvous.is_member or self._lifetime.has_expired() or self._rendezvous.membership_status().stale
+        )
 
     def _observe_arrivals(self, record: Record, joined: int) -> Arrivals:
         if record != self._judged_record:
@@ -118,6 +131,8 @@ class Admission:
         if living != self._living:
             self._living = living
             self._changed_at = now
+        processes = set(map(process_of, living))
+        returning = admission.find_returning(record, self._members)
         stopping = [member for member in self._members if member.rendezvous_id in living]
         if stopping:
             self._witnessed_round_id = record.round_id
@@ -133,6 +148,7 @@ class Admission:
             is_owner_expected=admission.is_expected(
                 record, len(self._members), self.round_id, self._rendezvous.node_id
             ),
+            absent=sum(process_of(member.rendezvous_id) not in processes for member in returning),
         )
 
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:

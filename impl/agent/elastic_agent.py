@@ -147,7 +147,7 @@ class RallypointAgent(_AgentSelector):
             stop_timeout=self._stop_timeout,
             evidence=lambda: Evidence() if self._workers is None else self._workers.evidence(),
             limit_lifetime=self._limit_lifetime,
-            has_lifetime_expired=lambda: self._workers is not None and self._workers.processes.has_expired,
+            has_lifetime_expired=lambda: (workers := self._workers) is not None and workers.processes.has_expired,
         )
 
     def _limit_lifetime(self, seconds: float | None) -> None:

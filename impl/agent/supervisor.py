@@ -119,13 +119,6 @@ class Supervisor:
         reserve_open_files(self._rules.max_nodes, spec.workers, hosts_store=self._rendezvous.hosts_store)
         trace = JobTrace(handler.run_id, self._rules)
         self._job = JobStore(self._rendezvous.job_store(), self._rendezvous.job_bell(), trace)
-        self._admission = Admission(
-            self._rendezvous,
-            self._job,
-            handler.options,
-            spec.stop_timeout,
-            lambda: bool(self._takeover.witnessed_round),
-        )
         self._label = handler.local_addr or socket.gethostname()
         self.ending = JobEnding(handler, self._job, self._rules, spec.launch, self._label)
         self.monitor: RoundMonitor | None = None
@@ -134,6 +127,7 @@ class Supervisor:
         self._lifetime = WorkerLifetime(
             handler.options.outage_timeout, spec.stop_timeout, spec.limit_lifetime, spec.has_lifetime_expired
         )
+        self._admission = Admission(self._rendezvous, self._job, handler.options, spec.stop_timeout, self._lifetime)
         self._takeover = Takeover(self._rendezvous, self._job, self._name, self._lifetime.seconds)
         self._ports = PortKeeper(self._job, agent_store=handler.use_agent_store)
         self._tickets: list[str] = []
@@ -496,6 +490,7 @@ class Supervisor:
     def _regroup(self) -> bool:
         """Join again while the workers run. Return whether all nodes are back, so that the round goes on."""
         self._stop_monitoring()
+        self._admission.begin_regrouping()
         with suppress(DistError, RendezvousError):
             info = self._handler.rejoin(
                 max(RETRY_PAUSE_S, min(GRACE_S, self._rendezvous.timeout, self._lifetime.remaining))

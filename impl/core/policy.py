@@ -60,6 +60,9 @@ class JoinPolicy(Protocol):
     def judge_last_call(self, joined: int) -> LastCall:
         """Decide about the last call that this node owns, now that so many nodes have joined."""
 
+    def awaits_members(self, joined: int) -> bool:
+        """Must a round of so many nodes stay open for members that are coming back after an outage?"""
+
     def wait_for_turn(self, *, is_standby: bool) -> None:
         """Block while this node would take a place that is reserved for another."""
 

@@ -113,6 +113,11 @@ class Rendezvous(ABC, Generic[W]):
         """Whether the store is a server of its own. A TCPStore ends with the node that hosts it."""
         return True
 
+    @property
+    def has_outlived_store(self) -> bool:
+        """Whether the store has lost the round behind which this node was waiting as a standby."""
+        return False
+
     def had_outage_recently(self) -> bool:
         """Return whether this node has had trouble with the store within one heartbeat timeout. It makes no request."""
         return self._driver.outages.is_recent()

@@ -56,7 +56,7 @@ class LeaderClient(StateClient):
         self._paused_until = 0.0
         self._digest = 0
         self._lease, self._lease_since = LeaderLease(), 0.0
-        self._ticked_at = self._in_contact_since = self._copied_at = self._tick_due = -math.inf
+        self._ticked_at = self._in_contact_since = self._copied_at = self._tick_due = self._last_return = -math.inf
         self._heard: dict[str, Heard] = {}
         self._silent: frozenset[str] = frozenset()
         self._departed: set[str] = set()
@@ -203,7 +203,10 @@ class LeaderClient(StateClient):
             heard[name] = heartbeats.date_heartbeat(
                 before, value, age, now, unseen if before is None else self._ticked_at
             )
-        self._heard, self._silent = heard, heartbeats.silent_nodes(heard, began, self._ttl) - {self.node}
+            if before is not None and heartbeats.is_overdue(heard[name].at - before.at, self._ttl):
+                self._last_return = now
+        allowed = heartbeats.allowed_silence(heard, began, self._ttl, self._last_return)
+        self._heard, self._silent = heard, heartbeats.silent_nodes(heard, began, allowed) - {self.node}
 
     def _copy_heartbeats(self, began: float) -> None:
         """Write what was read since ``began`` into the state. That also finds the changes for which nobody has rung."""

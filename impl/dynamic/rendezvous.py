@@ -22,7 +22,7 @@ from torch.distributed.elastic.rendezvous import (
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 
 from rallypoint.impl.core import trace
-from rallypoint.impl.core.driver import ProtocolDriver
+from rallypoint.impl.core.driver import LAST_CALL_POLL_S, ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.core.trace import Trace
@@ -101,7 +101,16 @@ class Driver(ProtocolDriver[Rules, Worker]):
                 self.batcher.submit(worker, until)
         if worker.seen is not None and self.client.incarnation != self._former_incarnation:
             self._wait_for_former_members(worker, worker.seen.document, until)
+        if worker.seen is not None and worker.pc == "complete":
+            self._wait_for_returning_members(worker.seen.document, until)
         return super()._send_next_request(worker, until)
+
+    def _wait_for_returning_members(self, document: Document, until: float) -> None:
+        """The state does not name the members that were evicted in an outage, but the agent knows of them."""
+        while self.policy is not None and self.policy.awaits_members(len(document.participants)):
+            self.client.wait_for_other_document(document, min(until, time.monotonic() + LAST_CALL_POLL_S))
+            if time.monotonic() >= until or self.client.recent_view().document != document:
+                return
 
     def _wait_for_former_members(self, worker: Worker, document: Document, until: float) -> None:
         """After a loss of the state, complete no smaller round than the last one before the last call is over.
@@ -162,6 +171,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self._request_timeout = close_timeout
         self._round_stores: list[RoundStore] = []
         self._last_status: tuple[Worker, View, MembershipStatus] | None = None
+        self._standby_incarnation: int | None = None
         self._create_identity()
 
     def _create_identity(self) -> None:
@@ -197,6 +207,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def _on_step(self, worker: Worker) -> None:
         if not (self._waits_as_standby or self._was_standby_at) and self._is_standby(worker):
             logger.warning(STANDBY_WARNING, self._run_id)
+        if self._is_standby(worker):
+            self._standby_incarnation = self._driver.client.incarnation
+        elif worker.pc == machine.MEMBER:
+            self._standby_incarnation = None
         super()._on_step(worker)
 
     def _joined_hosts(self, worker: Worker) -> list[str]:
@@ -224,6 +238,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
     @property
     def store_outlives_job(self) -> bool:
         return not isinstance(self._place.rounds, TcpStore)
+
+    @property
+    def has_outlived_store(self) -> bool:
+        return self._standby_incarnation not in (None, self._driver.client.incarnation)
 
     @property
     def slack(self) -> float:

@@ -102,6 +102,21 @@ def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
     return max(in_contact_since, now - ttl / 2)
 
 
+def is_overdue(silence: float, ttl: float) -> bool:
+    """Return whether a node has been silent for so long that it may share the outage of one whose TTL ends now."""
+    return silence >= ttl - 2 * ttl / TICKS_PER_TTL
+
+
+def allowed_silence(heard: dict[str, Heard], now: float, ttl: float, last_return: float) -> float:
+    """Return how long a node may be silent. ``last_return`` is when an overdue node was last heard again.
+
+    Nodes that are cut off together fall silent, and come back, at slightly different times. If they were lost one by
+    one, the job would give up its round for the first, and only then find that too few nodes remain for another.
+    """
+    is_next_near = any(is_overdue(now - beat.at, ttl) and now - beat.at < ttl for beat in heard.values())
+    return 1.5 * ttl if is_next_near or now - last_return < ttl / 3 else ttl
+
+
 def silent_nodes(heard: dict[str, Heard], now: float, ttl: float) -> frozenset[str]:
     """Return the nodes that are lost. All the heartbeats must have been read after ``now``."""
     return frozenset(node for node, beat in heard.items() if now - beat.at >= ttl)

@@ -9,11 +9,12 @@ These decisions only delay steps of the protocols, which allow any delay. So non
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job import planning
-from rallypoint.model.job.record import INTERRUPTED, REGROUPING, Record
+from rallypoint.model.job.record import INTERRUPTED, REGROUPING, Member, Record
 
 
 class LastCall(Enum):
@@ -42,6 +43,8 @@ class Arrivals(NamedTuple):
     """Whether a node without a lease is surely lost. After an outage of the store, it may be about to come back."""
     is_owner_expected: bool = True
     """Whether the record has counted the owner. If not, the owner must not stand in for a member that is on its way."""
+    absent: int = 0
+    """How many members that are to return have neither their old lease nor a new one."""
 
 
 def is_between_rounds(record: Record) -> bool:
@@ -55,11 +58,17 @@ def is_expected(record: Record, member_count: int, own_round_id: str, rendezvous
     return record.round_id == own_round_id or is_admitted or record.expected > member_count
 
 
+def find_returning(record: Record, members: Sequence[Member]) -> list[Member]:
+    """Return the members that, by the record, are neither lost nor asked to give up their place."""
+    replaced = record.suspect if record.replace_suspect else None
+    return [member for rank, member in enumerate(members) if rank not in record.missing and member.node != replaced]
+
+
 def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
     """Wait for every member that lives, and for no node that was lost after the record had counted it."""
     if not is_between_rounds(record):
         return LastCall.AS_CONFIGURED
-    if arrivals.stopping:
+    if arrivals.stopping or (arrivals.absent and not arrivals.is_settled):
         return LastCall.EXTEND
     unexpected = 0 if arrivals.is_owner_expected else 1
     if planning.is_everyone_here(record, arrivals.joined - unexpected, arrivals.living - unexpected):
@@ -70,6 +79,11 @@ def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
     if record.phase == INTERRUPTED and arrivals.can_tell_losses and arrivals.joined >= arrivals.living:
         return LastCall.END
     return LastCall.AS_CONFIGURED
+
+
+def awaits_members(record: Record, joined: int) -> bool:
+    """Would a round of so many nodes stop healthy workers, only because some members are back sooner than others?"""
+    return record.phase == REGROUPING and joined < record.expected
 
 
 def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:

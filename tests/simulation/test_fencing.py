@@ -361,3 +361,47 @@ def test_members_keep_their_places_when_the_host_of_the_store_comes_back():
         job.start_node("R", NodeSpec(host="A"))
         job.advance(1)
         job.trains("RB", 20)
+
+
+def test_a_standby_that_has_only_just_come_leaves_the_members_their_places_after_the_store_is_lost():
+    with Job(C10D, 2, 2).started("AB", stop_s=5, workers=2) as job:
+        job.start_node("S")
+        job.advance(0.5)
+        job.hit(FaultKind.KILL, "A")
+        job.start_node("R", NodeSpec(host="A"))
+        job.advance(1)
+        job.trains("RB", 20)
+
+
+@pytest.mark.parametrize("seconds", [7, 12, 19])
+def test_nodes_that_are_cut_off_together_are_not_lost_one_by_one(seconds):
+    with Job(C10D, 3, 4) as job:
+        for name in "ABCD":
+            job.start_node(name)
+            job.advance(0.4)
+        job.trains("ABCD", 10)
+        for _ in range(3):
+            job.hit(FaultKind.CUT_STORE, "BCD", seconds)
+            job.advance(seconds + 20.5)
+        assert (job.rounds(), job.training_nodes()) == (1, list("ABCD")), job.timeline()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_newcomer_does_not_stand_in_for_a_member_that_is_between_two_leases(seed):
+    with SimulatedCluster(JobSpec(ETCD3, 1, 3, 1, {"last_call_timeout": "1"}, True, seed)) as job:
+        job.start_node("A")
+        job.start_node("B", NodeSpec(stop_s=2))
+        job.advance(3)
+        job.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        job.advance(1)
+        job.start_node("C")
+        job.inject(Fault(FaultKind.PAUSE, "B", 0.5, at_request=2, within="next_rendezvous"))
+        job.advance(5)
+        assert sorted(worker.node for worker in job.workers()) == list("AABBC"), job.timeline()
+
+
+@both
+def test_a_blocked_agent_is_replaced_when_its_guard_has_killed_its_workers(backend):
+    with Job(backend, 2, 2, hangs=True, **SHORT).started("AB", "S") as job:
+        job.hit(FaultKind.BLOCK, "B", 500)
+        job.trains("AS", LIFETIME_S + 15)
