@@ -116,7 +116,7 @@ class Admission:
         return record.phase in ACTIVE and record.round_id != self.round_id
 
     def _is_awaited(self) -> bool:
-        """Do other nodes wait for this one? Their collectives may do so for ever once its guard has struck."""
+        """Do other nodes wait for this one? Their collectives may do so forever once its guard has struck."""
         return (
             not self._rendezvous.is_member or self._lifetime.has_expired() or self._rendezvous.membership_status().stale
         )

@@ -290,7 +290,7 @@ class Supervisor:
             self._liveness.close()
 
     def _confirm_stop(self) -> None:
-        """Spare the next round, which gets no offer from this node, the wait for the end of its workers."""
+        """Record that our workers have stopped. The next round gets no offer from us, and would wait for them."""
         if self._member_ticket:
             with suppress(RendezvousError):
                 self._job.mark_stopped(self._member_ticket)
