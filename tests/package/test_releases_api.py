@@ -72,9 +72,9 @@ def breaks(tree, owner, where, constants):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("release", ["fe4b8a2", "1e64590"])
+@pytest.mark.parametrize("release", ["fe4b8a2", "1e64590", "cf02cc5"])
 def test_names_and_arguments_are_kept(release):
-    """Of the first release this holds for the public API, and of the second for every name without an underscore."""
+    """This holds for the public API, and of 1e64590 for every name without an underscore."""
     everything = release == "1e64590"
     kept = [(name, text) for name, text in modules_of(release) if everything or name in PUBLIC]
     assert len(kept) >= 10
@@ -83,7 +83,7 @@ def test_names_and_arguments_are_kept(release):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("release", ["fe4b8a2", "1e64590"])
+@pytest.mark.parametrize("release", ["fe4b8a2", "1e64590", "cf02cc5"])
 def test_commands_keep_their_options(release):
     texts = "".join(text for name, text in modules_of(release) if name.startswith("rallypoint.cli."))
     commands = [
