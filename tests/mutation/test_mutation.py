@@ -121,7 +121,7 @@ def test_the_stored_matrix_explains_each_survivor_of_each_protocol() -> None:
 
 
 def test_the_documented_example_plants_something() -> None:
-    page = (ROOT / "docs/verification/review.md").read_text(encoding="utf-8")
+    page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     [(protocol, wanted)] = re.findall(r"benchmarks/mutation.py (\w+) --only (\S+)", page)
     assert any(wanted in mutant.name for mutant in SUBJECTS[protocol].every_mutant())
 

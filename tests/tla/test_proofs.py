@@ -96,14 +96,15 @@ MUTANTS = {
         "job", "|-> CountWorkers(DOMAIN rank)", "|-> Cardinality(DOMAIN rank) * WorkerCount(i)",
         PROMISES, "PlannedAgree"),
     "job counts the other roles": ("job", "before \\cap alike", "before \\ alike", PROMISES, "PlannedUniqueInRole"),
-    "job gives each node its own address": ("job", "master |-> plan.ordered[1]", "master |-> i", "Plan", "HeldAgree"),
+    "job gives each node its own address": (
+        "job", "!.given = store.mail[i],", "!.given = [store.mail[i] EXCEPT !.master = i],",
+        "StartWorkers", "HeldAgree"),
     "job starts workers when it should resume": (
         "job", 'IsTold(i, "start") /\\ Free', 'IsTold(i, "resume") /\\ Free',
         "StartWorkers", "HeldUnique"),
     "job follows a round that may still run": (
         "job", "MayFollow(stopped) == stopped # {}", "MayFollow(stopped) == TRUE", PROMISES, "PlanIsFenced"),
-    "job reuses a port at once": (
-        "job", "== Members \\subseteq stopped", "== TRUE", "Plan", "PortsAreApart"),
+    "job frees a port that is in use": ("job", "~UsesPort(i, port)", "TRUE", "ReleasePort", "UsedPortsAreBusy"),
 }  # fmt: skip
 
 
