@@ -111,6 +111,10 @@ class History:
     def option(self, name: str, default: float) -> float:
         return float(self.cluster.job.conf.get(name, default))
 
+    def round_size(self, available: int) -> int:
+        """Return how many of so many nodes a round has room for."""
+        return min(available - available % int(self.option("node_unit", 1)), self.cluster.job.max_nodes)
+
     @property
     def heartbeat_timeout_s(self) -> float:
         return self.option("keep_alive_ttl", 3 * self.option("keep_alive_interval", 10 / 3))
@@ -168,7 +172,7 @@ class History:
         if any(incident.end > self.cluster.now for incident in self.incidents):
             return False
         members, healthy = self.cluster.training_nodes(), self.healthy_nodes()
-        is_full = len(members) == min(len(healthy), self.cluster.job.max_nodes) or not self.must_grow
+        is_full = len(members) == self.round_size(len(healthy)) or not self.must_grow
         return bool(members) and is_full and set(members) <= set(healthy) and self.has_enough_nodes()
 
     def count_failures(self) -> int:

@@ -149,6 +149,8 @@ class JobMachine(RuleBasedStateMachine):
         conf = {"last_call_timeout": data.draw(weighted({"1": 6, "30": 1})), "join_timeout": "400"}
         if ports := data.draw(weighted({"": 12, "29500-29503": 3, "29500": 1})):
             conf["ports"] = ports
+        if self.max_nodes > 2 and data.draw(weighted({False: 7, True: 1})):
+            conf["node_unit"] = "2"
         return {**conf, "outage_timeout": "40", **self.conf}
 
     def perform(self, *steps: Step) -> None:
@@ -177,9 +179,10 @@ class JobMachine(RuleBasedStateMachine):
         low = max(1, min(count, high) - data.draw(weighted({0: 2, 1: 2, 2: 1})))
         max_restarts = data.draw(weighted({3: 5, 1: 2, 0: 1}))
         hangs = self.is_simulated() and data.draw(weighted({False: 2, True: 1}))
-        job = JobSpec(
-            self.backend, low, high, max_restarts, self.draw_conf(data), hangs, data.draw(st.integers(0, 999))
-        )
+        conf = self.draw_conf(data)
+        unit = int(conf.get("node_unit", 1))
+        low, high = max(unit, low - low % unit), max(unit, min(high + unit - 1, self.max_nodes) // unit * unit)
+        job = JobSpec(self.backend, low, high, max_restarts, conf, hangs, data.draw(st.integers(0, 999)))
         specs = [data.draw(NODES) for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
         afterwards: Step = data.draw(AFTER_START)
         self.cluster = self.create_cluster(job)

@@ -34,6 +34,13 @@ def round_agrees(history: History) -> Iterator[str]:
                 yield f"{group} disagrees on {name}"
 
 
+def units_are_whole(history: History) -> Iterator[str]:
+    """The number of nodes in a round is a multiple of ``node_unit``."""
+    for group in history.rounds:
+        if group.number("GROUP_WORLD_SIZE") % history.option("node_unit", 1):
+            yield f"{group} has an incomplete unit of nodes"
+
+
 def role_ranks_are_dense(history: History) -> Iterator[str]:
     """The workers of each role have ROLE_RANK 0 to ROLE_WORLD_SIZE - 1."""
     for group in history.rounds:
@@ -116,9 +123,15 @@ def _may_fail(history: History, name: str) -> bool:
     is_ended_by_host = any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
     if restarts_left < 0 or is_ended_by_host or _may_give_up_on_address(history):
         return True
-    if any(group.has_succeeded and name in group.nodes for group in history.groups) and _is_undisturbed_end(history):
+    if _has_finished_last_round(history, name) and _is_undisturbed_end(history):
         return False
     return has_timed_out or (restarts_left == 0 and _may_lack_nodes_or_store(history)) or _has_missed_end(history, name)
+
+
+def _has_finished_last_round(history: History, name: str) -> bool:
+    """A round is repeated if a node is lost before it can report that its workers have finished."""
+    succeeded = [group for group in history.groups if group.has_succeeded]
+    return bool(succeeded) and name in succeeded[-1].nodes
 
 
 def _is_undisturbed_end(history: History) -> bool:
@@ -151,7 +164,7 @@ def _has_missed_end(history: History, name: str) -> bool:
     hosts = (node for other, node in history.nodes.items() if history.hosts_store(other) and other != name)
     if not (any(node.has_exited_by_itself for node in hosts) or (history.has_ended and history.store_losses())):
         return False
-    if any(group.has_succeeded and name in group.nodes for group in history.groups):
+    if _has_finished_last_round(history, name):
         return False
     is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - REGISTRATION_S
     return is_new or bool(history.faults_between(history.calm_at - history.heartbeat_timeout_s, math.inf))
@@ -169,7 +182,9 @@ def _have_only_cut_off_nodes_exited(history: History) -> bool:
     """A node that gives up on the store exits alone, and the job may go on without it."""
     exits = [node.exited_at for node in history.nodes.values() if node.has_exited_by_itself]
     is_decided = history.count_failures() > history.cluster.job.max_restarts
-    if not exits or is_decided or any(group.has_succeeded for group in history.groups):
+    if not exits or any(group.has_succeeded for group in history.groups):
+        return False
+    if is_decided and not any(group.started_at > min(exits) for group in history.rounds):
         return False
     outages = [incident for incident in history.incidents if incident.fault.seconds]
     return all(any(each.time <= time <= each.end + STORE_GRACE_S for each in outages) for time in exits)
@@ -213,6 +228,7 @@ POLICIES: Mapping[str, Invariant] = {
     "NoCrash": nothing_crashes,
     "JobGrows": job_grows,
     "RoundAgrees": round_agrees,
+    "UnitsWhole": units_are_whole,
     "RoleRanksDense": role_ranks_are_dense,
     "RoundsStayApart": rounds_stay_apart,
     "OneRoundAtATime": one_round_runs_at_a_time,

@@ -32,10 +32,10 @@ def restarts_have_a_reason(history: History) -> Iterator[str]:
         if first.outcome not in (Outcome.STOPPED, Outcome.LOST_PEER):
             continue
         outsiders = set(history.healthy_nodes(group.ended_at)) - group.nodes.keys()
-        has_room = len(group.nodes) < history.cluster.job.max_nodes
         incidents = history.faults_between(group.started_at - _aftermath_s(history), group.ended_at)
         losses = {incident.fault.node for incident in incidents if incident.fault.kind in FATAL_FAULTS}
-        if not (has_room and (outsiders or losses)) and _must_be_ridden_out(history, group, incidents, len(outsiders)):
+        could_grow = history.round_size(len({*group.nodes, *outsiders, *losses})) > len(group.nodes)
+        if not could_grow and _must_be_ridden_out(history, group, incidents, len(outsiders)):
             faults = ", ".join(incident.fault.kind.value for incident in incidents) or "no fault"
             yield f"{group} was stopped at {group.ended_at:.1f} s, after {faults}"
 
@@ -73,16 +73,22 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
 
 
 def no_member_is_left_behind(history: History) -> Iterator[str]:
-    """A healthy member is in the next round, however long its workers take to stop. A suspect may yield its place."""
+    """A healthy member is in the next round, however long its workers take to stop.
+
+    A suspect may yield its place, and a member may be left over when the job shrinks by a whole ``node_unit``.
+    """
     for before, after in pairwise(group for group in history.rounds if group.is_complete):
         incidents = history.faults_between(before.started_at - _aftermath_s(history), after.started_at)
         is_unknown = history.store_losses() and history.option("last_call_timeout", 30) < SHUTDOWN_TIMEOUT_S
         if is_unknown or any(incident.fault.seconds for incident in incidents):
             continue
+        staying = before.nodes.keys() & set(history.healthy_nodes(after.started_at))
+        if after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying)):
+            continue
         failures = [incident.fault.node for incident in history.faults_of(WORKER_FAULTS)]
-        for name in sorted(before.nodes.keys() - after.nodes.keys()):
+        for name in sorted(staying - after.nodes.keys()):
             is_suspect = name in failures and len(failures) > 1
-            if history.nodes[name].is_healthy_at(after.started_at) and not is_suspect:
+            if not is_suspect:
                 yield f"{name} is healthy and in {before}, but not in {after}"
 
 

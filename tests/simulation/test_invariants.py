@@ -66,6 +66,7 @@ FORGERIES = {
     "JobRecovers": Forger.never_recover,
     "NoCrash": lambda job: job.history.crashes.append("a traceback"),
     "RoundAgrees": lambda job: job.set(job.new[:1], MASTER_PORT=1),
+    "UnitsWhole": lambda job: job.change([job.cluster], job=replace(RESTARTED.job, conf={"node_unit": "4"})),
     "RoleRanksDense": lambda job: job.set(job.new[:1], ROLE_RANK=1),
     "RoundsStayApart": lambda job: job.change(job.old[:1], token=job.new[0].token),
     "OneRoundAtATime": lambda job: job.change(job.old, ended_at=5),
