@@ -87,7 +87,7 @@ def test_a_weakened_invariant_gets_a_warning_and_no_longer_catches_its_bug(clone
 
 @pytest.mark.ci
 def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
-    docstring = ("model/register/operation.py", "The token is kept.", "The client keeps its token.")
+    docstring = ("model/register/operation.py", "Return the client's state after", "Return the next state after")
     code, report, _ = review(clone, docstring, ("tla/Register.tla", "\nGiveUp(i) ==", "\n\\* Stop.\nGiveUp(i) =="))
     assert (code, report["changes"], report["checks"]) == (0, [], [])
     (clone / "impl/core/new.py").write_text("def unheard_of():\n    return 1\n")
