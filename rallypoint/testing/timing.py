@@ -15,6 +15,8 @@ from rallypoint.testing.invariants import Invariant
 
 PROMPT_RECOVERY_S = 4.0
 """From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
+SLOW_STORE_RECOVERY_S = 230.0
+"""A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
 WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
@@ -149,7 +151,7 @@ def lasting_faults_block_nobody(history: History) -> Iterator[str]:
         others = [other.end for other in history.faults_between(0, incident.end) if other is not incident]
         starts = [node.started_at for node in history.nodes.values() if node.started_at <= incident.end]
         since = max(incident.time, *others, *starts)
-        deadline = since + history.recovery_limit_s
+        deadline = since + max(history.recovery_limit_s, 0 if is_spare else SLOW_STORE_RECOVERY_S)
         remaining = set(history.healthy_nodes(deadline)) - {fault.node}
         is_judged = deadline < min(incident.end, history.cluster.now, history.finishing_since)
         can_train = len(remaining) >= history.cluster.job.min_nodes and not (
