@@ -42,6 +42,7 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
+MAX_ATTEMPTS_S = 30.0  # A long keep_alive_ttl allows for a slow etcd, but a request that hangs must still be repeated.
 NO_ETCD_ADVICE = "if you run no etcd, use --rdzv-backend=rallypoint-c10d, which needs none"
 V2_UNPROTECTED_WARNING = (
     "run %r: etcd at %s asks for a user in its v3 API only. This run uses v2, where everybody can read and change it, "
@@ -128,7 +129,7 @@ def _connect(params: RendezvousParameters, options: Options, api: Callable[..., 
     access = access_to(params.endpoint, options.protocol, asdict(options))
     with rendezvous_errors("cannot use etcd"):
         # Endpoints that hang, or whose machines are off, leave time for the last one.
-        all_attempts = max(REQUEST_TIMEOUT_S, options.keep_alive_ttl)
+        all_attempts = min(max(REQUEST_TIMEOUT_S, options.keep_alive_ttl), MAX_ATTEMPTS_S)
         return api(access, attempt_timeout=all_attempts / (len(access.endpoints) + 1))
 
 

@@ -253,14 +253,14 @@ class RallypointAgent(_AgentSelector):
             self._signals.take_over()
             error_files = {rank: env.get("TORCHELASTIC_ERROR_FILE", "") for rank, env in self._environments.items()}
             processes.watch(pids, error_files)
-            self._log_folders.remember(self._round.attempt, self._round.number, error_files[0])
+            self._log_folders.remember(self._round.attempt, error_files[0])
         return pids
 
     def _setup_local_watchdog(self, envs: dict[int, dict[str, str]]) -> None:
         """This is the one method to which PyTorch hands the workers' environments before it starts them."""
         assert self._workers is not None
         self._environments = envs
-        self._log_folders.make_room(self._round.attempt)
+        self._log_folders.make_room(self._round.attempt, self._round.number)
         for local_rank, environment in envs.items():
             environment[ROUND_VARIABLE] = str(self._round.number)
             environment[ATTEMPT_VARIABLE] = str(self._round.attempt)

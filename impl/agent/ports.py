@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cache
 
@@ -21,6 +22,7 @@ from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, GivenPort, are_users
 
 POLL_INTERVAL_S = 0.5
 LOOKUP_TIMEOUT_S = 2.0
+REMEMBERED_ROUNDS = 8
 
 
 class PortKeeper:
@@ -34,11 +36,11 @@ class PortKeeper:
         self._agent_store = agent_store
         self.in_use: tuple[GivenPort, ...] = ()
         self._known_since: dict[GivenPort, float] = {}
-        self._stopped_rounds: set[str] = set()
+        self._stopped_rounds: deque[str] = deque(maxlen=REMEMBERED_ROUNDS)
 
     def note_stopped(self, round_id: str) -> None:
         """Remember a round whose members have all stopped. The next one may break before it has updated the list."""
-        self._stopped_rounds.add(round_id)
+        self._stopped_rounds.append(round_id)
 
     def open_store(
         self,

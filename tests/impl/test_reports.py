@@ -177,22 +177,17 @@ def test_R81_a_watch_whose_history_is_gone_misses_nothing(
     make: Make, proxy: FaultProxy, http: EtcdHttp, prefix: str
 ) -> None:
     """More events elsewhere than etcd remembers, between a worker's look and its watch."""
-    early = make(2, 2, endpoint=proxy.endpoint)
+    early, late = make(2, 2, endpoint=proxy.endpoint), make(2, 2)
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.form.get("wait") == "true", seconds=30)
     meeting = Attempt(early.next_rendezvous)
     proxy.await_seen(lambda one: one.fault is not None)
-    other = Attempt(make(2, 2).next_rendezvous)
-    until(lambda: b'"keep_alives": ["' in _document(http, prefix))
+    other = Attempt(late.next_rendezvous)
+    until(lambda: len(late._rdzv_impl.living_nodes()) == 2)
     for number in range(1050):
         http.call("PUT", f"{prefix}/elsewhere", {"value": str(number)}, time.monotonic() + 5)
     gate.set()
     assert meeting.returned(20), meeting.told()
     assert other.returned(20), other.told()
-
-
-def _document(http: EtcdHttp, prefix: str) -> bytes:
-    answer = http.call("GET", f"{prefix}/run_job/rdzv/active_version", {}, time.monotonic() + 5)
-    return str(getattr(getattr(answer, "node", None), "value", "")).encode()
 
 
 def test_a_killed_member_is_replaced_as_soon_as_its_ttl_has_run_out() -> None:

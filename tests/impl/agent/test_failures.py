@@ -47,7 +47,11 @@ def test_the_root_cause_does_not_depend_on_times():
 def test_a_repeated_attempt_keeps_the_earlier_logs(tmp_path):
     folders = LogFolders()
     for round_number in 1, 2, 3:
-        folders.make_room(0)
+        folders.make_room(0, round_number)
         (tmp_path / "attempt_0/0").mkdir(parents=True)
-        folders.remember(0, round_number, str(tmp_path / "attempt_0/0/error.json"))
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["attempt_0", "attempt_0_round_1", "attempt_0_round_2"]
+        folders.remember(0, str(tmp_path / "attempt_0/0/error.json"))
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        "attempt_0",
+        "attempt_0_before_round_2",
+        "attempt_0_before_round_3",
+    ]
