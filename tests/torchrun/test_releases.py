@@ -19,6 +19,12 @@ ROOT = Path(__file__).parents[2]
 RELEASE = "fe4b8a2"
 
 
+@pytest.fixture(autouse=True)
+def outside_the_checkout(tmp_path, monkeypatch):
+    """Python looks into its working directory before PYTHONPATH, and would find today's package there."""
+    monkeypatch.chdir(tmp_path)
+
+
 @pytest.fixture
 def release(unpack_release):
     return unpack_release(RELEASE)
