@@ -1,3 +1,5 @@
+"""Run it with: python -m pytest examples/sqlite_backend/test_sqlite_backend.py"""
+
 import pytest
 from sqlite_backend import SqliteBackend
 

@@ -281,7 +281,7 @@ def _explain(outcome: Outcome, console: Console) -> None:
         console.print("\n".join(result.tail))
     unused = [action for action, (_, taken) in result.coverage.items() if not taken]
     if result.verdict == "holds" and unused:
-        console.print(f"{outcome.config.name}: these actions never happen: {', '.join(unused)}")
+        console.print(f"{outcome.config.name}: this configuration does not use these actions: {', '.join(unused)}")
 
 
 def _trace(config: Config, result: TlcResult) -> Table:

@@ -72,7 +72,7 @@ def test_a_named_configuration_shows_its_counterexample(manifest: Path, capsys: 
     printed = capsys.readouterr().out
     assert "two-is-reached: BelowTwo is violated" in printed
     assert "last.by = 1" in printed
-    assert "bigger: these actions never happen: Never" in printed
+    assert "bigger: this configuration does not use these actions: Never" in printed
     assert "not checked" not in printed
 
 
