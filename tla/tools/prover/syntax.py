@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -188,11 +189,13 @@ def _is_other(node: Element) -> bool:
 
 def _parse(path: Path) -> Element:
     java = [str(find_java().path), "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(find_jar().path)]
-    command = [*java, "tla2sany.xml.XMLExporter", "-o", path.name]
     try:
-        done = subprocess.run(
-            command, cwd=path.parent, capture_output=True, text=True, timeout=PARSER_TIMEOUT_S, check=False
-        )
+        # SANY unpacks the standard modules into Java's temporary folder, so two parsers must not share one.
+        with tempfile.TemporaryDirectory(prefix="rallypoint-sany-") as folder:
+            command = [*java, f"-Djava.io.tmpdir={folder}", "tla2sany.xml.XMLExporter", "-o", path.name]
+            done = subprocess.run(
+                command, cwd=path.parent, capture_output=True, text=True, timeout=PARSER_TIMEOUT_S, check=False
+            )
     except subprocess.TimeoutExpired as error:
         raise UnusableError(f"SANY did not finish in {PARSER_TIMEOUT_S} s", str(path), "try again") from error
     if done.returncode or not done.stdout.startswith("<?xml"):
