@@ -303,18 +303,20 @@ class RallypointAgent(_AgentSelector):
                 self._spares.refill_when_due()
         return self._action
 
-    def _poll_interval(self) -> float:
-        monitor = self._supervisor.monitor
-        return self.get_worker_group().spec.monitor_interval if monitor is None else monitor.poll_interval
+    def _wait_for_news(self) -> None:
+        """Wait until something happens to the workers or to the round, but for one poll interval at most."""
+        assert self._workers is not None
+        if (monitor := self._supervisor.monitor) is None:
+            self._workers.wait(self.get_worker_group().spec.monitor_interval)
+        else:
+            is_job_ending = monitor.record.phase == FINISHING
+            self._workers.wait(monitor.time_to_next_step(), monitor.alarms(), is_job_ending=is_job_ending)
 
     def _wait_for_workers(self) -> str:
-        """Wait for one poll interval at most, and return the state of the workers."""
+        """Wait for news, and return the state of the workers."""
         assert self._workers is not None
         self._signals.check()
-        monitor = self._supervisor.monitor
-        self._workers.wait(
-            self._poll_interval(), is_job_ending=monitor is not None and monitor.record.phase == FINISHING
-        )
+        self._wait_for_news()
         if self._workers.has_failed:
             return FAILED
         # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
@@ -398,7 +400,7 @@ class RallypointAgent(_AgentSelector):
                 self._action = self._wait_as_pytorch()
                 return
             while (action := self._supervisor.step(SUCCEEDED)) == WAIT:
-                time.sleep(self._poll_interval())
+                self._wait_for_news()
             self._action = action
         finally:
             self._in_exit_barrier = False
@@ -412,7 +414,7 @@ class RallypointAgent(_AgentSelector):
             while not (called_back := self._handler.num_nodes_waiting()) and self._handler.rendezvous.hosts_store:
                 if self._handler.is_closed():
                     break
-                time.sleep(self._poll_interval())
+                self._wait_for_news()
             return RESTART if called_back else DEPART
         return EXIT
 

@@ -24,6 +24,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.identity import Launch, has_finished_and_left
 from rallypoint.model.job.losses import is_turned_away
 from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, Record
+from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 
 POLL_INTERVAL_S = 0.5
@@ -50,6 +51,8 @@ class JobEnding:
         _runs_of_this_process.add(handler.run_id)
         self._came_late = self._finished_before = False
         self.predecessor = ""
+        self.final_record: Record | None = None
+        """The end of this node's job, if the node has read it already. The store may not be there much longer."""
         with suppress(RendezvousConnectionError):  # The store's host may start later.
             record = job.read_record()
             self._came_late = self._rendezvous.is_closed()
@@ -107,8 +110,14 @@ class JobEnding:
     def accept_closed_run(self, error: RendezvousClosedError, *, workers_failed: bool) -> None:
         """Return if this node's own job has succeeded without it. Otherwise raise RendezvousClosedError."""
         closed, is_worthwhile = f"run {self._handler.run_id!r} is closed", self._rendezvous.store_outlives_job
-        record = self._retry(self._job.read_record, is_worthwhile=is_worthwhile)
-        roster = self._retry(lambda: self._job.read_roster(record.round_id), is_worthwhile=is_worthwhile)
+        if (record := self.final_record) is None:
+            record = self._retry(self._job.read_record, is_worthwhile=is_worthwhile)
+        try:
+            roster = self._retry(lambda: self._job.read_roster(record.round_id), is_worthwhile=is_worthwhile)
+        except RendezvousConnectionError:
+            if self.final_record is None:
+                raise
+            roster = Roster()
         is_stale = record.job_id == self.predecessor and not self._came_late
         outcome = record.phase if record.phase in ENDED and not is_stale else ""
         if outcome == FAILED:

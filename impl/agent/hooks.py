@@ -150,6 +150,10 @@ class WorkerHooks:
         connection = self._by_local_rank().get(local_rank)
         return connection.pid if connection is not None and connection.is_open else None
 
+    def descriptors(self) -> list[int]:
+        """Return descriptors that become readable when a worker says something, such as that it is exiting."""
+        return [each.socket.fileno() for each in self._connections if each.is_open]
+
     def receive(self, timeout: float = 0.0) -> bool:
         """Take in what has arrived, and return whether there was anything."""
         has_received = False

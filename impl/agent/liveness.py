@@ -66,20 +66,35 @@ class LivenessWatcher:
         self.refused = threading.Event()
         self._closed = threading.Event()
         self._connection: socket.socket | None = None
+        self._is_watching = bool(port)
+        self._alarm: socket.socket | None = None
         if port:
-            threading.Thread(
-                target=self._reconnect_until_refused, args=(host, port), name="rallypoint-liveness", daemon=True
-            ).start()
+            self._alarm, trigger = socket.socketpair()
+            arguments = host, port, trigger
+            threading.Thread(target=self._watch, args=arguments, name="rallypoint-liveness", daemon=True).start()
+
+    def descriptor(self) -> int | None:
+        """Return a descriptor that becomes readable when ``refused`` is set, or None if the watch is over."""
+        return self._alarm.fileno() if self._alarm is not None and self._is_watching else None
 
     def close(self) -> None:
         """End the thread: at once, or after the attempt to connect that is under way."""
         self._closed.set()
+        if self._alarm is not None:
+            self._alarm.close()
         if self._connection is not None:
             with suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)
 
+    def _watch(self, host: str, port: int, trigger: socket.socket) -> None:
+        with trigger:
+            self._reconnect_until_refused(host, port)
+            self._is_watching = False
+            with suppress(OSError):
+                trigger.shutdown(socket.SHUT_WR)  # A forked worker may have a copy, so closing is not enough.
+
     def _reconnect_until_refused(self, host: str, port: int) -> None:
-        pause = RECONNECT_PAUSE_S
+        pause = 0.0
         while not self._closed.is_set():
             try:
                 self._connection = socket.create_connection((host, port), CONNECT_TIMEOUT_S)
@@ -93,4 +108,4 @@ class LivenessWatcher:
                 if not self._closed.is_set():
                     self._connection.recv(1)
             self._closed.wait(pause)
-            pause = min(2 * pause, CONNECT_TIMEOUT_S)
+            pause = min(2 * pause + RECONNECT_PAUSE_S, CONNECT_TIMEOUT_S)

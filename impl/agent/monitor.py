@@ -29,11 +29,13 @@ PROBE_TIMEOUT_S = 0.2  # Beyond one poll, a node whose socket is gone has this l
 FINISHING_PROBE_TIMEOUT_S = 5.0
 SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its agent, which then must not have answered.
 EVIDENCE_WAIT_S = 2.0  # Workers that wait for a failed or hanging peer get this long to fail, too.
-PROBE_POLL_INTERVAL_S = 0.02
+PROBE_POLL_INTERVAL_S = 0.01
 MIN_POLL_INTERVAL_S = 0.1
 MAX_POLL_INTERVAL_S = 1.0
 POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the bounds above.
 IDLE_POLL_INTERVAL_S = 10.0  # Where a bell tells of changes, this finds those whose ring was lost.
+MIN_ROLL_CALL_INTERVAL_S = 0.005
+MAX_FALSE_ALARMS = 2  # After so many in a row, the bell is ignored. A broken connection would ring it endlessly.
 
 
 class RoundMonitor:
@@ -67,7 +69,8 @@ class RoundMonitor:
         self.was_broken = False
         self.is_cut_off = False
         """Whether the workers have to stop because their lifetime is over."""
-        self.is_superseded = False
+        self.later_record: Record | None = None
+        """The record of another round, if this node has read one."""
         serves = self._rendezvous.hosts_store or (rank == 0 and handler.use_agent_store)
         self.node = model.Node(member.node, self.record.round_id, rank, serves)
         self.poll_interval = min(MAX_POLL_INTERVAL_S, max(MIN_POLL_INTERVAL_S, size / POLLS_PER_SECOND))
@@ -76,9 +79,12 @@ class RoundMonitor:
         self._outage = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where)
         self._neighbour = assignment.neighbour
         self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port)
-        self._has_evicted = False
+        self.neighbour_lost_at: float | None = None
+        """When the socket of the neighbour went away, if this node has evicted it."""
         self._has_lost_contact = False
         self._idle_until = 0.0
+        self._false_alarms = 0
+        self._changed_at = time.monotonic()
         self._since: dict[str, float] = {}
 
     def step(self, workers: str, *, leaving: bool = False) -> str:
@@ -111,8 +117,29 @@ class RoundMonitor:
             return self._cut_off()
         return action
 
+    def alarms(self) -> list[int]:
+        """Return descriptors that become readable when the next ``step`` is due before its time."""
+        descriptors = [self._watcher.descriptor()]
+        if self._false_alarms <= MAX_FALSE_ALARMS and self.record.phase in ACTIVE:
+            descriptors.append(self._job.change_descriptor())
+        return [descriptor for descriptor in descriptors if descriptor is not None]
+
+    def time_to_next_step(self) -> float:
+        """The answers to a roll call raise no alarm, so the node that has started it looks often at first."""
+        if not self._is_suspect:
+            return self.poll_interval
+        return min(self.poll_interval, max(MIN_ROLL_CALL_INTERVAL_S, (time.monotonic() - self._changed_at) / 2))
+
     def close(self) -> None:
         self._watcher.close()
+
+    @property
+    def _is_suspect(self) -> bool:
+        return self.record.phase == SUSPECTED and self.record.suspect == self.node.name
+
+    @property
+    def _has_evicted(self) -> bool:
+        return self.neighbour_lost_at is not None
 
     def _cut_off(self) -> str:
         self.is_cut_off = True
@@ -124,13 +151,16 @@ class RoundMonitor:
         return model.RESTART
 
     def _act(self, barrier_over: bool) -> str:
+        self._false_alarms += 1
         if self._watcher.refused.is_set():
             self._evict_neighbour()
-        if self._is_still_idle():
-            return model.WAIT
+        if not self._job.may_have_changed():
+            self._false_alarms = 0
+            if self._is_still_idle():
+                return model.WAIT
         self._idle_until = 0.0
-        self._job.watch_record()
         while True:
+            self._job.watch_record()
             seen = self._observe(barrier_over)
             action = self._decide(seen)
             if action.kind == model.WAIT:
@@ -156,16 +186,17 @@ class RoundMonitor:
 
     def _is_still_idle(self) -> bool:
         """Return whether this node would go on waiting, as far as that shows without a look at the record."""
-        if time.monotonic() >= self._idle_until or self._has_evicted or self._job.may_have_changed():
+        if time.monotonic() >= self._idle_until or self._has_evicted:
             return False
         action = model.decide(self._rules, self.node, model.Observation(self.record))
         return action.kind == model.WAIT and not self._handler.membership_status().waiting
 
     def _observe(self, barrier_over: bool) -> model.Observation:
         record, status = self._lifetime.read_record(self._job, self.node.round_id), MembershipStatus(0, False, "")
-        self.is_superseded = record.round_id != self.node.round_id
-        if not self.is_superseded:
-            self.record = record
+        self.later_record = record if record.round_id != self.node.round_id else None
+        if self.later_record is None:
+            if record != self.record:
+                self.record, self._changed_at, self._false_alarms = record, time.monotonic(), 0
             if record.phase in ACTIVE:
                 status = self._handler.membership_status()
         broken = status.stale or self._has_evicted
@@ -197,8 +228,7 @@ class RoundMonitor:
         self.node = self.node._replace(report=report)
 
     def _is_roll_call_due(self) -> bool:
-        is_suspect = self.record.phase == SUSPECTED and self.record.suspect == self.node.name
-        is_urgent = is_suspect or self._has_evicted or self.node.leaving
+        is_urgent = self._is_suspect or self._has_evicted or self.node.leaving
         return is_urgent or self._duration("roll call", True) >= self._roll_call_delay
 
     def _call_roll(self) -> RollCall | None:
@@ -253,11 +283,11 @@ class RoundMonitor:
         def have_workers_failed(record: Record) -> bool:
             return record.phase == SUSPECTED or self.node.workers == FAILED or self._evidence().failure is not None
 
-        timeout = self.poll_interval + PROBE_TIMEOUT_S + self._rendezvous.slack
+        began, timeout = time.monotonic(), self.poll_interval + PROBE_TIMEOUT_S + self._rendezvous.slack
         if self.probe(self._neighbour.rank, timeout, have_workers_failed) is False:
             self._job.mark_dead(self._neighbour.member.ticket)
             self._rendezvous.expire(self._neighbour.member.rendezvous_id)
-            self._has_evicted = True
+            self.neighbour_lost_at = began
         self._watcher.refused.clear()
 
     def probe(

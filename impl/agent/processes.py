@@ -86,10 +86,13 @@ class WorkerProcesses:
         for pid in self._family.find(set(pids.values())):
             self._family.mark(pid)
 
-    def wait(self, seconds: float) -> None:
-        """Sleep until a worker ends, or for this long. No worker is reaped here: PyTorch does that."""
+    def wait(self, seconds: float, alarms: Collection[int] = ()) -> None:
+        """Sleep until a worker ends or begins to exit, or a descriptor in ``alarms`` is readable.
+
+        It takes so many seconds at most. No worker is reaped here: PyTorch does that.
+        """
         poller = select.poll()
-        for descriptor in self._descriptors.values():
+        for descriptor in (*self._descriptors.values(), *self._hooks.descriptors(), *alarms):
             poller.register(descriptor, select.POLLIN)
         ready = {descriptor for descriptor, _ in poller.poll(1000 * seconds)}
         self._hooks.receive()

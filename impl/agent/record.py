@@ -77,6 +77,10 @@ class JobStore:
         """Return without a request whether the record has to be read again."""
         return self._bell is None or self._bell.has_rung()
 
+    def change_descriptor(self) -> int | None:
+        """Return a descriptor that becomes readable when ``may_have_changed`` has news, if there is one."""
+        return None if self._bell is None else self._bell.descriptor()
+
     def replace_record(self, record: Record) -> bool:
         """Write the record, unless it has changed since the last ``read_record``."""
         text = encode(record)

@@ -49,7 +49,7 @@ from rallypoint.model.job.events import Started
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer, Ranks
-from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, WITHDRAWN, Member, Record
+from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, WITHDRAWN, Member, Record, has_ended_since
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
 
@@ -158,11 +158,15 @@ class Supervisor:
         """Whether a node of the current round is lost, so that no collective of that round can complete."""
         if self.monitor is None:
             return self._must_withdraw
-        return self.monitor.is_cut_off or self.monitor.is_superseded or bool(self.monitor.record.missing)
+        return self.monitor.is_cut_off or self.monitor.later_record is not None or bool(self.monitor.record.missing)
 
     def join(self) -> Round:
         """Join the next round, once the workers have stopped. Raises RendezvousClosedError if the job is over."""
+        last = self.monitor
         self._close_round()
+        if last is not None and (later := last.later_record) and has_ended_since(last.record, later):
+            self.ending.final_record = later
+            raise self._closed(later)
         if self._must_withdraw:
             self._withdraw(time.monotonic() + self._rendezvous.timeout)
             self._must_withdraw = False
@@ -247,6 +251,8 @@ class Supervisor:
         else:
             action = self.monitor.step(workers)
             self._must_withdraw = self.monitor.is_cut_off
+            if (lost_at := self.monitor.neighbour_lost_at) is not None and action == model.RESTART:
+                self._down_since = min(lost_at, self._down_since or lost_at)
         if action == model.REGROUP and self._regroup():
             return model.WAIT
         if action in (model.REGROUP, model.STAND_DOWN, model.RESTART):

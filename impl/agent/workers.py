@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from rallypoint.impl.agent import story
@@ -64,9 +64,9 @@ class LocalWorkers:
         """Whether a signal has ended a worker, which came neither from the agent nor from its guard."""
         return any(map(killing_signal, self._failed_exits().values())) and not self.processes.has_expired
 
-    def wait(self, seconds: float, *, is_job_ending: bool = False) -> None:
-        """Sleep until a worker ends, or for this long. Then look for failures, and log them."""
-        self.processes.wait(seconds)
+    def wait(self, seconds: float, alarms: Collection[int] = (), *, is_job_ending: bool = False) -> None:
+        """Sleep as ``WorkerProcesses.wait`` does. Then look for failures, and log them."""
+        self.processes.wait(seconds, alarms)
         self._log_failures()
         if self._hangs is not None and not self.has_failed and time.monotonic() >= self._next_hang_check:
             self._next_hang_check = time.monotonic() + self._hangs.poll_interval

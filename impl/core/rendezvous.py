@@ -54,11 +54,13 @@ def rendezvous_errors(where: str) -> Iterator[None]:
 class ChangeBell(Protocol):
     """Call ``listen``, then read a value: until ``has_rung``, no writer that rings has changed it.
 
-    ``has_rung`` waits for a ring for ``timeout`` seconds at most.
+    ``has_rung`` waits for a ring for ``timeout`` seconds at most. To wait for other things as well, wait until the
+    ``descriptor`` is readable, and then ask ``has_rung``. It is None while the bell does not listen.
     """
 
     def listen(self) -> None: ...
     def has_rung(self, timeout: float = 0.0) -> bool: ...
+    def descriptor(self) -> int | None: ...
     def ring(self) -> None: ...
 
 

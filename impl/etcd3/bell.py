@@ -40,6 +40,9 @@ class WatchBell:
             sleep_within(REWATCH_PAUSE_S, deadline)
         return watch is None or watch.revision != self._known_revision
 
+    def descriptor(self) -> int | None:
+        return None if self._watch is None else self._watch.fileno()
+
     def ring(self) -> None:
         """Do nothing, because etcd tells of every write."""
 

@@ -243,6 +243,9 @@ class WatchCache:
     def _heard(self) -> None:
         self.sure_until = time.monotonic() + WATCH_CHECK_INTERVAL_S
 
+    def fileno(self) -> int:
+        return self._stream.fileno()
+
     def close(self) -> None:
         self._stream.close()
 

@@ -27,5 +27,8 @@ class Bell:
         """Wait so many seconds at most. A connection that has ended, or was never made, counts as a ring."""
         return self._listener.has_wait_ended(timeout)
 
+    def descriptor(self) -> int | None:
+        return self._listener.waiting_descriptor()
+
     def ring(self) -> None:
         self._store.pulse(self.key)

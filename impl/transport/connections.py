@@ -165,6 +165,9 @@ class Stream:
                 return []
             self._receive()
 
+    def fileno(self) -> int:
+        return self._line.fileno()
+
     def close(self) -> None:
         self._line.close()
 

@@ -103,6 +103,7 @@ class _Connection:
         if hasattr(socket, "TCP_USER_TIMEOUT"):  # A busy server's kernel still acknowledges. A lost one does not.
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(2000 * REPLY_TIMEOUT_S))
         self.close = self._socket.close
+        self.fileno = self._socket.fileno
         self.deadline = time.monotonic() + timeout
         self.late_since: float | None = None
         self.is_waiting = False
@@ -324,6 +325,10 @@ class TcpStore(Store):
         """Block for so many seconds at most, without a request. It is true as well if the connection has ended."""
         line = self._line
         return line is None or not line.is_waiting or self._pid != os.getpid() or line.is_readable(timeout)
+
+    def waiting_descriptor(self) -> int | None:
+        """Return a descriptor that becomes readable when the wait ends, or None if there is no wait."""
+        return self._line.fileno() if self._line is not None and self._line.is_waiting else None
 
     def delete_keys(self, keys: Iterable[Text]) -> None:
         """Delete several keys in one round trip."""

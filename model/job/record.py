@@ -142,6 +142,11 @@ def roll_call(members: Sequence[Member], living: Collection[str], reports: Mappi
     return RollCall(tuple(members), *ranks, len(available), waiting)
 
 
+def has_ended_since(earlier: Record, later: Record) -> bool:
+    """Return whether both records are of one job, and that job has ended. Its outcome never changes after that."""
+    return later.job_id == earlier.job_id and later.phase in ENDED
+
+
 def interrupted(record: Record) -> Record:
     """End the round for a change of membership. That costs no restart and blames nobody."""
     return record._replace(

@@ -59,6 +59,8 @@ def run_case(backend, case):
     job = ScriptJob(backend, "1", *options.split()).runs(SCRIPT, "A", prepare=observe_as_pytorch_allows)
     for attempt, step in enumerate(case.split()):
         job.hears("started", 2, attempt=attempt)
+        # Either agent reports this metric only if it has polled its workers before they end.
+        job.until(lambda: "workers.default.healthy" in (job.path / "observed").read_text())
         if step.startswith("SIG"):
             job.send_signal("A", signal.Signals[step])
         else:

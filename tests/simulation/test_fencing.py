@@ -149,6 +149,19 @@ def test_a_port_is_not_opened_again_by_a_host_that_comes_back_with_an_empty_stor
         assert not any(worker.token for worker in job.workers() if worker.node == "C"), job.timeline()
 
 
+def test_a_member_that_reads_the_success_of_a_later_round_exits_with_0_although_the_store_ends():
+    with Job(C10D, 2, 3, hangs=True) as job:
+        job.start_node("A")
+        job.start_node("B")
+        job.start_node("C", NodeSpec(stop_s=20))
+        job.trains("ABC", 10)
+        job.hit(FaultKind.PAUSE, "C", 20)
+        job.trains("AB", 15)
+        job.inject(Fault(FaultKind.BLOCK, "A", 15, at_request=1, within="conclude"))
+        job.finish_training()
+        job.ends(60, A=0, B=0, C=0)
+
+
 def test_a_host_that_comes_back_uses_its_only_port_at_once_if_all_other_members_are_there():
     with Job(C10D, 3, 3, 1, ports="29500").started("ABC") as job:
         job.hit(FaultKind.KILL, "A")

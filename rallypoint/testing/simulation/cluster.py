@@ -297,7 +297,7 @@ class SimulatedCluster(Cluster):
             case FaultKind.CUT_INBOUND:
                 return self._cut(lambda source, target, port: target == here)
             case FaultKind.RESET:
-                for connection in [file for file in agent.files if isinstance(file, Socket)]:
+                for connection in [file for file in agent.files if isinstance(file, Socket) and file.port]:
                     connection.reset()
             case FaultKind.LOSE_REPLY | FaultKind.DELAY_REPLY:
                 self._reply_faults[agent] = fault

@@ -12,7 +12,7 @@ import os
 import select
 import socket
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Any
 
@@ -252,6 +252,20 @@ class Descriptor(int):
         return descriptor
 
 
+def wait_for_input(
+    sockets: Sequence[Socket], timeout: float | None, queue: WaitQueue, condition: Callable[[], object]
+) -> bool:
+    """Wait in ``queue`` until a socket is readable or the condition holds, and return whether that was in time."""
+    task = current_task()
+    for end in sockets:
+        end.readers.tasks.append(task)
+    try:
+        return queue.wait_until(lambda: condition() or any(map(Socket.is_readable, sockets)), timeout)
+    finally:
+        for end in sockets:
+            end.readers.tasks.remove(task)
+
+
 class Poll:
     """``select.poll``, for sockets that are read."""
 
@@ -263,14 +277,7 @@ class Poll:
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
         if milliseconds != 0 and not self._ready():
-            task = current_task()
-            for end in self._sockets:
-                end.readers.tasks.append(task)
-            try:
-                WaitQueue().wait_until(self._ready, None if milliseconds is None else milliseconds / 1000)
-            finally:
-                for end in self._sockets:
-                    end.readers.tasks.remove(task)
+            wait_for_input(self._sockets, None if milliseconds is None else milliseconds / 1000, WaitQueue(), bool)
         return self._ready()
 
     def _ready(self) -> list[tuple[int, int]]:
@@ -381,6 +388,14 @@ def create_connection(address: tuple[str, int], timeout: float | None = None) ->
     listener.connections.append(far)
     listener.acceptors.wake_all()
     return near
+
+
+def socketpair() -> tuple[Socket, Socket]:
+    """Return sockets that have no port, and that no fault of the network reaches."""
+    process = current_network_process()
+    one, other = Socket(process, 0), Socket(process, 0)
+    one.peer, other.peer = other, one
+    return one, other
 
 
 def getaddrinfo(host: str, port: int | None, *_: object, **__: object) -> list[tuple[Any, ...]]:

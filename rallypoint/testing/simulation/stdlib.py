@@ -223,6 +223,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "create_connection": network.create_connection,
         "create_server": lambda address, **_: network.Listener(network.current_network_process(), address[1]),
         "socket": network.RouteProbe,
+        "socketpair": network.socketpair,
         "getaddrinfo": network.getaddrinfo,
         "gethostname": network.gethostname,
         "getfqdn": lambda name="": name or network.gethostname(),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SignalException
@@ -11,6 +11,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
+from rallypoint.testing.simulation.network import Descriptor, wait_for_input
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
 
 GUARD_LATENCY_S = 0.002
@@ -105,8 +106,9 @@ class WorkerProcesses:
         if self.has_expired:
             self.kill()
 
-    def wait(self, seconds: float) -> None:
-        if self._exits.wait_until(self._ended_workers, seconds):
+    def wait(self, seconds: float, alarms: Sequence[Descriptor] = ()) -> None:
+        sockets = [alarm.socket for alarm in alarms]
+        if wait_for_input(sockets, seconds, self._exits, self._ended_workers):
             for local_rank in self._ended_workers():
                 self.exit_codes[local_rank] = self._workers[local_rank].exit_code
                 self.running = self.running - {local_rank}
