@@ -6,13 +6,29 @@ import json
 import math
 import re
 from collections.abc import Callable
+from functools import lru_cache
 
 from rallypoint.testing.simulation.etcd2 import V2Api
-from rallypoint.testing.simulation.etcd3 import V3Api
+from rallypoint.testing.simulation.etcd3 import Fields, V3Api
 from rallypoint.testing.simulation.network import Listener, NetworkProcess, Server, Socket
 
 EXPIRY_PERIOD_S = 0.5
-_HEAD = re.compile(rb"(\w+) (\S+) .*?Content-Length: (\d+).*?\r\n\r\n", re.DOTALL)
+_HEAD = re.compile(rb"(\w+) (\S+) .*?Content-Length: (\d+)", re.DOTALL)
+_END_OF_HEAD = b"\r\n\r\n"
+
+
+@lru_cache(maxsize=1024)
+def _parse_head(head: bytes) -> tuple[str, str, int]:
+    """Return the method, the target and the length of the body."""
+    match = _HEAD.match(head)
+    assert match is not None, head
+    return match[1].decode(), match[2].decode(), int(match[3])
+
+
+@lru_cache(maxsize=1024)
+def _parse_body(body: bytes) -> Fields:
+    fields: Fields = json.loads(body.decode())
+    return fields
 
 
 class EtcdServer(Server):
@@ -41,13 +57,16 @@ class EtcdServer(Server):
         self.v3.watches.pop(connection, None)
 
     def serve_request(self, connection: Socket) -> bool:
-        head = _HEAD.match(connection.buffer)
-        if head is None or len(connection.buffer) < (end := head.end() + int(head[3])):
+        head, end_of_head, rest = bytes(connection.buffer).partition(_END_OF_HEAD)
+        if not end_of_head:
             return False
-        method, target, body = head[1].decode(), head[2].decode(), bytes(connection.buffer[head.end() : end])
-        del head, connection.buffer[:end]
+        method, target, length = _parse_head(head)
+        if len(rest) < length:
+            return False
+        body = rest[:length]
+        connection.buffer[:] = rest[length:]
         if target.startswith("/v3/"):
-            self.v3.serve(connection, target.removeprefix("/v3/"), json.loads(body))
+            self.v3.serve(connection, target.removeprefix("/v3/"), _parse_body(body))
         else:
             self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body.decode())
         return True

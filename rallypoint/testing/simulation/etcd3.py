@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -105,9 +106,10 @@ class V3Api:
             shown = [node._replace(value="") for node in shown]
         return {"count": len(nodes), "kvs": [] if fields.get("count_only") else list(map(_describe, shown))}
 
-    def _nodes_in(self, fields: Fields) -> list[model.Node]:
+    def _nodes_in(self, fields: Fields) -> Sequence[model.Node]:
         low, high = _key_range(fields)
-        return [node for node in self.store.nodes if low <= node.key < high]
+        nodes = self.store.nodes
+        return nodes[bisect_left(nodes, (low,)) : bisect_left(nodes, (high,))]
 
     def _transact(self, fields: Fields) -> Fields:
         """Reads see all writes of their transaction. The product puts them last."""
@@ -177,6 +179,7 @@ class V3Api:
         return {"header": {"revision": self.store.revision}, **fields}
 
 
+@lru_cache(maxsize=1024)
 def _decode(key: str) -> str:
     return b64decode(key).decode("latin-1")
 

@@ -7,13 +7,14 @@ happens is a callback in one queue, ordered by time. So a seed decides the whole
 from __future__ import annotations
 
 import gc
-import heapq
 import itertools
 import math
 import random
 import signal
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
+from heapq import heappop, heappush
 from typing import Any, Protocol
 
 import greenlet  # type: ignore[import-untyped]
@@ -26,8 +27,14 @@ WAKE_LATENCY_S = 0.0003
 STALL_S = 0.05
 CALLS_OF_A_BUSY_LOOP = 2000
 
-Slot = tuple[dict[str, Any], str]
-"""A global variable: the namespace of a module, and a name in it."""
+
+@dataclass(slots=True)
+class Variable:
+    """The value that a global variable of a module has in one process."""
+
+    namespace: dict[str, Any]
+    name: str
+    value: object
 
 
 class Killed(BaseException):
@@ -36,6 +43,15 @@ class Killed(BaseException):
 
 class Closeable(Protocol):
     def close(self) -> None: ...
+
+
+class _Processor:
+    """``task`` is the thread that runs. As an attribute of a class, each switch would flush Python's caches."""
+
+    task: Task | None = None
+
+
+PROCESSOR = _Processor()
 
 
 class World:
@@ -55,22 +71,22 @@ class World:
         self.stall_chance = self.random.choice((0.0, 0.0, 0.01, 0.1))
         self.preemption_period = self.random.choice((1000, 100, 20))
         self.calls_until_preemption = self.preemption_period
-        self._queue: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
-        self._order = itertools.count()
-        self._loaded: Process | None = None
+        self.queue: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
+        self.order = itertools.count()
+        self.loaded: Process | None = None
 
     def call_later(self, seconds: float, callback: Callable[..., object], *arguments: object) -> None:
-        heapq.heappush(self._queue, (self.now + seconds, next(self._order), callback, arguments))
+        heappush(self.queue, (self.now + seconds, next(self.order), callback, arguments))
 
     def run(self, seconds: float) -> None:
         """Run for this long, or until a callback sets ``is_interrupted``."""
-        end, queue = self.now + seconds, self._queue
-        self.scheduler, self.is_interrupted, self._loaded = greenlet.getcurrent(), False, None
+        end, queue = self.now + seconds, self.queue
+        self.scheduler, self.is_interrupted, self.loaded = greenlet.getcurrent(), False, None
         was_collecting = gc.isenabled()
         gc.disable()  # A collection would run finalizers at a moment that no seed decides.
         try:
             while queue and queue[0][0] <= end and not self.is_interrupted:
-                self.now, _, callback, arguments = heapq.heappop(queue)
+                self.now, _, callback, arguments = heappop(queue)
                 callback(*arguments)
         finally:
             self.load_globals(None)
@@ -83,13 +99,14 @@ class World:
 
     def load_globals(self, process: Process | None) -> None:
         """All processes share their modules, so each brings its own values of the variables that can change."""
-        if process is not self._loaded:
-            if self._loaded is not None:
-                self._loaded.values = [namespace[name] for namespace, name in self._loaded.slots]
+        if process is not self.loaded:
+            if self.loaded is not None:
+                for variable in self.loaded.variables:
+                    variable.value = variable.namespace[variable.name]
             if process is not None:
-                for (namespace, name), value in zip(process.slots, process.values, strict=True):
-                    namespace[name] = value
-            self._loaded = process
+                for variable in process.variables:
+                    variable.namespace[variable.name] = variable.value
+            self.loaded = process
 
     def write_log(self, node: str, text: str) -> None:
         self.log.append(LogLine(self.now, node, text))
@@ -103,7 +120,7 @@ class World:
             for task in list(process.tasks):
                 task.unwind()
         self.load_globals(None)
-        self._queue.clear()
+        self.queue.clear()
 
 
 class Process:
@@ -125,8 +142,7 @@ class Process:
         self.signal_handlers: dict[int, Any] = {}
         self.exit_handlers: list[Callable[[], object]] = []
         self.on_death: list[Callable[[], object]] = []
-        self.slots: list[Slot] = []
-        self.values: list[object] = []
+        self.variables: list[Variable] = []
         self._deferred: list[tuple[Callable[..., object], tuple[object, ...]]] = []
         world.processes.append(self)
 
@@ -167,8 +183,6 @@ class Process:
 class Task:
     """One thread of a process."""
 
-    running: Task | None = None
-
     def __init__(self, process: Process, body: Callable[[], object], name: str = "MainThread") -> None:
         self.process = process
         self.world = process.world
@@ -181,7 +195,7 @@ class Task:
         self.thread: object = self
         self.ident = next(self.world.pids)
         self._turn = 0
-        self._calls = 0
+        self._calls = self._countdown_at_start = 0
         self._body = body
         self._greenlet = greenlet.greenlet(self._run, self.world.scheduler)
         process.tasks.append(self)
@@ -193,7 +207,7 @@ class Task:
         world = self.world
         chance = world.random.random()
         latency = world.random.random() * STALL_S if chance < world.stall_chance else chance * WAKE_LATENCY_S
-        world.call_later(after + latency, self._resume, self._turn)
+        heappush(world.queue, (world.now + (after + latency), next(world.order), self._resume, (self._turn,)))
 
     def block(self, timeout: float = math.inf) -> None:
         """Let others run until this thread is woken, or the time is over. Then run the handlers of its signals."""
@@ -221,24 +235,28 @@ class Task:
             self.block(end - self.world.now)
 
     def allow_preemption(self) -> None:
-        """Switch to other threads, if the seed says so. A busy loop also has to let time pass."""
+        """Switch to other threads, if the seed says so."""
         world = self.world
         world.calls_until_preemption -= 1
-        self._calls += 1
         if world.calls_until_preemption <= 0:
-            world.calls_until_preemption = world.random.randrange(1, 2 * world.preemption_period)
-            calls = self._calls
-            self.block(0.01 if calls > CALLS_OF_A_BUSY_LOOP else world.random.random() * 0.002)
-            self._calls = calls
+            self.preempt()
+
+    def preempt(self) -> None:
+        """Switch to other threads for a moment. A busy loop has to let more time pass."""
+        world = self.world
+        calls = self._calls + self._countdown_at_start
+        world.calls_until_preemption = world.random.randrange(1, 2 * world.preemption_period)
+        self.block(0.01 if calls > CALLS_OF_A_BUSY_LOOP else world.random.random() * 0.002)
+        self._calls = calls
 
     def unwind(self) -> None:
         self.world.load_globals(self.process)
-        Task.running = self
+        PROCESSOR.task = self
         try:
             while self._greenlet:
                 self._greenlet.throw(Killed)
         finally:
-            Task.running = None
+            PROCESSOR.task = None
 
     def _resume(self, turn: int) -> None:
         process = self.process
@@ -247,13 +265,17 @@ class Task:
         if process.pauses or self.pauses:
             process.defer(self._resume, turn)
             return
-        self._turn, self._calls = turn + 1, 0
-        self.world.load_globals(process)
-        Task.running = self
+        world = self.world
+        self._turn = turn + 1
+        self._calls = 0
+        self._countdown_at_start = world.calls_until_preemption
+        if process is not world.loaded:
+            world.load_globals(process)
+        PROCESSOR.task = self
         try:
             self._greenlet.switch()
         finally:
-            Task.running = None
+            PROCESSOR.task = None
 
     def _run(self) -> None:
         try:
@@ -279,7 +301,7 @@ class WaitQueue:
         """Block the running thread, and return whether the condition became true in time."""
         if condition():
             return True
-        task = current_task()
+        task = PROCESSOR.task or current_task()
         world = task.world
         end = math.inf if timeout is None else world.now + timeout
         while world.now < end:
@@ -298,19 +320,23 @@ class WaitQueue:
 
 
 def current_task() -> Task:
-    if Task.running is None:
+    if PROCESSOR.task is None:
         raise ClusterError("simulated code was called outside a simulated process")
-    return Task.running
+    return PROCESSOR.task
 
 
 def current_process() -> Process:
-    return current_task().process
+    return (PROCESSOR.task or current_task()).process
 
 
 def monotonic() -> float:
-    task = Task.running or current_task()
-    task.allow_preemption()
-    return task.world.now + task.process.clock_offset
+    """No function is called more often, so it does the work of ``allow_preemption`` itself."""
+    task = PROCESSOR.task or current_task()
+    world = task.world
+    world.calls_until_preemption -= 1
+    if world.calls_until_preemption <= 0:
+        task.preempt()
+    return world.now + task.process.clock_offset
 
 
 def wall_time() -> float:

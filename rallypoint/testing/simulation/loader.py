@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import rallypoint
 from rallypoint.testing.simulation import pytorch, stdlib, threads, workers
-from rallypoint.testing.simulation.kernel import Process, Slot
+from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
@@ -36,11 +36,11 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
 _copies = itertools.count()
 
 
-class _Variable(NamedTuple):
+class _Definition(NamedTuple):
     """A global variable that can change: the expression that creates its value, and all names that it has."""
 
     expression: CodeType
-    slots: list[Slot]
+    slots: list[tuple[dict[str, Any], str]]
 
 
 class Program:
@@ -54,7 +54,7 @@ class Program:
         self._sources = sources or {}
         self._prefix = f"simulated{next(_copies)}."
         self._modules: dict[str, Any] = {}
-        self._variables: list[_Variable] = []
+        self._variables: list[_Definition] = []
         self._builtins = {**vars(builtins), "__import__": self._import}
         # A module that is first imported during a run would make that run differ from its repetition.
         for file in sorted((folder / "impl").rglob("*.py")):
@@ -81,8 +81,7 @@ class Program:
         """Give a new process its own values of the global variables."""
         for variable in self._variables:
             value = eval(variable.expression, variable.slots[0][0])
-            process.slots += variable.slots
-            process.values += [value] * len(variable.slots)
+            process.variables += [Variable(namespace, name, value) for namespace, name in variable.slots]
 
     def _import(
         self, name: str, importer: Any = None, _: object = None, fromlist: Sequence[str] | None = (), level: int = 0
@@ -141,7 +140,7 @@ class Program:
                 case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
                     if name in candidates and value is not None:
                         expression = compile(ast.Expression(value), namespace["__file__"], "eval")
-                        self._variables.append(_Variable(expression, [(namespace, name)]))
+                        self._variables.append(_Definition(expression, [(namespace, name)]))
 
     def _can_change(self, value: object) -> bool:
         """A container that starts with content is taken for a table."""

@@ -13,7 +13,7 @@ from typing import Any
 from torch.distributed import DistNetworkError
 
 from rallypoint.testing.simulation import workers
-from rallypoint.testing.simulation.kernel import Task
+from rallypoint.testing.simulation.kernel import PROCESSOR
 from rallypoint.testing.simulation.network import current_network_process
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
 
@@ -71,7 +71,8 @@ class TCPStore(Store):
         self.port = self._server.listener.port
 
     def __del__(self) -> None:
-        if self._server is not None and Task.running is not None and Task.running.process is self._server.process:
+        task = PROCESSOR.task
+        if self._server is not None and task is not None and task.process is self._server.process:
             self._server.listener.close()
 
 

@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 from rallypoint.testing.cluster import ClusterError
 from rallypoint.testing.simulation import kernel, network, threads
-from rallypoint.testing.simulation.kernel import Task, current_process, current_task
+from rallypoint.testing.simulation.kernel import PROCESSOR, current_process, current_task
 
 PURE_MODULES = frozenset(
     """__future__ abc argparse array ast base64 binascii bisect codecs collections contextlib copy dataclasses difflib
@@ -60,8 +60,8 @@ def _uncontrolled(name: str) -> type:
         caller = traceback.extract_stack(limit=2)[0]
         problem = f"{caller.filename}:{caller.lineno} calls {name}, which the simulation does not control"
         problem += f": add it to {__file__}"
-        if Task.running is not None:
-            Task.running.world.uncontrolled.append(problem)  # The program might catch the error.
+        if PROCESSOR.task is not None:
+            PROCESSOR.task.world.uncontrolled.append(problem)  # The program might catch the error.
         raise ClusterError(problem)
 
     return type(name, (), {"__new__": fail, "__class_getitem__": classmethod(lambda cls, _: cls)})
@@ -71,7 +71,7 @@ class Environment(MutableMapping[str, str]):
     """``os.environ`` of the running process. It is empty while modules are imported."""
 
     def __getitem__(self, name: str) -> str:
-        return ({} if Task.running is None else Task.running.process.environment)[name]
+        return ({} if PROCESSOR.task is None else PROCESSOR.task.process.environment)[name]
 
     def __setitem__(self, name: str, value: str) -> None:
         current_process().environment[name] = value
@@ -204,7 +204,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "path": os.path,
         "environ": ENVIRONMENT,
         "getenv": ENVIRONMENT.get,
-        "getpid": lambda: current_process().pid,
+        "getpid": lambda: (PROCESSOR.task or current_task()).process.pid,
         "urandom": _seeded("randbytes"),
         "register_at_fork": _do_nothing,
     },

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import sys
 
 from rallypoint.impl.transport.tcpstore import Query
 from rallypoint.testing.simulation.network import NetworkProcess, Server, Socket
@@ -20,20 +21,24 @@ class _Request:
     """Reads the fields of the first request in a buffer."""
 
     def __init__(self, buffer: bytearray) -> None:
-        self._buffer = buffer
+        self._buffer = bytes(buffer)
         self.size = 0
 
     def take(self, size: int) -> bytes:
         start, self.size = self.size, self.size + size
         if self.size > len(self._buffer):
             raise _IncompleteError
-        return bytes(self._buffer[start : self.size])
+        return self._buffer[start : self.size]
 
     def number(self) -> int:
         return int(_NUMBER.unpack(self.take(8))[0])
 
     def text(self) -> bytes:
-        return self.take(self.number())
+        start = self.size + 8
+        self.size = start + int.from_bytes(self._buffer[self.size : start], sys.byteorder)
+        if self.size > len(self._buffer):
+            raise _IncompleteError
+        return self._buffer[start : self.size]
 
     def texts(self) -> list[bytes]:
         return [self.text() for _ in range(self.number())]
