@@ -35,6 +35,9 @@ def remove_launch_time(words: Sequence[str], now: datetime) -> list[str]:
 
     Other dates and times stay, because they name something, such as the data of one day or a checkpoint.
     """
+    may_have_time = re.compile(r"\d\d").search
+    if not any(map(may_have_time, words)):
+        return list(words)
     minutes = [now - timedelta(minutes=age) for age in range(LAUNCH_TIME_MINUTES + 1)]
     minutes += [minute.astimezone(timezone.utc) for minute in minutes]
 
@@ -50,7 +53,7 @@ def remove_launch_time(words: Sequence[str], now: datetime) -> list[str]:
     hundreds = {str(int(minute.timestamp()) // 100) for minute in minutes}
     unix_time = rf"(?:{'|'.join(sorted(hundreds))})\d\d(?:[._]?\d{{3,9}})?"
     pattern = rf"(?<!\d)(?:{date_and_time}|{date}|{time_alone}|{unix_time})(?!\d)"
-    return [re.sub(pattern, "<time>", word) if re.search(r"\d\d", word) else word for word in words]
+    return [re.sub(pattern, "<time>", word) if may_have_time(word) else word for word in words]
 
 
 def describe_difference(mine: Launch, launches: Iterable[Launch], entrypoint: object, args: Iterable[object]) -> str:

@@ -148,6 +148,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         if self.trace is not None:
             self.trace.attach(self._driver, self._side_driver)
         self._endpoint = http.access.endpoints[0]
+        self._last_status: tuple[Worker, requests.View, MembershipStatus] | None = None
         self._store_lease: StoreLease | None = None
         self._release_store_lease: Callable[[], object] = lambda: None
         # It is renewed every third of its TTL, so the job's keys outlast the mark of the closed run.
@@ -221,14 +222,23 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             if self._driver.lease_lost():
                 self._client.drop_watch()
             view = self._client.view(machine.watched_prefix(self.rules, self._worker), deadline)
+            last = self._last_status
+            if last is not None and last[:2] == (self._worker, view):
+                return last[2]
             if (tends := machine.upkeep(self.rules, self._worker, view)) is not None:
                 self._side_driver.request(tends, deadline)
-            below = tuple(node for node in view if node.key.startswith(machine.run_prefix(self.rules)))
-            self._driver.worker = machine.notice(self.rules, self._worker, below)
-            if self._worker.pc in (machine.MEMBER, "closed"):
-                return machine.membership_status(self.rules, self._worker, below)
-            found = machine.find_document(self.rules, below)
-            return MembershipStatus(found[1].waiting if found else 0, False, "")
+                return self._status_in(view)
+            # The answer is kept, because it takes a look at every member, and agents ask many times a second.
+            last = self._last_status = self._worker, view, self._status_in(view)
+            return last[2]
+
+    def _status_in(self, view: requests.View) -> MembershipStatus:
+        below = tuple(node for node in view if node.key.startswith(machine.run_prefix(self.rules)))
+        self._driver.worker = machine.notice(self.rules, self._worker, below)
+        if self._worker.pc in (machine.MEMBER, "closed"):
+            return machine.membership_status(self.rules, self._worker, below)
+        found = machine.find_document(self.rules, below)
+        return MembershipStatus(found[1].waiting if found else 0, False, "")
 
     def _record_members(self) -> None:
         """Record the round's members, so that ``rallypoint status`` can name those that go missing.

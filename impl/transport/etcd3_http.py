@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import json
 import time
-from base64 import b64decode, b64encode
+from base64 import b64encode
+from binascii import a2b_base64
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from rallypoint.impl.transport.connections import Stream
 from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, Endpoints, EtcdUnavailable
@@ -53,8 +54,7 @@ class Refusal:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
+class Found(NamedTuple):
     """A key as etcd reports it. ``lease``: etcd's number for it, 0: none."""
 
     key: bytes
@@ -64,7 +64,7 @@ class Found:
     lease: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Answer:
     """What etcd says, to any request; what it does not mention is empty, False or 0.
 
@@ -73,16 +73,16 @@ class Answer:
     lease, left and at first. ``events``: (is it deleted?, the key), of a watch; ``canceled``: it tells no more.
     """
 
-    revision: int
-    held: bool
-    parts: tuple[Answer, ...]
-    found: tuple[Found, ...]
-    count: int
-    ttl: int
-    granted: int
-    events: tuple[tuple[bool, Found], ...]
-    canceled: bool
-    token: str
+    revision: int = 0
+    held: bool = False
+    parts: tuple[Answer, ...] = ()
+    found: tuple[Found, ...] = ()
+    count: int = 0
+    ttl: int = 0
+    granted: int = 0
+    events: tuple[tuple[bool, Found], ...] = ()
+    canceled: bool = False
+    token: str = ""
 
 
 _Kind = TypeVar("_Kind")
@@ -200,31 +200,39 @@ def parse_reply(status: int, content: bytes, where: str) -> Answer | Refusal:
 
 
 def _answer(said: Fields) -> Answer:
-    return Answer(
-        revision=_number(_field(said, "header", dict), "revision"),
-        held=_field(said, "succeeded", bool),
-        parts=tuple(_answer(_field(part, "response_range", dict)) for part in _field(said, "responses", list)),
-        found=tuple(map(_found, _field(said, "kvs", list))),
-        count=_number(said, "count"),
-        ttl=_number(said, "TTL"),
-        granted=_number(said, "grantedTTL"),
-        events=tuple(
-            (_field(event, "type", str) == "DELETE", _found(_field(event, "kv", dict)))
-            for event in _field(said, "events", list)
-        ),
-        canceled=_field(said, "canceled", bool),
-        token=_field(said, "token", str),
-    )
+    answer = Answer()
+    for name in said:
+        match name:
+            case "header":
+                answer.revision = _number(_field(said, name, dict), "revision")
+            case "kvs":
+                answer.found = tuple(map(_found, _field(said, name, list)))
+            case "count":
+                answer.count = _number(said, name)
+            case "succeeded":
+                answer.held = _field(said, name, bool)
+            case "responses":
+                answer.parts = tuple(_answer(_field(part, "response_range", dict)) for part in _field(said, name, list))
+            case "events":
+                answer.events = tuple(map(_event, _field(said, name, list)))
+            case "TTL":
+                answer.ttl = _number(said, name)
+            case "grantedTTL":
+                answer.granted = _number(said, name)
+            case "canceled":
+                answer.canceled = _field(said, name, bool)
+            case "token":
+                answer.token = _field(said, name, str)
+    return answer
+
+
+def _event(said: Fields) -> tuple[bool, Found]:
+    return _field(said, "type", str) == "DELETE", _found(_field(said, "kv", dict))
 
 
 def _found(said: Fields) -> Found:
-    return Found(
-        key=b64decode(_field(said, "key", str)),
-        value=b64decode(_field(said, "value", str)),
-        created=_number(said, "create_revision"),
-        modified=_number(said, "mod_revision"),
-        lease=_number(said, "lease"),
-    )
+    key, value = a2b_base64(_field(said, "key", str)), a2b_base64(_field(said, "value", str))
+    return Found(key, value, _number(said, "create_revision"), _number(said, "mod_revision"), _number(said, "lease"))
 
 
 def _field(said: Fields, name: str, kind: type[_Kind]) -> _Kind:

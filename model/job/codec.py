@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from functools import cache
+from functools import cache, lru_cache
 from types import UnionType
 from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
@@ -20,11 +20,17 @@ def encode(value: tuple[object, ...]) -> bytes:
 def decode(kind: type[_T], text: bytes) -> _T:
     """Return the named tuple of this ``kind``. Raises BrokenDocumentError if the text is something else."""
     try:
-        return cast(_T, _convert(kind, json.loads(text)))
+        return cast(_T, _parse(cast(type, kind), text))
     except (TypeError, ValueError, RecursionError) as error:
         raise BrokenDocumentError(
             f"the store holds an invalid job {kind.__name__.lower()} ({text[:60]!r}): use another --rdzv-id"
         ) from error
+
+
+@lru_cache(maxsize=16)
+def _parse(kind: type, text: bytes) -> Any:
+    """A node that waits reads the same text again and again."""
+    return _convert(kind, json.loads(text))
 
 
 @cache
