@@ -6,6 +6,7 @@ RALLYPOINT_PROFILE=nightly). Only the nightly profile and ``--hypothesis-seed`` 
 
 from __future__ import annotations
 
+import gc
 import glob
 import os
 import signal
@@ -153,6 +154,13 @@ def nothing_left_behind() -> Iterator[None]:
     assert directories == []
     left = [thread.name for thread in threading.enumerate() if thread not in threads and "proxy" in thread.name]
     assert left == []
+
+
+@pytest.fixture(scope="module", autouse=True)
+def earlier_objects_frozen() -> None:
+    """A collection of all that earlier files have left would hold up this one's heartbeats for seconds."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import functools
+import gc
 import os
 import platform
 import signal
@@ -116,6 +117,7 @@ def _keep(call: Callable[[], object], report: Connection, place: str) -> NoRetur
             if not libc.unshare(NEW_MOUNTS) and not libc.mount(None, b"/", None, ALL_PRIVATE, None):
                 libc.mount(b"proc", b"/proc", b"proc", NO_PROGRAMS, None)  # so that /proc/PID means our PID
             os.environ["TMPDIR"] = tempfile.tempdir = place
+            gc.freeze()  # A collection of the caller's objects can hold up all threads for seconds.
             report.send(_outcome(call))
             os._exit(0)
         signal.signal(signal.SIGTERM, lambda *_: os.kill(pid, signal.SIGKILL))
