@@ -124,10 +124,12 @@ def lost_peer(stage: Stage) -> Observation:
 
 @of_c10d("C-F", "after a node was paused, two groups train at once", "an evicted node is told so", 10)
 def two_worlds(stage: Stage) -> Observation:
-    """The only node hangs until a newcomer runs without it."""
+    """The only node hangs until a newcomer runs without it, or says that it waits for that node's workers to stop."""
     agents = _running(_agents(stage, "1:2"), "A")
     agents.pause("A")
-    _running(agents, "B").resume("A")
+    agents.start("B")
+    assert wait_until(lambda: bool(agents.met("B", 0)) or "may still be running" in agents.log("B"), 2 * PATIENCE)
+    agents.resume("A")
     return _go_on(agents, "AB", time.monotonic())
 
 
