@@ -84,7 +84,8 @@ def leases(api: str, server: EtcdServer, prefix: str) -> Iterator[Callable[[], l
         return found
 
     def over_v3() -> list[str]:
-        view = v3.view(f"{prefix}/", time.monotonic() + 5)
+        v3.drop_watch()  # What a running watch has told may be out of date.
+        view = v3.view(f"{prefix}/", time.monotonic() + 60)
         return [node.key for node in view if "/rdzv3/" in node.key and node.lease and not node.key.endswith("/closed")]
 
     with closing(EtcdHttp(access)) as v2, closing(EtcdV3(Etcd3Http(access))) as v3:
