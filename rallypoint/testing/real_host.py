@@ -185,12 +185,11 @@ class Host:
             case FaultKind.KILL:
                 self._kill(node)
             case FaultKind.KILL_AGENT:
-                self._rig.send_signal(node, signal.SIGKILL)
-                self._rig.agents[node].join()
+                self._rig.kill_agent(node)
             case FaultKind.TERMINATE:
                 self._rig.send_signal(node, signal.SIGTERM)
             case FaultKind.POWER_OFF:  # Frozen processes are as silent, and close no connection either.
-                self._signal_node(node, signal.SIGSTOP)
+                self._rig.signal_node(node, signal.SIGSTOP)
                 self._fault_ends.pop(("pause", node), None)
                 self._powered_off.add(node)
             case FaultKind.PAUSE:
@@ -204,17 +203,9 @@ class Host:
         pids = [worker.pid for worker in self._workers if worker.node == node and worker.is_running]
         tree.send_signal(pids[:1], number)
 
-    def _signal_node(self, node: str, number: int) -> None:
-        """The agent is stopped first, so that it starts no more workers."""
-        self._rig.send_signal(node, signal.SIGSTOP)
-        agent = self._rig.agents[node]
-        children = tree.descendants(agent.pid) if agent.pid and agent.is_alive() else []
-        tree.send_signal([*children, *self._rig.running_workers(node)], number)
-        self._rig.send_signal(node, number)
-
     def _kill(self, node: str) -> None:
-        self._signal_node(node, signal.SIGKILL)
-        self._rig.agents[node].join()
+        self._rig.signal_node(node, signal.SIGKILL)
+        self._rig.kill_agent(node)
 
     def _pause_agent(self, node: str, seconds: float) -> None:
         self._rig.send_signal(node, signal.SIGSTOP)

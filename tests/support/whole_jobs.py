@@ -1,7 +1,5 @@
 """Steps that tests with a ``Cluster`` share."""
 
-import shutil
-
 import pytest
 
 from rallypoint.live.jobs.cluster import Cluster
@@ -26,7 +24,7 @@ class Job(Cluster):
     def __exit__(self, *exception):
         for node in self.agents:
             self.kill(node)
-        shutil.rmtree(self.path)
+        self.close()
 
     def until(self, condition):
         assert wait_until(condition, PATIENCE_S), self.logs()

@@ -2,7 +2,6 @@
 
 import json
 import socket
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -31,7 +30,6 @@ LONG = 60  # seconds for what must happen, on a busy machine
 
 
 def started(nodes, bounds="2", **more):
-    sys.stderr = sys.__stderr__  # not pytest's: each agent has a log
     job = Agents(C10D, bounds, **more)
     for node in nodes:
         job.start(node)

@@ -1,1 +1,1 @@
-"""The rig for real torchrun agents, and scripted jobs that are judged by exit codes and the workers' environment."""
+"""Whole jobs of real torchrun agents, which are judged by exit codes and the workers' environment."""
