@@ -238,6 +238,7 @@ class WatchCache:
         self._stream = stream
         self._where = where
         self._nodes: dict[str, model.Node] = {}
+        self._views: dict[str, model.View] = {}
         self._heard()
 
     def _heard(self) -> None:
@@ -252,6 +253,7 @@ class WatchCache:
     def load(self, found: Iterable[Found], revision: int) -> None:
         """What a read has found at that revision; the watch must have been there before."""
         self._nodes = {node.key: node for node in map(node_of, found)}
+        self._views.clear()
         self._read_at = self.revision = revision
         self.loaded = True
         self._heard()
@@ -263,7 +265,9 @@ class WatchCache:
         return count == len(self._nodes)
 
     def view(self, prefix: str) -> model.View:
-        return tuple(self._nodes[key] for key in sorted(self._nodes) if key.startswith(prefix))
+        if prefix not in self._views:
+            self._views[prefix] = tuple(self._nodes[key] for key in sorted(self._nodes) if key.startswith(prefix))
+        return self._views[prefix]
 
     def apply_events(self, deadline: float) -> bool:
         """Apply the watch's events, waiting for some until the deadline. Return False if it has ended."""
@@ -285,6 +289,7 @@ class WatchCache:
         if node.modified <= self._read_at:
             return
         self.revision = node.modified
+        self._views.clear()
         if deleted:
             self._nodes.pop(node.key, None)
         else:
