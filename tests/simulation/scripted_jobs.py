@@ -3,7 +3,7 @@
 import pytest
 
 from rallypoint.testing.cluster import NodeSpec
-from rallypoint.testing.simulation import BACKENDS
+from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
 C10D, ETCD3, ETCD, ETCD_V2 = BACKENDS
 EVERY_BACKEND = [ETCD3, *(pytest.param(backend, marks=pytest.mark.ci) for backend in (C10D, ETCD, ETCD_V2))]
@@ -38,3 +38,17 @@ def round_sizes(cluster):
 
 def log_of(cluster, node):
     return "\n".join(line.text for line in cluster.logs() if line.node == node)
+
+
+def punctual_cluster(job, program=None):
+    """Return a cluster whose machines are not overloaded, so that a time shows only what the product has waited."""
+    cluster = SimulatedCluster(job, program)
+    cluster.world.stall_chance = 0
+    return cluster
+
+
+def heartbeat_timeout(backend, seconds):
+    """Return the options with which a silent node is lost after this time."""
+    if backend in (C10D, ETCD_V2):
+        return {"keep_alive_interval": str(seconds / 3)}
+    return {"keep_alive_ttl": str(seconds)}
