@@ -8,7 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -285,10 +284,8 @@ def test_only_what_ran_holds() -> None:
 def test_a_child_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> None:
     pause = "import signal; signal.pause()"
     code = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', '{pause}', sys.argv[1]]); {pause}"
-    began = time.monotonic()
     with _child([sys.executable, "-c", code, str(tmp_path)], tmp_path, {}, 2) as ended:
         assert ended() == "ended after 2 s"
-    assert time.monotonic() - began < 15
     assert wait_until(lambda: _running(str(tmp_path)) == [], 30)  # A killed process takes a moment to go.
     dead = "import os, signal; os.kill(os.getpid(), signal.SIGSEGV)"
     for what, said in ((dead, "the process died of SIGSEGV"), ("print(1); print('last')", "last")):

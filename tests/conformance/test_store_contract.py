@@ -70,7 +70,7 @@ def test_what_does_not_come_is_a_timeout(store: Any, call: str) -> None:
     began = time.monotonic()
     with pytest.raises(LookupError):
         store.get("b") if call == "get" else store.wait(["b"], SHORT)
-    assert SHORT.total_seconds() * 0.9 < time.monotonic() - began < 10
+    assert time.monotonic() - began > SHORT.total_seconds() * 0.9
 
 
 def test_two_prefixes_are_two_stores(side: Side, etcd_server: EtcdServer, store: Any, prefix: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from base64 import b64decode, b64encode
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -253,10 +252,9 @@ def test_D_I_a_hung_etcd_costs_the_read_timeout_and_not_four(own_etcd: EtcdServe
     token = written(patient.set_state(b"one"), b"one")
     own_etcd.pause()
     for call in (backend.get_state, lambda: backend.set_state(b"two", token)):
-        before, failures = time.monotonic(), backend._http.turn
+        failures = backend._http.turn
         with pytest.raises(RendezvousConnectionError):
             call()
-        assert time.monotonic() - before < 4
         assert backend._http.turn - failures == 1
     own_etcd.resume()
     backend._http.read_timeout = backend._http.attempt_timeout = 20

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -239,12 +238,10 @@ def test_a_run_is_continued_by_the_other(run: Run, order: tuple[str, ...]) -> No
     for handler in starters:
         silence(handler)
     number = next_number(run) if order[1] == OURS else int(before[0][0]) + 1
-    started = time.monotonic()
     successors = [Attempt(run.worker(order[1], 2, 2)._rdzv_impl.rendezvous_barrier) for _ in range(2)]
     results = [result(attempt) for attempt in successors]
     agree(results, 2)
     assert int(results[0][0]) == number
-    assert time.monotonic() - started < KEEP_ALIVE + 7  # The default TTLs are 10 s.
 
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)

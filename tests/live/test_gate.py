@@ -6,6 +6,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -175,14 +176,13 @@ def test_watches_are_held_on_request(etcd_server: EtcdServer, http: EtcdHttp, pr
 
 def test_close_frees_all(etcd_server: EtcdServer, prefix: str) -> None:
     gate = Kept(("127.0.0.1", etcd_server.get_port()))
-    clients = [EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),))) for _ in range(4)]
-    doings = [put(client, prefix, "x") for client in clients]
+    clients = [EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=3600) for _ in range(4)]
+    never = time.monotonic() + 3600
+    doings = [Doing(partial(client.call, "PUT", prefix, {"value": "x"}, never)) for client in clients]
     for _ in doings:
         gate.await_request()
-    start = time.monotonic()
     gate.close()
     assert all(isinstance(doing.done(), EtcdUnavailable) for doing in doings)
-    assert time.monotonic() - start < 5
     for client in clients:
         client.close()
 

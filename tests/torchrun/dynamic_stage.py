@@ -60,6 +60,11 @@ class Stage:
         self.made.append(get_rendezvous_handler(parameters))
         return self.made[-1]
 
+    def leave(self) -> None:
+        for handler in self.made:
+            if isinstance(handler, DynamicRendezvousHandler):
+                handler.rendezvous.leave()
+
 
 @contextmanager
 def stage(backend: str) -> Iterator[Stage]:
@@ -71,6 +76,7 @@ def stage(backend: str) -> Iterator[Stage]:
             server = ending.enter_context(EtcdServer())
             state = EtcdRendezvousBackend(server.get_client(), "job", STATE_PREFIX)
             one = Stage(backend, server.get_endpoint(), lambda: state)
+            ending.callback(one.leave)  # Otherwise each node would wait for the etcd that has been stopped.
         yield one
 
 

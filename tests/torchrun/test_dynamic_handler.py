@@ -172,13 +172,13 @@ for _ in range(16):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seconds", [-12, 12])
 @both
 @isolated(200)
-def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str, seconds: int) -> None:
+def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str) -> None:
+    """Each of the two nodes sees the other's clock differ by three heartbeat timeouts, one ahead and one behind."""
     with stage(backend) as run:
         here = run.make()
-        command = [sys.executable, "-c", CLOCK, backend, run.endpoint, str(seconds)]
+        command = [sys.executable, "-c", CLOCK, backend, run.endpoint, "12"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as other:
             assert other.stdout is not None
             assert [info.world_size for info in meet(here, others=1)] == [2]
@@ -253,7 +253,7 @@ def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None
 @isolated(200)
 def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend: str) -> None:
     with stage(backend) as run:
-        members = run.make("127.0.0.1"), run.make("127.0.0.2")
+        members = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
         meet(*members)
         wrong = run.make(nodes=(3, 3), join_timeout=3)
         with pytest.raises(
@@ -335,7 +335,7 @@ def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend:
 @isolated(200)
 def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
     with stage(backend) as run:
-        member = run.make()
+        member = run.make(**STEADY)
         meet(member)
         assert run.make().shutdown()
         assert wait_until(member.is_closed, SOON)

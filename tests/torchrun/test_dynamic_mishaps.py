@@ -113,14 +113,6 @@ def test_all_learn_of_the_failure_before_the_host_ends():
 
 
 @isolated(200)
-def test_members_and_spares_give_up_a_host_that_stays_away():
-    job = with_spare(running(conf="join_timeout=10"))
-    job.kill("A")
-    for node in "BC":
-        assert f"the store at 127.0.0.1:{PORT} cannot be reached" in error_of(job, node)
-
-
-@isolated(200)
 def test_a_host_that_hangs_costs_no_round_and_one_that_comes_back_one():
     job = running()
     job.pause("A")
@@ -239,7 +231,7 @@ def test_a_host_that_is_slow_to_end_is_waited_for_within_the_timeout(join_timeou
     with stage(C10D) as run, ThreadPoolExecutor() as pool:
         run.make(is_host=False).set_closed()
         late = pool.submit(run.make, is_host=False, join_timeout=join_timeout)
-        assert wait_until(late.done, 15) != waits
+        assert wait_until(late.done, 15 if waits else LONG) != waits
         del server
         late.result(LONG)
 

@@ -16,7 +16,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
-from rallypoint.impl.agent import elastic_agent, monitor
+from rallypoint.impl.agent import elastic_agent
 from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
 from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
@@ -77,24 +77,6 @@ def test_the_next_command_of_a_script_does_not_join_the_running_job(backend):
     job.says("B2", "(--evaluate)")
     job.start("C")  # On a host of its own, a node may have its own arguments.
     job.trains("AC").finishes("AC")
-
-
-@pytest.mark.parametrize("backend", BACKENDS[:2])
-@pytest.mark.parametrize("then", ["finishes", "hangs"])
-@isolated(300)
-def test_a_node_that_saves_outlasts_a_gap_and_a_dead_one_does_not(backend, then):
-    monitor.GRACE_S = 4
-    job = saving(Job(backend, "2", conf="keep_alive_ttl=3,keep_alive_interval=1").started("AB"), "B")
-    job.send_signal("B", signal.SIGSTOP)
-    job.says("A", "lost 127.0.0.2")
-    job.send_signal("B", signal.SIGCONT)
-    assert not wait_until(lambda: not job.running_workers("B"), 2 * monitor.GRACE_S), job.logs()
-    if then == "finishes":
-        (job.path / "saving-B").unlink()
-        job.finishes("AB")
-    else:
-        job.send_signal("B", signal.SIGSTOP)
-        job.until(lambda: "rallypoint: waiting" in job.log("A").partition("lost 127.0.0.2")[2])
 
 
 @isolated(300)

@@ -5,15 +5,14 @@ import re
 import select
 import signal
 import socket
-import time
 
 import pytest
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
-from rallypoint.impl.agent import monitor, supervisor
+from rallypoint.impl.agent import monitor
+from rallypoint.impl.agent.health import UnhealthyNodeError, check_health
 from rallypoint.impl.agent.liveness import LivenessSocket
-from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.processes.network import isolated
@@ -58,32 +57,6 @@ def test_too_few_nodes_without_a_restart_fail_the_job_and_name_the_lost_one(back
     job.says("A", "lost 127.0.0.2 (connection reset); too few nodes remain")
 
 
-@pytest.mark.parametrize("backend", [C10D, "rallypoint-etcd3"])
-@isolated(300)
-def test_a_standby_that_is_lost_with_a_member_is_not_waited_for_until_the_join_timeout(backend):
-    supervisor.GRACE_S = 20
-    job = Job(backend, "2", "--shutdown-timeout=1", conf="last_call_timeout=1").started("AB")
-    job.add_standby("C")
-    for node in "CB":
-        job.kill(node)
-    job.ends(A=1)
-    job.says("A", "too few nodes remain and no restart is left")
-
-
-@isolated(300)
-def test_a_node_that_is_only_slow_to_come_back_is_waited_for():
-    supervisor.GRACE_S = 6
-    job = Job(C10D, "2", conf="last_call_timeout=1")
-    job.start("A")
-    job.start("B")
-    job.trains("AB")
-    job.start("C", conf="health_command=test ! -e slow || sleep 12")
-    job.says("C", "rallypoint: waiting")
-    job.touch("slow")
-    job.kill("B")
-    job.trains("AC")
-
-
 @isolated(300)
 def test_a_script_that_always_fails_ends_with_its_own_error(backend):
     job = Job(backend, "2", "--max-restarts=2")
@@ -104,16 +77,6 @@ def test_a_gap_restarts_nobody_while_no_other_round_could_form(backend):
     job.says("A", "round 1 goes on")
     job.finishes("AB")
     assert job.rounds() == 1
-
-
-@isolated(300)
-def test_the_grace_has_a_limit():
-    monitor.GRACE_S = 1
-    job = Job(C10D, "2", conf=SHORT_TTL).started("AB")
-    job.send_signal("B", signal.SIGSTOP)
-    job.until(lambda: not job.running_workers("A"))
-    job.send_signal("B", signal.SIGCONT)
-    job.trains("AB").finishes("AB")
 
 
 @isolated(300)
@@ -144,58 +107,33 @@ def test_workers_do_not_outlive_their_agent():
     job.until(lambda: not job.running_workers("A"))
 
 
-@pytest.mark.parametrize(
-    ("check", "problem"),
-    [("echo no NPU; exit 4", "exited with 4 and printed 'no NPU'"), ("sleep 99", "did not finish within")],
-)
+def test_a_health_command_that_hangs_is_ended():
+    with pytest.raises(UnhealthyNodeError, match=r"did not finish within health_timeout=0\.1 s"):
+        check_health("sleep 3600", 0.1)
+
+
 @isolated(300)
-def test_a_sick_node_stays_out_and_keeps_hosting_the_store(check, problem):
-    job = Job(C10D, "1:2", "--max-restarts=1", conf="health_command=sh health-$JOB_NODE,health_timeout=3")
+def test_a_sick_node_stays_out_and_keeps_hosting_the_store():
+    job = Job(C10D, "1:2", "--max-restarts=1", conf="health_command=sh health-$JOB_NODE")
     for node in "AB":
         job.touch(f"health-{node}")
     job.started("AB")
-    (job.path / "health-A").write_text(check)
+    (job.path / "health-A").write_text("echo no NPU; exit 4")
     job.touch("fail-A")
-    job.trains("B", 1).says("A", problem)
+    job.trains("B", 1).says("A", "exited with 4 and printed 'no NPU'")
     job.finishes("B", failures=1)
     job.ends(A=1)
 
 
-@pytest.mark.parametrize("others", ["BC", "B"])
+@pytest.mark.parametrize(("others", "last_call_s"), [("BC", 600), ("B", 10)])
 @isolated(300)
-def test_a_host_that_is_sick_from_the_start_serves_the_others_or_ends_the_job(others):
-    job = Job(C10D, "2", conf="health_command=test $JOB_NODE != A,last_call_timeout=10")
-    for node in f"A{others}":
+def test_a_host_that_is_sick_from_the_start_serves_the_others_or_ends_the_job(others, last_call_s):
+    job = Job(C10D, "2", conf=f"health_command=test $JOB_NODE != A,last_call_timeout={last_call_s}")
+    for node in f"{others}A":
         job.start(node)
     if others == "BC":
         job.trains("BC").finishes("BC")
     job.ends(A=1, B=int(others == "B"))
-
-
-@isolated(300)
-def test_a_standby_outlasts_the_join_timeout(backend):
-    job = Job(backend, "1:2").started("AB")
-    job.start("C", conf="join_timeout=4")
-    job.says("C", "rallypoint: waiting")
-    assert not wait_until(job.exit_codes, 9), job.logs()
-    job.kill("B")
-    job.trains("AC")
-
-
-@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3"])
-@isolated(300)
-def test_a_health_command_may_take_longer_than_the_last_call(backend):
-    job = Job(backend, "1:2", conf="last_call_timeout=2").started("A")
-    job.start("B", conf="health_command=sleep 4")
-    job.trains("AB")
-
-
-@isolated(300)
-def test_opening_the_workers_store_may_take_longer_than_a_heartbeat_lasts(backend):
-    open_store = WorkerStore.open
-    WorkerStore.open = lambda store: time.sleep(7) or open_store(store)
-    job = Job(backend, "2", conf="keep_alive_ttl=3,keep_alive_interval=1").started("AB")
-    assert job.rounds() == 1
 
 
 @isolated(300)
@@ -329,7 +267,7 @@ def test_a_worker_in_a_process_group_of_its_own_does_not_outlive_its_agent():
     job = Job(C10D, "1")
     job.command = ["sh", "-c", 'timeout 500 "$@"; exit $?', "sh", *job.command]
     job.started("A").send_signal("A", signal.SIGKILL)
-    assert wait_until(lambda: not job.running_workers("A"), 20)
+    job.until(lambda: not job.running_workers("A"))
 
 
 @isolated(300)

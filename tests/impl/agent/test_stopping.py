@@ -47,6 +47,7 @@ def test_the_others_keep_their_workers_while_a_leaving_node_saves_and_then_get_i
     job = ScriptJob(C10D, "1:2", "--signals-to-handle=SIGTERM,SIGUSR1").runs(script, "AB")
     workers = job.hears("started", 2)
     job.send_signal("B", signal.SIGUSR1)
+    job.hears("signalled", rank=1)
     job.says("B", "waiting up to 30 s for rank 1 to end")
     assert all(is_alive(worker["pid"]) for worker in workers)
     assert [line["rank"] for line in job.said("signalled")] == [1]

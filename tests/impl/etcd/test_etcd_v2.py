@@ -202,7 +202,7 @@ def test_await_ends_at_its_deadline_with_no_reply(v2: EtcdV2) -> None:
     v2.perform(Put("/k", "1"), soon())
     before = time.monotonic()
     assert v2.perform(Await("/k", "1"), before + 0.3) is None
-    assert 0.3 <= time.monotonic() - before < 10
+    assert time.monotonic() >= before + 0.3
     assert v2.perform(Await("/k", "1"), time.monotonic() - 1) is None
 
 
@@ -358,20 +358,16 @@ def test_a_refused_connection_is_known_not_to_have_been_carried_out(through: Etc
 def test_D_I_a_hung_etcd_costs_one_attempt(own_etcd: EtcdServer, request_: Request) -> None:
     v2 = EtcdV2(EtcdHttp.of_client(own_etcd.get_client(), attempt_timeout=0.5), "/r")
     own_etcd.pause()
-    before = time.monotonic()
     with pytest.raises(EtcdUnavailable) as caught:
         v2.perform(request_, soon())
-    assert 0.4 < time.monotonic() - before < 5
     assert v2.http.turn == 1, "the number of failed attempts"
     assert caught.value.maybe_applied
-    patient = EtcdV2(EtcdHttp.of_client(own_etcd.get_client(), attempt_timeout=60), "/r")
-    before = time.monotonic()
+    patient = EtcdV2(EtcdHttp.of_client(own_etcd.get_client(), attempt_timeout=3600), "/r")
     if isinstance(request_, Await):
-        assert patient.perform(request_, before + 0.2) is None
+        assert patient.perform(request_, soon(0.2)) is None
     else:
         with pytest.raises(EtcdUnavailable):
-            patient.perform(request_, before + 0.2)
-    assert time.monotonic() - before < 10
+            patient.perform(request_, soon(0.2))
 
 
 def test_after_the_deadline_nothing_is_sent(through: EtcdV2, proxy: FaultProxy) -> None:

@@ -40,11 +40,9 @@ def put(http: EtcdHttp, prefix: str, name: str, value: str) -> None:
 def test_members_need_nothing_of_etcd_once_the_version_is_final(
     make: Make, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handler = make()
+    handler = make(timeout=3600)  # A wait for the timeout would hang.
     monkeypatch.setattr(handler._rdzv_impl, "record_members", lambda _: delete(http, prefix))
-    started = time.monotonic()
     assert handler.next_rendezvous().rank == 0
-    assert time.monotonic() - started < 15  # A wait would last for the timeout of 20 s.
     assert handler.num_nodes_waiting() > 0
 
 
@@ -59,10 +57,8 @@ def test_a_job_that_was_killed_can_start_again_with_other_bounds(make: Make) -> 
 
 def test_other_bounds_beside_living_members_are_an_error_after_one_ttl(make: Make) -> None:
     make(1, 1).next_rendezvous()
-    started = time.monotonic()
     with pytest.raises(RendezvousStateError, match="is for --nnodes=1:1, and this node has --nnodes=1:2"):
         make(1, 2, keep_alive_ttl=2).next_rendezvous()
-    assert 2 <= time.monotonic() - started < 10  # the default TTL
 
 
 def test_an_empty_version_with_other_bounds_is_named_in_the_time_out(

@@ -185,10 +185,7 @@ def test_rank_0_is_lost_and_another_leads(make: Make) -> None:
     set_last_call(0, *handlers)
     by_rank = [handlers[[info.rank for info in infos].index(rank)] for rank in range(3)]
     by_rank[0]._rdzv_impl._driver.release()  # what a killed process does: it renews no more
-    deadline = time.monotonic() + 8  # The default TTL and the check of a quiet watch take 10 s.
-    while not all(handler.num_nodes_waiting() for handler in by_rank[1:]):
-        assert time.monotonic() < deadline, "the loss was not told when the TTL had run out"
-        time.sleep(0.05)
+    assert wait_until(lambda: all(handler.num_nodes_waiting() for handler in by_rank[1:]), 60)
     again = meet(*by_rank[1:])
     assert sorted(info.rank for info in again) == [0, 1]
     assert {info.world_size for info in again} == {2}

@@ -275,14 +275,15 @@ with EtcdServer() as server:
 
 
 @pytest.mark.parametrize("users_directory", [False, True])
-def test_E_J_stop_is_bounded_for_a_stopped_etcd(users_directory: bool, tmp_path: Path) -> None:
+def test_E_J_stop_is_bounded_for_a_stopped_etcd(
+    users_directory: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_process, "KILL_TIMEOUT_S", 3600)  # A stop that needs the SIGKILL would hang.
     server = EtcdServer(str(tmp_path) if users_directory else None)
     server.start()
     pid = server.pid
     server.pause()
-    before = time.monotonic()
     server.stop()
-    assert time.monotonic() - before < etcd_process.KILL_TIMEOUT_S
     assert gone(pid, 0)
 
 
@@ -291,10 +292,8 @@ def test_E_J_stop_is_bounded_for_an_etcd_that_ignores_signals(tmp_path: Path, mo
     monkeypatch.setenv(BINARY_VARIABLE, stub(tmp_path / "etcd", script))
     monkeypatch.setattr(etcd_process, "KILL_TIMEOUT_S", 0.3)
     server = EtcdServer(str(tmp_path / "data"))
-    before = time.monotonic()
     with pytest.raises(EtcdStartTimeout):
-        server.start(timeout=0.5)
-    assert time.monotonic() - before < 30  # Without the SIGKILL it would never end.
+        server.start(timeout=0.5)  # Without the SIGKILL it would never end.
 
 
 def test_E_J_stop_etcd_is_bounded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

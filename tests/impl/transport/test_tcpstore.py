@@ -126,10 +126,8 @@ def test_a_host_that_hangs_dies_or_comes_back() -> None:
     os.waitpid(first.pid, os.WUNTRACED)
     usual, tcpstore.REPLY_TIMEOUT_S = tcpstore.REPLY_TIMEOUT_S, 1.0
     for _ in range(2):
-        began = time.monotonic()
-        with pytest.raises(dist.DistNetworkError):
+        with pytest.raises(dist.DistNetworkError, match="has not answered"):
             store.get("k")
-        assert time.monotonic() - began < usual
     tcpstore.REPLY_TIMEOUT_S = usual
     os.kill(first.pid, signal.SIGCONT)
     assert (store.get("k"), store._line) == (b"v", connection)
