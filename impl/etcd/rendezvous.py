@@ -168,13 +168,12 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     def living_nodes(self) -> frozenset[str]:
         deadline = self._deadline_after(POLL_TIMEOUT_S)
-        keys: list[str] = []
-        with self._translated_errors():
-            for version in sorted({self._last_final_version or self.round_number, self.round_number}):
-                request = requests.List(machine.version_directory(self.rules, version))
-                if isinstance(listing := self._side_driver.request(request, deadline), requests.Listing):
-                    keys += listing.keys
-        keys += self._read_round(deadline)[2]
+        versions = sorted({self._last_final_version or 0, self.round_number} - {0})
+        keys = [key for version in versions for key in self._list_round(version, deadline)]
+        _, document, current_keys = self._read_round(deadline)
+        keys += current_keys
+        if not self._last_final_version and document and document.version and document.status != docs.FINAL:
+            keys += self._list_round(document.version - 1, deadline)  # This node has come between two rounds.
         names = (key.rpartition("/")[2].partition("_") for key in keys)
         return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
 
@@ -200,10 +199,12 @@ class EtcdRendezvous(Rendezvous[Worker]):
             document = None if text is None else docs.parse(text)
             if document is None or document.version is None:
                 return text, document, ()
-            listing = self._side_driver.request(
-                requests.List(machine.version_directory(self.rules, document.version)), deadline
-            )
-            return text, document, listing.keys if isinstance(listing, requests.Listing) else ()
+            return text, document, self._list_round(document.version, deadline)
+
+    def _list_round(self, version: int, deadline: float) -> tuple[str, ...]:
+        with self._translated_errors():
+            listing = self._side_driver.request(requests.List(machine.version_directory(self.rules, version)), deadline)
+        return listing.keys if isinstance(listing, requests.Listing) else ()
 
     def _check_document(self, deadline: float) -> None:
         _text_in(self._side_driver.client.perform(requests.Get(machine.active_version_key(self.rules)), deadline))

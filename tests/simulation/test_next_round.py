@@ -20,6 +20,17 @@ def test_a_member_that_stops_more_slowly_than_the_last_call_is_waited_for(backen
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_node_that_comes_between_two_rounds_leaves_a_stopping_member_its_place(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 2, conf={"last_call_timeout": "1"}, collectives_hang=True)) as cluster:
+        start(cluster, "AB", standbys="S", A=NodeSpec(stop_s=15))
+        cluster.inject(Fault(FaultKind.TERMINATE, "B"))
+        cluster.advance(5)
+        cluster.start_node("T")
+        seconds_until_training(cluster, "AS", 10 + 2)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize(("backend", "standbys"), [(C10D, "S"), (ETCD3, ""), (ETCD3, "S")])
 def test_a_member_keeps_its_place_for_its_whole_shutdown_timeout(backend, standbys):
     with SimulatedCluster(JobSpec(backend, 2, 3, max_restarts=1, collectives_hang=True)) as cluster:
