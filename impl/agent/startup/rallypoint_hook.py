@@ -2,7 +2,7 @@
 
 Each byte from the agent is a question, and each answer is one line with a dictionary: the fields of ``WorkerStatus``.
 On ``STACKS_SIGNAL``, the stacks of all threads are written to the same connection, even if a thread holds the GIL.
-Whatever goes wrong here only costs the agent its answers.
+Whatever goes wrong here only costs the agent its answers, and the worker one line of its output.
 """
 
 # ruff: noqa: SIM105 (contextlib is not loaded yet)
@@ -37,6 +37,7 @@ class Hook:
     def __init__(self, address: str, local_rank: str) -> None:
         self._pid = os.getpid()
         self._thread_id = _thread.get_ident()
+        self._has_warned = False
         self._lock = _thread.allocate_lock()
         self._socket = _socket.socket(_socket.AF_UNIX)
         self._socket.connect(f"\0{address}")
@@ -75,8 +76,12 @@ class Hook:
                 "in_long_phase": bool(getattr(sys.modules.get("rallypoint.worker"), "_open_phases", None)),
             }
             self._socket.sendall(f"{status!a}\n".encode(), _socket.MSG_NOSIGNAL)
-        except Exception:
-            pass
+        except OSError:
+            pass  # The agent has gone.
+        except Exception as error:
+            if not self._has_warned:
+                self._has_warned = True
+                _warn(error)
 
     def _handled_error(self) -> "BaseException | None":
         """Return the exception whose ``except`` or ``finally`` block the user's code is in."""
@@ -90,8 +95,16 @@ def start() -> None:
     if setting := os.environ.pop(HOOK_VARIABLE, ""):
         try:
             Hook(*setting.split())
-        except Exception:
-            pass
+        except Exception as error:
+            _warn(error)
+
+
+def _warn(error: Exception) -> None:
+    line = f"rallypoint: the agent cannot see this worker's errors and hangs: {error!r}\n"
+    try:
+        os.write(2, line.encode(errors="replace"))
+    except OSError:
+        pass
 
 
 def _describe_errors(error: "BaseException | None") -> "tuple[str, ...]":
