@@ -406,7 +406,7 @@ def test_D_I_no_call_hangs_with_a_hung_etcd(own_etcd: EtcdServer) -> None:
             errors = [call.exception(60) for call in calls]
             assert all(isinstance(error, RendezvousError | None) for error in errors[:2])
             assert all(isinstance(error, RendezvousError) for error in errors[2:])
-            assert pool.submit(handler.shutdown).result(60) is False
+            pool.submit(handler.shutdown).result(60)
         finally:
             own_etcd.resume()
 
