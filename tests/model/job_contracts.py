@@ -99,6 +99,12 @@ def only_repeated_failures_make_a_streak(streak: int, restarts: int, is_same: bo
     assert records.interrupted(before) == Record(phase=INTERRUPTED, restarts=restarts, cause=records.MEMBERSHIP_CHANGE)
 
 
+def only_the_end_of_the_same_job_is_final(is_same_job: bool, is_over: bool) -> None:
+    earlier = Record("job", "round 1", phase=RUNNING)
+    later = Record("job" if is_same_job else "other", "round 2", phase=FAILED if is_over else RUNNING)
+    assert records.has_ended_since(earlier, later) == (is_same_job and is_over)
+
+
 def records_survive_their_text(number: int, missing: list[int], is_full: bool) -> None:
     record = Record(
         "job",
@@ -327,6 +333,7 @@ CONTRACTS = (
         ("suspected", "interrupted"),
         {"streak": _three, "restarts": _three, "is_same": _flag},
     ),
+    Contract(only_the_end_of_the_same_job_is_final, ("has_ended_since",), {"is_same_job": _flag, "is_over": _flag}),
     Contract(
         records_survive_their_text,
         ("encode", "decode"),
@@ -446,6 +453,7 @@ PLANTS = (
     ),
     Plant(records, "suspected", "forgets the streak", after(lambda it: it._replace(streak=0)), _STREAK),
     Plant(records, "interrupted", "costs a restart", after(lambda it: it._replace(restarts=it.restarts + 1)), _STREAK),
+    Plant(records, "has_ended_since", "never", _NEVER, "only_the_end_of_the_same_job_is_final"),
     Plant(codec, "encode", "drops the later fields", lambda right: lambda value: right(value[:12]), _TEXT),
     Plant(codec, "decode", "returns a list", after(list), _TEXT),
     Plant(identity, "merge_launches", "keeps the first", instead(lambda launches: launches[:1]), _IDLE),
