@@ -62,7 +62,9 @@ def test_a_silent_member_is_replaced_within_a_second_of_its_ttl(backend, seed):
 @every_backend
 @pytest.mark.parametrize("kind", [FaultKind.FAIL_WORKER, FaultKind.KILL, FaultKind.TERMINATE])
 def test_a_recovery_waits_for_no_timer(backend, kind):
-    with punctual_cluster(JobSpec(backend, 1, 3, max_restarts=1)) as cluster:
+    """After a lost node, no failing worker alerts the agents."""
+    job = JobSpec(backend, 1, 3, max_restarts=1, collectives_hang=kind is not FaultKind.FAIL_WORKER)
+    with punctual_cluster(job) as cluster:
         start(cluster, "ABC")
         cluster.inject(Fault(kind, "B"))
         assert seconds_until(cluster, lambda: len(round_sizes(cluster)) == 2) <= REACTION_S, cluster.timeline()
