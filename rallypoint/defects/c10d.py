@@ -178,8 +178,8 @@ def lost_in_exchange(stage: Stage) -> Observation:
 
 @of_c10d("C-K", "a node is lost at the end of a job: the others wait 300 s", "nobody waits for a lost node", 8)
 def lost_at_the_end(stage: Stage) -> Observation:
-    """One of two nodes is killed, and the worker of the other succeeds."""
-    agents = _running(_agents(stage, "2"), "AB")
+    """One of two nodes is killed, and the worker of the other succeeds. One node is enough to finish the job."""
+    agents = _running(_agents(stage, "1:2", last_call_timeout=5), "AB")
     lost = agents.kill("B")
     code = agents.let_go(2 * PATIENCE).get("A")
     fate = "still waits" if code is None else f"has ended with exit code {code}"
