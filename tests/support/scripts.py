@@ -4,6 +4,8 @@ import json
 import sys
 import textwrap
 
+import pytest
+from torch.distributed.run import get_args_parser
 from whole_jobs import Job
 
 PRELUDE = """
@@ -16,6 +18,12 @@ def wait_for(name):
     while not os.path.exists(name):
         time.sleep(0.02)
 """
+
+
+def needs_option(option):
+    """``make matrix`` runs the agent's tests on versions of torchrun that lack some options."""
+    is_missing = option not in get_args_parser().format_usage()
+    return pytest.mark.skipif(is_missing, reason=f"not checked: this torchrun has no {option}")
 
 
 class ScriptJob(Job):

@@ -4,7 +4,7 @@ import os
 import signal
 
 import pytest
-from scripts import ScriptJob
+from scripts import ScriptJob, needs_option
 from warm_and_hung import check_warm_workers_and_a_hang
 
 from rallypoint.impl.agent import hangs
@@ -45,6 +45,7 @@ def test_warm_workers_train_on_gloo_and_a_hung_rank_is_named():
 
 
 @pytest.mark.ci
+@needs_option("--shutdown-timeout")
 @isolated(300)
 def test_a_worker_that_is_stuck_in_a_collective_with_a_lost_node_is_not_waited_for():
     script = """

@@ -8,7 +8,7 @@ import sys
 import time
 
 import pytest
-from scripts import ScriptJob
+from scripts import ScriptJob, needs_option
 from test_processes import is_alive
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
@@ -37,6 +37,7 @@ def test_a_lost_node_counts_as_a_restart_and_deletes_no_log():
     assert logs == ["round 1\n", "round 1\n", "round 2\n"]
 
 
+@needs_option("--signals-to-handle")
 @isolated(120)
 def test_the_others_keep_their_workers_while_a_leaving_node_saves_and_then_get_its_signal():
     script = """
@@ -57,6 +58,7 @@ def test_the_others_keep_their_workers_while_a_leaving_node_saves_and_then_get_i
     job.hears("started", round=2)
 
 
+@needs_option("--shutdown-timeout")
 @isolated(120)
 def test_a_restart_obeys_the_shutdown_timeout():
     script = """
@@ -93,6 +95,7 @@ def test_a_worker_that_has_raised_finishes_its_finally_block(restarts):
     job.says("A", "rank 0 has failed with exit code 1: ValueError: sample 4711 is damaged")
 
 
+@needs_option("--signals-to-handle")
 @isolated(120)
 def test_a_program_that_outlives_its_wrapper_finishes_its_checkpoint():
     script = """
