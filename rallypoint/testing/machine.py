@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -16,6 +17,7 @@ from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeS
 from rallypoint.testing.history import FATAL_FAULTS
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.reactions import REGISTRATION_S
 from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
@@ -28,6 +30,11 @@ MAX_INCIDENTS = 12
 REAL_WAIT_S = 5
 """No fault and no wait lasts longer on a real cluster."""
 LONGER_THAN_ANY_WAIT_S = 260
+SHORT_CLOSED_TTL_S = 300
+LONGER_THAN_ANY_LEASE_S = 620
+"""With ``SHORT_CLOSED_TTL_S``, nothing that a job keeps in etcd lasts this long unless it is renewed."""
+WRITING_FUNCTION = re.compile(r"write|publish|mark_|replace|swap|set_state")
+SWAPPING_FUNCTION = re.compile(r"replace|swap")
 
 INSTANT_FAULTS = FATAL_FAULTS | {FaultKind.FAIL_WORKER, FaultKind.RESET, FaultKind.LOSE_REPLY}
 STORE_FAULTS = [kind for kind in FaultKind if kind.name.startswith("STORE_")]
@@ -42,7 +49,7 @@ def weighted(weights: Mapping[_T, int]) -> st.SearchStrategy[_T]:
 
 NUMBERS = st.integers(0, 23)
 """Chooses among whatever the running job has. So no draw depends on the job, whose real timing is not repeatable."""
-SECONDS = weighted({1: 4, 4: 3, 7: 3, 12: 4, 19: 2, 50: 1})
+SECONDS = weighted({1: 5, 4: 3, 7: 2, 8.5: 2, 12: 3, 19: 2, 50: 1})
 AFTERWARDS = weighted({Settle(): 5, Wait(0): 2, Wait(0.1): 1, Wait(0.5): 1, Wait(3): 1, Wait(12): 1})
 AFTER_START: st.SearchStrategy[Step] = weighted({Settle(): 6, Wait(0): 1, Wait(0.2): 1})
 NODES = st.builds(
@@ -113,6 +120,7 @@ class JobMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.has_failed = False
+        self._rest_s = 0.0
 
     @classmethod
     def is_simulated(cls) -> bool:
@@ -151,7 +159,13 @@ class JobMachine(RuleBasedStateMachine):
             conf["ports"] = ports
         if self.max_nodes > 2 and data.draw(weighted({False: 7, True: 1})):
             conf["node_unit"] = "2"
-        return {**conf, "outage_timeout": "40", **self.conf}
+        if outage_timeout := data.draw(weighted({"40": 5, "15": 2, "": 2})):
+            conf["outage_timeout"] = outage_timeout
+        if data.draw(weighted({False: 3, True: 1})):
+            conf["hang_timeout"] = "5"
+        if self.backend == "rallypoint-etcd3" and data.draw(weighted({False: 99, True: 1})):
+            conf["closed_ttl"] = str(SHORT_CLOSED_TTL_S)
+        return {**conf, **self.conf}
 
     def perform(self, *steps: Step) -> None:
         """Act on the job, and add the steps to its schedule."""
@@ -159,6 +173,8 @@ class JobMachine(RuleBasedStateMachine):
             is_possible = not isinstance(step, Fault) or step.kind in self._possible_faults()
             if is_possible and self.is_running and step != Wait(0):
                 self.run.perform(step)
+                if step == Settle():
+                    self.perform(Wait(self._rest_s))
 
     def report(self, violation: Violation) -> None:
         """Save the schedule and fail. hypothesis runs the smallest failing example last, so that one stays."""
@@ -185,11 +201,15 @@ class JobMachine(RuleBasedStateMachine):
         job = JobSpec(self.backend, low, high, max_restarts, conf, hangs, data.draw(st.integers(0, 999)))
         specs = [data.draw(NODES) for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
         afterwards: Step = data.draw(AFTER_START)
+        if self.is_simulated():  # After a rest, the job knows its standbys, and the workers have warmed up.
+            self._rest_s = data.draw(weighted({0: 2, REGISTRATION_S: 1}))
         self.cluster = self.create_cluster(job)
         self.run = self.create_run()
         for spec in specs:
             self._start(spec)
         self.perform(afterwards)
+        if self.is_simulated() and conf.get("closed_ttl") == str(SHORT_CLOSED_TTL_S):
+            self.perform(Settle(), Wait(LONGER_THAN_ANY_LEASE_S))
 
     @rule(node=NUMBERS, afterwards=AFTERWARDS)
     def fail_worker(self, node: int, afterwards: Step) -> None:
@@ -214,7 +234,12 @@ class JobMachine(RuleBasedStateMachine):
 
     @rule(kind=st.sampled_from(STORE_FAULTS), seconds=SECONDS, afterwards=AFTERWARDS)
     def disturb_store(self, kind: FaultKind, seconds: float, afterwards: Step) -> None:
-        self.perform(self._fault(kind, 0, seconds), afterwards)
+        """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
+        host = self.cluster.store_node
+        if host is not None and self.cluster.is_simulated and kind not in self.cluster.supported_faults:
+            self.perform(Fault(FaultKind.PAUSE, host, seconds), Fault(FaultKind.CUT_STORE, host, seconds), afterwards)
+        else:
+            self.perform(self._fault(kind, 0, seconds), afterwards)
 
     @precondition(_trains)
     @rule(seconds=SECONDS, afterwards=AFTERWARDS)
@@ -235,13 +260,25 @@ class JobMachine(RuleBasedStateMachine):
             self.perform(
                 Fault(kind, "", fault.seconds, fault.peer, 1 + data.draw(st.integers(0, sites[function] - 1)), function)
             )
-        change = data.draw(weighted({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1}))
-        if isinstance(change, FaultKind):
-            self.perform(self._fault(change, node))
-        elif change == "join":
-            self._start(NodeSpec())
-        else:
-            self.perform(Finish())
+        self._change_round(data, node)
+        self.perform(Wait(0.5), afterwards)
+
+    @precondition(_trains)
+    @rule(data=st.data(), node=NUMBERS, afterwards=AFTERWARDS)
+    def delay_a_write(self, data: st.DataObject, node: int, afterwards: Step) -> None:
+        """Hold a node up between its read and its write, so that others overtake it or even go on without it."""
+        sites = request_sites(self.backend, self.program)
+        pattern = data.draw(st.sampled_from([SWAPPING_FUNCTION, WRITING_FUNCTION]))
+        function = data.draw(st.sampled_from([name for name in sites if pattern.search(name)] or list(sites)))
+        request = 1 + data.draw(st.integers(0, min(sites[function], 4) - 1))
+        kind, seconds = (
+            data.draw(weighted({FaultKind.PAUSE: 2, FaultKind.BLOCK: 1})),
+            data.draw(weighted({16: 2, 1: 1})),
+        )
+        self.perform(Fault(kind, "", seconds, "", request, function))
+        if data.draw(weighted({False: 2, True: 1})):
+            self.perform(Fault(FaultKind.LOSE_REPLY, "", 0, "", request, function))
+        self._change_round(data, node)
         self.perform(Wait(0.5), afterwards)
 
     @precondition(_runs_simulated)
@@ -249,7 +286,8 @@ class JobMachine(RuleBasedStateMachine):
     def leave_alone(self, choice: int, node: int) -> None:
         """Let a job run for long. Sometimes it has to recover from a failure while another fault outlasts all waits."""
         lasting = [FaultKind.BLOCK, FaultKind.PAUSE]
-        if self.backend != "rallypoint-etcd-v2":  # Its heartbeats share one value, so a slow store starves them.
+        # A slow store starves the heartbeats of etcd-v2, which share one value, and outlasts a short outage_timeout.
+        if self.backend != "rallypoint-etcd-v2" and self.run.history.option("outage_timeout", 120) >= 40:
             lasting.append(FaultKind.STORE_SLOW)
         if 0 < choice <= len(lasting):
             fault = self._fault(lasting[choice - 1], node, LONGER_THAN_ANY_WAIT_S)
@@ -310,6 +348,15 @@ class JobMachine(RuleBasedStateMachine):
             workers = min(spec.workers, self.max_workers)
             times = (spec.start_s, spec.stop_s, spec.finish_s) if self.cluster.is_simulated else (0, 0, 0)
             self.perform(Start(self.run.unused_name("N"), NodeSpec(workers, spec.role, spec.host, *times)))
+
+    def _change_round(self, data: st.DataObject, node: int) -> None:
+        change = data.draw(weighted({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1}))
+        if isinstance(change, FaultKind):
+            self.perform(self._fault(change, node))
+        elif change == "join":
+            self._start(NodeSpec())
+        else:
+            self.perform(Finish())
 
     def _fault(self, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
         """The loss of the store's host is the end of the job on most backends, so it is spared on real clusters."""

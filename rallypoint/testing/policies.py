@@ -9,14 +9,12 @@ from itertools import combinations, pairwise
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, ROUND, Group, History
 from rallypoint.testing.invariants import STORE_GRACE_S, Invariant, overdue_recovery
+from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES, REGISTRATION_S
 from rallypoint.testing.timing import TIMING_POLICIES
 
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
-FAILURES = "RALLYPOINT_FAILURE_COUNT"
 PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND})
 UNREACHABLE_ADDRESS_S = 20
-REGISTRATION_S = 3
-"""A node that has just started may be unknown to the others for this long."""
 
 
 def job_grows(history: History) -> Iterator[str]:
@@ -89,6 +87,20 @@ def rounds_stay_apart(history: History) -> Iterator[str]:
             yield f"these nodes, with their rounds, are in one process group: {rounds}"
 
 
+def ports_are_free(history: History) -> Iterator[str]:
+    """A round gets one of the allowed ``ports``, and not the one to which a worker of an earlier round may connect."""
+    first, _, last = history.cluster.job.conf.get("ports", "").partition("-")
+    for group in history.rounds:
+        if first.isdigit() and int(first) and not int(first) <= group.number("MASTER_PORT") <= int(last or first):
+            yield f"{group} has the port {group.number('MASTER_PORT')}"
+    for earlier, later in combinations(history.rounds, 2):
+        old, new = earlier.workers[0], later.workers[0]
+        if all(old.environment[name] == new.environment[name] for name in ("MASTER_ADDR", "MASTER_PORT")):
+            alive_at = max(worker.ended_at or history.cluster.now for worker in earlier.workers)
+            if alive_at > new.started_at and not _cannot_know_of_earlier_rounds(history, later):
+                yield f"{later} got the port of {earlier} at {new.started_at:.1f} s, while a worker of that still ran"
+
+
 def only_failures_cost(history: History) -> Iterator[str]:
     """Only failures of workers use up ``--max-restarts``, and no round starts beyond it."""
     allowed = min(history.count_failures(), history.cluster.job.max_restarts)
@@ -99,9 +111,17 @@ def only_failures_cost(history: History) -> Iterator[str]:
 
 
 def every_restart_is_counted(history: History) -> Iterator[str]:
-    """TORCHELASTIC_RESTART_COUNT goes up with every round. If all nodes are new, they may count as a new job."""
+    """TORCHELASTIC_RESTART_COUNT starts at 0, and goes up with every round.
+
+    If all nodes are new, and one has started after a fault, they may count as a new job.
+    """
+    first_fault_at = min((incident.time for incident in history.incidents), default=math.inf)
+    for group in history.rounds:
+        if group.number(ROUND) == 1 and group.number(RESTARTS):
+            yield f"{group} has the restart count {group.number(RESTARTS)}"
     for before, after in pairwise(history.rounds):
-        if FAILURES in after.workers[0].environment and before.nodes.keys() & after.nodes.keys():
+        has_late_node = any(first_fault_at <= node.started_at < after.started_at for node in history.nodes.values())
+        if FAILURES in after.workers[0].environment and (before.nodes.keys() & after.nodes.keys() or not has_late_node):
             rounds, restarts = (after.number(name) - before.number(name) for name in (ROUND, RESTARTS))
             if rounds != restarts:
                 yield f"{before} and {after} are {rounds} rounds apart, and {restarts} restarts"
@@ -123,6 +143,8 @@ def _may_fail(history: History, name: str) -> bool:
     is_ended_by_host = any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
     if restarts_left < 0 or is_ended_by_host or _may_give_up_on_address(history):
         return True
+    if _follows_finished_node(history, name):
+        return True
     if _has_finished_last_round(history, name) and _is_undisturbed_end(history):
         return False
     return has_timed_out or (restarts_left == 0 and _may_lack_nodes_or_store(history)) or _has_missed_end(history, name)
@@ -132,6 +154,14 @@ def _has_finished_last_round(history: History, name: str) -> bool:
     """A round is repeated if a node is lost before it can report that its workers have finished."""
     succeeded = [group for group in history.groups if group.has_succeeded]
     return bool(succeeded) and name in succeeded[-1].nodes
+
+
+def _follows_finished_node(history: History, name: str) -> bool:
+    """A launch on a machine whose node had already finished its part is a different job."""
+    node = history.nodes[name]
+    finished = (worker for worker in history.cluster.workers() if worker.outcome is Outcome.FINISHED)
+    earlier = (worker.node for worker in finished if (worker.ended_at or 0) <= node.started_at)
+    return any(history.nodes[other].machine == node.machine for other in earlier)
 
 
 def _is_undisturbed_end(history: History) -> bool:
@@ -180,14 +210,25 @@ def nodes_that_must_exit(history: History) -> list[str]:
 
 def _have_only_cut_off_nodes_exited(history: History) -> bool:
     """A node that gives up on the store exits alone, and the job may go on without it."""
-    exits = [node.exited_at for node in history.nodes.values() if node.has_exited_by_itself]
-    is_decided = history.count_failures() > history.cluster.job.max_restarts
-    if not exits or any(group.has_succeeded for group in history.groups):
+    exited = [name for name, node in history.nodes.items() if node.has_exited_by_itself]
+    if not exited or any(group.has_succeeded for group in history.groups):
         return False
-    if is_decided and not any(group.started_at > min(exits) for group in history.rounds):
-        return False
-    outages = [incident for incident in history.incidents if incident.fault.seconds]
-    return all(any(each.time <= time <= each.end + STORE_GRACE_S for each in outages) for time in exits)
+    for last in history.rounds[-1:]:
+        has_failed = any(worker.outcome is Outcome.FAILED and worker.node not in exited for worker in last.workers)
+        if has_failed and last.number(FAILURES) >= history.cluster.job.max_restarts:
+            return False
+    return all(_was_cut_off_at_exit(history, name) for name in exited)
+
+
+def _was_cut_off_at_exit(history: History, name: str) -> bool:
+    exited_at = history.nodes[name].exited_at
+    for _, fault in history.faults_between(exited_at - STORE_GRACE_S, exited_at):
+        concerns_node = not fault.node or any(
+            each == name or history.hosts_store(each) for each in (fault.node, fault.peer)
+        )
+        if fault.seconds and fault.kind is not FaultKind.HANG_WORKER and concerns_node:
+            return True
+    return False
 
 
 def _is_next_job(history: History, name: str) -> bool:
@@ -238,5 +279,7 @@ POLICIES: Mapping[str, Invariant] = {
     "WorkersEndWithAgent": workers_end_with_their_agent,
     "JobEnds": job_ends,
     **TIMING_POLICIES,
+    **REACTION_POLICIES,
     "RanksStable": ranks_are_stable,
+    "PortsAreFree": ports_are_free,
 }

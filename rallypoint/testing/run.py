@@ -120,7 +120,9 @@ class JobRun:
             return
         if fault.kind is FaultKind.HANG_WORKER:  # Only a peer's collective can notice it.
             members = self.cluster.training_nodes()
-            if fault.node not in members or len(members) < 2 or history.is_finishing:
+            since = max((worker.started_at for worker in self.cluster.workers()), default=0)
+            hung = {hang.fault.node for hang in history.faults_of({FaultKind.HANG_WORKER}) if hang.time >= since}
+            if fault.node not in members or set(members) <= {fault.node, *hung} or history.is_finishing:
                 return
         if self._simulation is None:
             self._note(Incident(self.cluster.now, fault))

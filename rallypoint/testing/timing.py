@@ -6,6 +6,7 @@ They hold only if no process is starved of CPU, so they are checked under simula
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 
@@ -13,18 +14,25 @@ from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import FATAL_FAULTS, GRACE_S, SHUTDOWN_TIMEOUT_S, Group, History, Incident
 from rallypoint.testing.invariants import Invariant
 
-PROMPT_RECOVERY_S = 4.0
+PROMPT_RECOVERY_S = 3.0
 """From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
 SLOW_STORE_RECOVERY_S = 230.0
 """A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
 WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
+LOSS_IN_LOG = re.compile(r"^lost |all its nodes are back")
 
 
-def _aftermath_s(history: History) -> float:
+def aftermath_s(history: History) -> float:
     """For how long after its end a fault can have effects: requests time out, and then heartbeats do."""
     return 2 * history.heartbeat_timeout_s
+
+
+def slowest_restart_s(history: History) -> float:
+    """Return how long the slowest workers take to stop, a failed one's siblings and peers in turn, and to start."""
+    specs = [node.spec for node in history.nodes.values()]
+    return 2 * max((spec.stop_s for spec in specs), default=0) + max((spec.start_s for spec in specs), default=0)
 
 
 def restarts_have_a_reason(history: History) -> Iterator[str]:
@@ -34,7 +42,7 @@ def restarts_have_a_reason(history: History) -> Iterator[str]:
         if first.outcome not in (Outcome.STOPPED, Outcome.LOST_PEER):
             continue
         outsiders = set(history.healthy_nodes(group.ended_at)) - group.nodes.keys()
-        incidents = history.faults_between(group.started_at - _aftermath_s(history), group.ended_at)
+        incidents = history.faults_between(group.started_at - aftermath_s(history), group.ended_at)
         losses = {incident.fault.node for incident in incidents if incident.fault.kind in FATAL_FAULTS}
         could_grow = history.round_size(len({*group.nodes, *outsiders, *losses})) > len(group.nodes)
         if not could_grow and _must_be_ridden_out(history, group, incidents, len(outsiders)):
@@ -56,22 +64,55 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
     if not lasting:
         return True
     fault, nodes = lasting[0].fault, {incident.fault.node for incident in lasting}
-    if len({(incident.time, incident.fault.kind, incident.fault.seconds) for incident in lasting}) > 1:
+    is_hang_of_host = _is_one_hang_of_host(history, lasting)
+    if not is_hang_of_host and len({(each.time, each.fault.kind, each.fault.seconds) for each in lasting}) > 1:
         return False  # Faults that follow each other can add up to more than any of the limits below.
     if fault.kind is FaultKind.STORE_SLOW or fault.seconds <= history.heartbeat_timeout_s / 5:
         return True
-    if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - _aftermath_s(history):
+    if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - aftermath_s(history):
         return False
     is_of_host = any(map(history.hosts_store, nodes))
-    is_outage = fault.kind in STORE_OUTAGES or (is_of_host and fault.kind is FaultKind.PAUSE)
+    is_outage = fault.kind in STORE_OUTAGES or is_hang_of_host
     # On a TCPStore, heartbeats queue behind a late reply. On etcd they take another connection.
-    is_late_reply = fault.kind is FaultKind.DELAY_REPLY and history.cluster.store_node is None
-    if is_outage or (is_late_reply and fault.seconds < history.heartbeat_timeout_s):
+    tolerated_delay_s = history.heartbeat_timeout_s / (1 if history.cluster.store_node is None else 2)
+    if is_outage or (fault.kind is FaultKind.DELAY_REPLY and fault.seconds < tolerated_delay_s):
         return True
     if is_of_host and fault.kind in (FaultKind.ISOLATE, FaultKind.CUT_STORE, FaultKind.CUT_INBOUND):
         return history.cluster.job.min_nodes > 1  # Only the host itself still reaches the store.
     unaffected = len(group.nodes.keys() - nodes) + (fault.kind is FaultKind.CUT_PEER and is_of_host)
     return unaffected + standbys < history.cluster.job.min_nodes
+
+
+def nobody_is_lost_without_a_reason(history: History) -> Iterator[str]:
+    """A heartbeat outlasts lost replies and short faults, and nobody counts as lost while a TCPStore's host hangs.
+
+    Members that find each other again restart nobody, so only their log shows that they had lost each other.
+    """
+    for line in history.cluster.logs():
+        if not LOSS_IN_LOG.search(line.text):
+            continue
+        group = next((group for group in history.groups if group.connected_at <= line.time < group.ended_at), None)
+        if group is None or line.node not in group.nodes:
+            continue
+        if history.option("node_unit", 1) > 1 and len(history.nodes) > len(group.nodes):
+            continue  # The members join again to let in a node that does not complete a unit.
+        incidents = history.faults_between(group.started_at - aftermath_s(history), line.time)
+        if any(incident.fault.kind in FATAL_FAULTS | WORKER_FAULTS for incident in incidents):
+            continue
+        lasting_s = sum(incident.fault.seconds for incident in incidents)
+        if lasting_s <= history.heartbeat_timeout_s / 5 or _is_one_hang_of_host(history, incidents):
+            names = ", ".join(incident.fault.kind.value for incident in incidents) or "no fault"
+            yield f"{line.node} logs {line.text!r} at {line.time:.1f} s, after {names}"
+
+
+def _is_one_hang_of_host(history: History, incidents: Sequence[Incident]) -> bool:
+    """Has the agent that hosts the store stood still once, and did nothing else last beyond that time?"""
+    lasting = [incident for incident in incidents if incident.fault.seconds]
+    if history.cluster.store_node is None or len({(incident.time, incident.end) for incident in lasting}) != 1:
+        return False
+    faults = [incident.fault for incident in lasting]
+    is_of_host = all(not fault.node or history.hosts_store(fault.node) for fault in faults)
+    return is_of_host and any(fault.kind in (FaultKind.PAUSE, FaultKind.STORE_PAUSE) for fault in faults)
 
 
 def no_member_is_left_behind(history: History) -> Iterator[str]:
@@ -80,16 +121,20 @@ def no_member_is_left_behind(history: History) -> Iterator[str]:
     A suspect may yield its place, and a member may be left over when the job shrinks by a whole ``node_unit``.
     """
     for before, after in pairwise(group for group in history.rounds if group.is_complete):
-        incidents = history.faults_between(before.started_at - _aftermath_s(history), after.started_at)
-        is_unknown = history.store_losses() and history.option("last_call_timeout", 30) < SHUTDOWN_TIMEOUT_S
+        incidents = history.faults_between(before.started_at - aftermath_s(history), after.started_at)
+        # An empty store knows no member, so one is left out if it misses the last call, or if others fill the round.
+        is_full = len(after.nodes) == history.cluster.job.max_nodes
+        is_hasty = is_full or history.option("last_call_timeout", 30) < SHUTDOWN_TIMEOUT_S
+        is_unknown = is_hasty and any(before.started_at <= loss.time for loss in history.store_losses())
         if is_unknown or any(incident.fault.seconds for incident in incidents):
             continue
         staying = before.nodes.keys() & set(history.healthy_nodes(after.started_at))
         if after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying)):
             continue
         failures = [incident.fault.node for incident in history.faults_of(WORKER_FAULTS)]
+        hangs = len(history.faults_of({FaultKind.HANG_WORKER}))  # The evidence of a hang may blame the wrong node.
         for name in sorted(staying - after.nodes.keys()):
-            is_suspect = name in failures and len(failures) > 1
+            is_suspect = name in failures and failures.count(name) + hangs > 1
             if not is_suspect:
                 yield f"{name} is healthy and in {before}, but not in {after}"
 
@@ -99,17 +144,15 @@ def recovery_is_prompt(history: History) -> Iterator[str]:
 
     A process that ends is noticed at once, and a silent machine by its heartbeat.
     """
-    stop_s = max((node.spec.stop_s for node in history.nodes.values()), default=0)
-    start_s = max((node.spec.start_s for node in history.nodes.values()), default=0)
     episode: list[Incident] = []
     for index, incident in enumerate(history.incidents):
-        if all(incident.time > earlier.end + _aftermath_s(history) for earlier in episode):
+        if all(incident.time > earlier.end + aftermath_s(history) for earlier in episode):
             episode = []
         episode.append(incident)
-        deadline = incident.time + PROMPT_RECOVERY_S + 2 * stop_s + start_s
+        deadline = incident.time + PROMPT_RECOVERY_S + slowest_restart_s(history)
         if len(episode) > 1:
             deadline += 2 * history.heartbeat_timeout_s
-        elif incident.fault.kind is FaultKind.POWER_OFF or "ports" in history.cluster.job.conf:
+        elif incident.fault.kind is FaultKind.POWER_OFF:
             deadline += history.heartbeat_timeout_s
         ends = (later.time for later in history.incidents[index + 1 :])
         is_judged = deadline < min(history.cluster.now, history.finishing_since, *ends)
@@ -126,7 +169,8 @@ def _needs_no_wait(history: History, episode: Sequence[Incident], deadline: floa
     if not groups or history.has_ended or history.store_losses() or any(each.fault.seconds for each in episode):
         return False
     has_one_port = history.cluster.job.conf.get("ports", "").isdigit()
-    if has_one_port and history.faults_of(FATAL_FAULTS):  # The port is not used again while a worker may have it.
+    kills = history.faults_of(FATAL_FAULTS - {FaultKind.TERMINATE})
+    if has_one_port and any(kill.time <= deadline for kill in kills):  # A worker may still have the port.
         return False
     members = groups[-1].nodes.keys()
     if any(node.started_at > began_at - 2 and name not in members for name, node in history.nodes.items()):
@@ -161,13 +205,14 @@ def lasting_faults_block_nobody(history: History) -> Iterator[str]:
             yield f"no group trains for {deadline - since:.0f} s during {fault.kind.value} {fault.node}".rstrip()
 
 
-def _only_simulated(invariant: Invariant) -> Invariant:
+def only_simulated(invariant: Invariant) -> Invariant:
     return lambda history: invariant(history) if history.cluster.is_simulated else iter(())
 
 
 TIMING_POLICIES: Mapping[str, Invariant] = {
-    "NoNeedlessRestart": _only_simulated(restarts_have_a_reason),
-    "NoMemberLeftBehind": _only_simulated(no_member_is_left_behind),
-    "RecoversPromptly": _only_simulated(recovery_is_prompt),
-    "LastingFaultsBlockNobody": _only_simulated(lasting_faults_block_nobody),
+    "NoNeedlessRestart": only_simulated(restarts_have_a_reason),
+    "NoNeedlessLoss": only_simulated(nobody_is_lost_without_a_reason),
+    "NoMemberLeftBehind": only_simulated(no_member_is_left_behind),
+    "RecoversPromptly": only_simulated(recovery_is_prompt),
+    "LastingFaultsBlockNobody": only_simulated(lasting_faults_block_nobody),
 }

@@ -11,8 +11,8 @@ from scripted_jobs import C10D, ETCD3
 from rallypoint.cli.main import main
 from rallypoint.testing import JobMachine
 from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec, Outcome
-from rallypoint.testing.history import Incident
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome
+from rallypoint.testing.history import Incident, Node
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import Violation, replay
@@ -56,6 +56,27 @@ class Forger:
     def leave_out_b(self):
         self.change(self.new[1:], node="A")
 
+    def replace_fault(self, kind, seconds=0):
+        self.history.incidents[0] = Incident(self.history.incidents[0].time, Fault(kind, "B", seconds))
+
+    def keep_first_round(self, kind, **conf):
+        """The fault of B is another one, and the first round goes on for 1,000 s."""
+        self.replace_fault(kind, 900)
+        self.never_recover()
+        self.change(self.old, ended_at=None, outcome=None, connected_at=-5)
+        self.change([self.cluster], job=replace(RESTARTED.job, conf=conf))
+
+    def fail_again_beside_a_standby(self):
+        """B fails in the second round, too, and is in a third one."""
+        self.history.nodes["S"] = Node(NodeSpec(), started_at=-10, machine="S")
+        self.history.incidents.append(Incident(3, Fault(FaultKind.FAIL_WORKER, "B")))
+        third = [replace(worker, started_at=4, connected_at=4, token="third") for worker in self.new]
+        self.set(third, RALLYPOINT_ROUND=3)
+        self.cluster.workers = lambda: [*self.old, *self.new, *third]
+
+    def log(self, *lines):
+        self.cluster.logs = lambda: lines
+
 
 FORGERIES = {
     "WorkerRanksUnique": lambda job: job.set(job.new[:1], RANK=1),
@@ -79,6 +100,20 @@ FORGERIES = {
     "NoMemberLeftBehind": Forger.leave_out_b,
     "RecoversPromptly": Forger.never_recover,
     "LastingFaultsBlockNobody": lambda job: job.never_recover(Fault(FaultKind.BLOCK, "B", 900)),
+    "PortsAreFree": lambda job: (job.set(job.old + job.new, MASTER_PORT=1), job.change(job.old[:1], ended_at=5)),
+    "NoNeedlessLoss": lambda job: (
+        job.history.incidents.clear(),
+        job.log(LogLine(5, "A", "round 2 goes on: all its nodes are back")),
+    ),
+    "FailureUsesARestart": lambda job: job.set(job.new, RALLYPOINT_FAILURE_COUNT=0),
+    "LogNamesTheFailure": Forger.log,
+    "RepeatedFailureYields": Forger.fail_again_beside_a_standby,
+    "LeavingNodeStopsFirst": lambda job: job.replace_fault(FaultKind.TERMINATE),
+    "HangIsNoticed": lambda job: job.keep_first_round(FaultKind.HANG_WORKER, hang_timeout="5"),
+    "FirstRoundInOrder": lambda job: job.set(job.old[:1], GROUP_RANK=2),
+    "StartsPromptly": lambda job: (job.history.incidents.clear(), job.never_recover()),
+    "EndsPromptly": lambda job: job.stand_still("B"),
+    "CutOffWorkersStop": lambda job: job.keep_first_round(FaultKind.CUT_STORE),
     "RanksStable": lambda job: job.set(job.new[:1], GROUP_RANK=1),
     "JobGrows": lambda job: (
         job.never_recover(),

@@ -1,0 +1,212 @@
+"""The policies that say exactly how a job reacts to one event while nothing else happens to it.
+
+They follow the tables of docs/guides/jobs.md. Like those of ``timing.py``, they are checked under simulation alone.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterator, Mapping
+from itertools import pairwise
+from typing import NamedTuple
+
+from rallypoint.testing.cluster import FaultKind, Outcome
+from rallypoint.testing.history import FATAL_FAULTS, ROUND, SHUTDOWN_TIMEOUT_S, Group, History, Incident
+from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.timing import PROMPT_RECOVERY_S, aftermath_s, only_simulated, slowest_restart_s
+
+FAILURES = "RALLYPOINT_FAILURE_COUNT"
+REGISTRATION_S = 3
+"""A node that has just started may be unknown to the others for this long."""
+PROMPT_EXIT_S = 2.5
+"""From the end of a job's last worker to the exit of its last node."""
+TRACEBACK_WAIT_S = 1.5
+START_UP_S = 1.0
+"""By then, simulated workers have done the collectives that ``hang_timeout`` takes for their start-up."""
+
+
+class Reaction(NamedTuple):
+    """A fault that has struck a member of a group that trained, and what followed before anything else happened."""
+
+    incident: Incident
+    before: Group
+    standbys: set[str]
+    """The other nodes that the job knew of."""
+    until: float
+    """When something else happened, or the present."""
+    after: Group | None
+    """The next round, if it has started by then."""
+
+
+def _next_event(history: History, time: float, besides: Incident | None = None) -> float:
+    """Return when the test next did something to the job, or the present."""
+    times = [incident.time for incident in history.incidents if incident is not besides]
+    times += [node.started_at for node in history.nodes.values() if node.started_at != time]
+    return min(each for each in (*times, history.finishing_since, history.cluster.now) if each >= time)
+
+
+def _is_undisturbed(history: History, time: float, besides: Incident | None = None) -> bool:
+    """Have all faults up to this time passed? A failure or a loss has once it has ended a round and another trains."""
+    for incident in history.faults_between(time - aftermath_s(history), time):
+        fault = incident.fault
+        if incident is besides:
+            continue
+        is_lost = fault.kind in FATAL_FAULTS and not history.hosts_store(fault.node)
+        rounds = [group for group in history.rounds if group.started_at <= time and group.is_complete]
+        was_member = any(fault.node in group.nodes and group.started_at <= incident.time for group in rounds)
+        has_recovered = any(
+            incident.time < group.workers[0].started_at <= group.connected_at <= time for group in rounds
+        )
+        if not (has_recovered and (fault.kind is FaultKind.FAIL_WORKER or (is_lost and was_member))):
+            return False
+        if is_lost and fault.node in rounds[-1].nodes:
+            return False
+    return True
+
+
+def reactions(history: History, kinds: Collection[FaultKind]) -> Iterator[Reaction]:
+    for incident in history.faults_of(kinds):
+        time = incident.time
+        before = next((group for group in history.groups if group.connected_at <= time <= group.ended_at), None)
+        if before is None or incident.fault.node not in before.nodes or time >= history.finishing_since:
+            continue
+        outsiders = set(history.healthy_nodes(time)) - before.nodes.keys()
+        could_grow = history.round_size(len(before.nodes) + len(outsiders)) > len(before.nodes)
+        if could_grow or not _is_undisturbed(history, time, incident):
+            continue
+        until = _next_event(history, time, incident)
+        after = next(
+            (group for group in history.rounds if group.is_complete and time < group.started_at <= until), None
+        )
+        yield Reaction(incident, before, outsiders & set(history.healthy_nodes(time - REGISTRATION_S)), until, after)
+
+
+def failure_uses_a_restart(history: History) -> Iterator[str]:
+    """A worker that fails uses up a restart. With none left, no round follows."""
+    for _, before, _, _, after in reactions(history, {FaultKind.FAIL_WORKER}):
+        if after and FAILURES in after.workers[0].environment and after.number(FAILURES) <= before.number(FAILURES):
+            yield f"a worker of {before} has failed, and {after} has used up no further restart"
+
+
+def log_names_the_failed_worker(history: History) -> Iterator[str]:
+    """Every node of the next round says which worker has caused the failure. If the job fails, every member does."""
+    for incident, before, _, until, after in reactions(history, {FaultKind.FAIL_WORKER}):
+        failed = [worker.rank for worker in before.workers if worker.outcome is Outcome.FAILED]
+        names = after.nodes if after else [name for name in before.nodes if history.nodes[name].exited_at < until]
+        if failed and names:
+            pattern = re.compile(rf"failed on .*\brank {failed[0]}\b")
+            lines = (line for line in history.cluster.logs() if incident.time <= line.time <= until)
+            if silent := set(names) - {line.node for line in lines if pattern.search(line.text)}:
+                yield f"rank {failed[0]} of {before} has failed, and the log of {min(silent)} does not say so"
+
+
+def repeated_failure_yields(history: History) -> Iterator[str]:
+    """A node that causes a failure in two rounds in a row gives its place to a standby."""
+    for first, (incident, before, standbys, _, after) in pairwise(reactions(history, {FaultKind.FAIL_WORKER})):
+        name = incident.fault.node
+        is_repeated = name == first.incident.fault.node and before.number(ROUND) == first.before.number(ROUND) + 1
+        if is_repeated and standbys and after and name in after.nodes:
+            yield f"{name} has caused two failures in a row, and is in {after} although {min(standbys)} waits"
+
+
+def leaving_node_stops_first(history: History) -> Iterator[str]:
+    """A node that gets a signal stops its workers, and exits with an error. The others keep theirs until then."""
+    for incident, before, _, until, _ in reactions(history, {FaultKind.TERMINATE}):
+        name, node = incident.fault.node, history.nodes[incident.fault.node]
+        own_end = max(worker.ended_at or math.inf for worker in before.workers if worker.node == name)
+        for worker in before.workers:
+            is_stopped = worker.node != name and worker.outcome is Outcome.STOPPED
+            if is_stopped and (worker.ended_at or math.inf) < min(own_end, until):
+                yield f"the worker with rank {worker.rank} was stopped before those of {name}, which leaves"
+        deadline = incident.time + node.spec.stop_s + PROMPT_EXIT_S
+        if deadline < min(until, own_end if history.hosts_store(name) else node.exited_at) or node.exit_code == 0:
+            yield f"{name} has not ended with an error {deadline - incident.time:g} s after its signal"
+
+
+def hang_is_noticed(history: History) -> Iterator[str]:
+    """With ``hang_timeout``, a hung worker ends its round after that time."""
+    timeout_s = history.option("hang_timeout", math.inf)
+    for incident, before, _, until, _ in reactions(history, {FaultKind.HANG_WORKER}):
+        deadline = incident.time + timeout_s + 2 * PROMPT_RECOVERY_S
+        if before.connected_at + START_UP_S < incident.time and deadline < min(until, before.ended_at):
+            yield f"{before} still runs {deadline - incident.time:g} s after a worker of it began to hang"
+
+
+def first_round_is_in_order(history: History) -> Iterator[str]:
+    """The first round has its nodes in the order of their names. If it is not full, it has waited for the last call."""
+    first, job = next((group for group in history.rounds if group.is_complete), None), history.cluster.job
+    if first is None or history.faults_between(0, first.started_at):
+        return
+    members = [name for name in history.nodes if name in first.nodes]  # Simulated machines are named as they start.
+    if members != sorted(members, key=first.nodes.__getitem__) or first.number(ROUND) > 1:
+        yield f"the job has begun with {first}"
+    starts = [node.started_at for node in history.nodes.values() if node.started_at < first.started_at]
+    waited_s = first.started_at - starts[min(job.min_nodes, len(starts)) - 1]
+    if len(starts) < job.max_nodes and waited_s < history.option("last_call_timeout", 30):
+        yield f"{first} has started {waited_s:.1f} s after enough nodes were there, before the end of the last call"
+
+
+def new_nodes_train_promptly(history: History) -> Iterator[str]:
+    """New nodes train at once if they fill the job or join a running one, and otherwise after the last call."""
+    job = history.cluster.job
+    for started_at in {node.started_at for node in history.nodes.values()}:
+        size = history.round_size(len(history.healthy_nodes(started_at)))
+        is_running = any(group.connected_at <= started_at < group.ended_at for group in history.groups)
+        if size < job.min_nodes or not (is_running or not history.faults_between(0, started_at)):
+            continue
+        deadline = started_at + PROMPT_RECOVERY_S + slowest_restart_s(history)
+        if not is_running and (size < job.max_nodes or len({node.started_at for node in history.nodes.values()}) > 1):
+            deadline += history.option("last_call_timeout", 30) + slowest_restart_s(history)
+        if deadline >= _next_event(history, started_at) or started_at >= history.finishing_since:
+            continue
+        sizes = [len(group.nodes) for group in history.groups if group.connected_at <= deadline < group.ended_at]
+        if sizes != [size] and _is_undisturbed(history, started_at) and not history.has_ended:
+            yield f"no group of {size} nodes trains {deadline - started_at:g} s after they were all started"
+
+
+def job_ends_promptly(history: History) -> Iterator[str]:
+    """All nodes exit at once when the workers have finished, or when one has failed with no restart left."""
+    ends = []
+    for group in history.groups:
+        if group.has_succeeded and _is_undisturbed(history, group.ended_at):
+            ended_at = max(worker.ended_at or 0 for worker in group.workers)
+            ends.append((group, group.ended_at, ended_at + PROMPT_EXIT_S, _next_event(history, group.ended_at)))
+    for incident, before, _, until, _ in reactions(history, {FaultKind.FAIL_WORKER}):
+        if before.number(FAILURES) >= history.cluster.job.max_restarts:
+            waits_s = PROMPT_RECOVERY_S + TRACEBACK_WAIT_S + slowest_restart_s(history)
+            ends.append((before, incident.time, incident.time + waits_s + PROMPT_EXIT_S, until))
+    for group, began_at, deadline, until in ends:
+        names = set(history.healthy_nodes(began_at))
+        has_newcomers = not names <= {*group.nodes, *history.healthy_nodes(began_at - REGISTRATION_S)}
+        if has_newcomers or history.round_size(len(names)) > len(group.nodes):
+            continue
+        if deadline < until and (remaining := names & set(history.healthy_nodes(deadline))):
+            yield f"{min(remaining)} still runs {deadline - began_at:.1f} s after the job began to end"
+
+
+def cut_off_workers_stop(history: History) -> Iterator[str]:
+    """Workers end within ``outage_timeout`` and ``--shutdown-timeout`` if their agent does not reach the store."""
+    limit_s = history.option("outage_timeout", 120) + SHUTDOWN_TIMEOUT_S + PROMPT_RECOVERY_S
+    for incident in history.incidents:
+        fault = incident.fault
+        is_cut = fault.kind in (FaultKind.CUT_STORE, FaultKind.ISOLATE, FaultKind.CUT_INBOUND)
+        is_stalled = fault.kind in (FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.STORE_RESTART)
+        if fault.seconds > limit_s and (is_stalled or (is_cut and not history.hosts_store(fault.node))):
+            for worker in history.cluster.workers():
+                is_affected = fault.node in ("", worker.node) and worker.started_at <= incident.time
+                if is_affected and (worker.ended_at or history.cluster.now) > incident.time + limit_s:
+                    yield f"a worker of {worker.node} still runs {limit_s:g} s after {fault.kind.value}"
+
+
+REACTION_POLICIES: Mapping[str, Invariant] = {
+    "FailureUsesARestart": only_simulated(failure_uses_a_restart),
+    "LogNamesTheFailure": only_simulated(log_names_the_failed_worker),
+    "RepeatedFailureYields": only_simulated(repeated_failure_yields),
+    "LeavingNodeStopsFirst": only_simulated(leaving_node_stops_first),
+    "HangIsNoticed": only_simulated(hang_is_noticed),
+    "FirstRoundInOrder": only_simulated(first_round_is_in_order),
+    "StartsPromptly": only_simulated(new_nodes_train_promptly),
+    "EndsPromptly": only_simulated(job_ends_promptly),
+    "CutOffWorkersStop": only_simulated(cut_off_workers_stop),
+}
