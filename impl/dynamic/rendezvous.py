@@ -67,6 +67,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         super().__init__(register, rules, machine, machine.fresh(register.node))
         self._former_size = 0
         self._former_incarnation = 0
+        self._last_call_incarnation: int | None = None
         self._last_call_ends = math.inf
 
     def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
@@ -117,8 +118,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
         A node completes a round at once if the state names nobody who waits, but the new state cannot name them yet.
         """
-        if document.last_call:
-            self._last_call_ends = min(self._last_call_ends, time.monotonic() + self.client.last_call)
+        if document.last_call and self._last_call_incarnation != self.client.incarnation:
+            self._last_call_incarnation = self.client.incarnation
+            self._last_call_ends = time.monotonic() + self.client.last_call
         if worker.pc == "complete" and document.last_call and len(document.participants) < self._former_size:
             self.client.wait_for_other_document(document, min(until, self._last_call_ends))
 
@@ -134,7 +136,6 @@ class Driver(ProtocolDriver[Rules, Worker]):
         if worker.pc == machine.MEMBER:
             self._former_size = worker.world or 0
             self._former_incarnation = self.client.incarnation
-            self._last_call_ends = math.inf
             self._let_keeper_beat(worker)
         else:
             self._hold_leases(())

@@ -71,6 +71,8 @@ def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
     if arrivals.stopping or (arrivals.absent and not arrivals.is_settled):
         return LastCall.EXTEND
     unexpected = 0 if arrivals.is_owner_expected else 1
+    if record.replace_suspect and record.admitted is None:  # The suspect is not counted, but there is room for it.
+        unexpected = 1
     if planning.is_everyone_here(record, arrivals.joined - unexpected, arrivals.living - unexpected):
         return LastCall.END
     if not arrivals.is_settled:

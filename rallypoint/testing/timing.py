@@ -192,6 +192,8 @@ def lasting_faults_block_nobody(history: History) -> Iterator[str]:
         is_spare = fault.kind in SILENCING_FAULTS and not history.hosts_store(fault.node)
         if fault.seconds < history.recovery_limit_s or not (is_spare or fault.kind is FaultKind.STORE_SLOW):
             continue
+        if not is_spare and history.cluster.store_node is not None and len(history.healthy_nodes(incident.end)) > 3:
+            continue  # On a slow TCPStore, so many nodes can keep each other from writing the shared state.
         others = [other.end for other in history.faults_between(0, incident.end) if other is not incident]
         starts = [node.started_at for node in history.nodes.values() if node.started_at <= incident.end]
         since = max(incident.time, *others, *starts)

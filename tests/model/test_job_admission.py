@@ -29,6 +29,14 @@ def test_a_last_call_that_expects_three_nodes(phase, change, verdict):
     assert judge_last_call(Record(phase=phase, expected=3), ONE_IS_GONE._replace(**change)) is verdict
 
 
+def test_a_suspect_that_joins_again_does_not_stand_in_for_the_standby_that_replaces_it():
+    record = Record(phase=INTERRUPTED, expected=2, replace_suspect=True)
+    just_now = ONE_IS_GONE._replace(is_settled=False)
+    assert judge_last_call(record, just_now) is LastCall.EXTEND
+    assert judge_last_call(record, just_now._replace(joined=3, living=3)) is LastCall.END
+    assert judge_last_call(record._replace(admitted=("standby",)), just_now) is LastCall.END
+
+
 def test_only_other_nodes_give_way_and_only_to_members_that_regroup():
     regrouping = Record(round_id="second", phase=REGROUPING, admitted=("on the bench",))
     assert must_give_way(regrouping, "first", "standby")

@@ -130,3 +130,16 @@ def test_a_node_that_was_lost_with_the_store_costs_one_last_call():
         cluster.start_node("A2", NodeSpec(host="A"))
         seconds_until_training(cluster, ["A2", "B"], 10 + 2)
         assert round_sizes(cluster) == [3, 2]
+
+
+@pytest.mark.ci
+def test_each_loss_of_the_store_starts_a_new_last_call():
+    with SimulatedCluster(JobSpec(C10D, 2, 3, max_restarts=1, conf={"last_call_timeout": "10"})) as cluster:
+        start(cluster, "ABC")
+        cluster.inject(Fault(FaultKind.KILL, "C"))
+        for lost, relaunched in ("AD", "DE"):
+            cluster.inject(Fault(FaultKind.KILL, lost))
+            cluster.start_node(relaunched, NodeSpec(host="A"))
+            cluster.advance(7)
+        assert cluster.training_nodes() == []
+        assert 3 <= seconds_until_training(cluster, "BE") <= 3 + 2
