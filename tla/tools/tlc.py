@@ -331,6 +331,8 @@ def _options(job: Job, place: Path) -> list[str]:
         return options
     options += ["-lncheck", "final"]  # temporal properties once, at the end, not again and again on the way
     options += ["-workers", str(job.workers)]
+    if not job.large:
+        options += ["-fpmem", "0.02"]  # Clearing the default table takes a tenth of a short run. The rest goes to disk.
     if job.coverage:
         options += ["-coverage", "9999"]  # minutes between reports: at the end only
     if job.dump:

@@ -78,8 +78,8 @@ def _with_facts(formulas: Sequence[Term], wanted: Sequence[Term]) -> list[Term]:
             facts = [fact() for fact in symbol.facts]
             if symbol.relate:
                 family = families[symbol.family]
-                facts += [other.relate(symbol.subject) for other in family if other.relate]
-                facts += [symbol.relate(other.subject) for other in (*family, *[symbol][: len(term.args)])]
+                facts += [other.relation_to(symbol) for other in family]
+                facts += [symbol.relation_to(other) for other in (*family, *[symbol][: len(term.args)])]
                 family.append(symbol)
             found.update(dict.fromkeys(facts))
             todo.extend(facts)

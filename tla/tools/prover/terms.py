@@ -33,6 +33,14 @@ class Symbol:
     family: object = None
     subject: Any = None
     relate: Callable[[Any], Term] | None = None
+    _relations: dict[Symbol, Term] = field(default_factory=dict)
+
+    def relation_to(self, other: Symbol) -> Term:
+        """Return the fact about this pair. It is kept, because most questions of a proof need it."""
+        assert self.relate is not None
+        if other not in self._relations:
+            self._relations[other] = self.relate(other.subject)
+        return self._relations[other]
 
     def __call__(self, *arguments: Term) -> Term:
         return _make("apply", self.sort, arguments, self)
