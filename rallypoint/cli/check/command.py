@@ -129,15 +129,18 @@ def _boundary(rows: Sequence[Row], devices: Devices, left_out: Sequence[str]) ->
 def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> list[Checked]:
     """Return the results in the order of the tasks. Each processor runs one computing task at a time."""
     results: dict[str, Checked] = {}
-    for task in tasks:
-        if task.in_main_process:
-            results[task.name] = task.run()
-            console.print(f"checked: {task.name}")
+
+    def run_own_tasks() -> None:
+        for task in tasks:
+            if task.in_main_process:
+                results[task.name] = task.run()
+                console.print(f"checked: {task.name}")
+
     others = [task for task in tasks if not task.in_main_process]
     at_once = sum(task.mostly_waits for task in others) + (os.cpu_count() or 1)
-    completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once)
+    completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once, run_own_tasks)
     with spinners(console) as progress, closing(completed):
-        spinner = progress.add_task(f"checking {len(others)} parts")
+        spinner = progress.add_task(f"checking {len(tasks)} parts")
         for index, result in completed:
             task = others[index]
             if isinstance(result, tuple):

@@ -51,7 +51,7 @@ class Task:
     mostly_waits: bool = False
     """It needs no processor of its own."""
     in_main_process: bool = False
-    """Its results cannot be pickled, so it runs in the command's process, before the other tasks."""
+    """Its results cannot be pickled, so it runs in the command's process, beside the first tasks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +133,8 @@ def _find_etcd_and_tlc() -> dict[str, str]:
 PARTS = {
     "model": Part(_plan_model),
     "live": Part(_plan_live, _find_etcd_and_tlc),
-    "tlc": Part(_plan_tlc, _find_tlc),
     "simulation": Part(_plan_simulation),
+    "tlc": Part(_plan_tlc, _find_tlc),
     "proof": Part(_plan_proofs, _find_tlc),
     "torchrun": Part(_plan_torchrun, lambda: {"etcd": find_etcd().version}),
 }

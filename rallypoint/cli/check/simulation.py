@@ -11,7 +11,7 @@ from rallypoint.spec.protocols import JOB
 from rallypoint.testing.campaign import Batch, Result, plan_batches, play_batch, shrink_simulated
 from rallypoint.tla.tools.trace_job import validate_jobs
 
-JOBS_PER_EXAMPLE = {"rallypoint-c10d": 22, "rallypoint-etcd3": 22, "rallypoint-etcd": 3, "rallypoint-etcd-v2": 3}
+JOBS_PER_EXAMPLE = {"rallypoint-c10d": 30, "rallypoint-etcd3": 16, "rallypoint-etcd": 2, "rallypoint-etcd-v2": 2}
 """With the default of ``--examples``, these are 1,000 jobs. A few more are traced."""
 
 

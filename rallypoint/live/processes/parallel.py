@@ -59,24 +59,35 @@ def run_in_processes(
 
 
 def run_as_completed(
-    play: Callable[[Share], Result], shares: Iterable[Share], seconds: float, at_once: int
+    play: Callable[[Share], Result],
+    shares: Iterable[Share],
+    seconds: float,
+    at_once: int,
+    meanwhile: Callable[[], object] = lambda: None,
 ) -> Generator[tuple[int, Result | NoResultError], None, None]:
     """Yield each result with the index of its share as soon as it is there.
 
     A share without a result yields the error that ``run_in_processes`` would raise, and the others go on.
+    ``meanwhile`` is called once in this process, when the first shares have been started.
     """
     shares = list(shares)
     left = deque(enumerate(shares))
     until: dict[int, float] = {}  # by number
     running: dict[Any, tuple[int, subprocess.Popen[bytes]]] = {}  # by their output
     overdue: list[subprocess.Popen[bytes]] = []
+
+    def start_more() -> None:
+        while left and len(running) < at_once:
+            number, share = left.popleft()
+            process = _begin(play, share)
+            running[process.stdout] = number, process
+            until[number] = time.monotonic() + seconds
+
     try:
+        start_more()
+        meanwhile()
         while left or running:
-            while left and len(running) < at_once:
-                number, share = left.popleft()
-                process = _begin(play, share)
-                running[process.stdout] = number, process
-                until[number] = time.monotonic() + seconds
+            start_more()
             first, (oldest, process) = next(iter(running.items()))
             ended = wait(list(running), max(0.0, until[oldest] - time.monotonic()))
             if not ended:
