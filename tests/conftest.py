@@ -1,7 +1,8 @@
 """Which tests run when nobody says so, how many examples a property gets, and fixtures for a real etcd.
 
 Examples of a property: 40, 100 in CI, 2000 in the nightly profile (``--hypothesis-profile=nightly`` or
-RALLYPOINT_PROFILE=nightly). Only the nightly profile and ``--hypothesis-seed`` draw other ones each time.
+RALLYPOINT_PROFILE=nightly). Only the nightly profile and ``--hypothesis-seed`` draw other ones. The nightly profile
+takes a new seed each time, and prints it.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import gc
 import glob
 import os
+import secrets
 import signal
 import subprocess
 import sys
@@ -44,6 +46,7 @@ TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "c
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
 left_out: Counter[str] = Counter()  # by folder
 LONGEST_FILES = """
+    simulation/test_campaign simulation/test_job_machine
     model/test_contracts impl/agent/test_recovery stateful/test_live torchrun/test_dynamic_handler live/test_walks
     tla/test_side_by_side cli/test_cli impl/agent/test_job_end stateful/test_machine_backends tla/test_proofs
     defects/test_defects stateful/test_whole_jobs live/trace/test_trace_judges tla/test_job_graph
@@ -72,12 +75,21 @@ for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
 settings.load_profile(os.environ.get("RALLYPOINT_PROFILE") or ("ci" if IN_CI else "default"))
 
 
-@pytest.hookimpl(trylast=True)  # after hypothesis has loaded the profile that its option names
+@pytest.hookimpl(tryfirst=True)  # before hypothesis reads its options
 def pytest_configure(config: pytest.Config) -> None:
+    name = config.option.hypothesis_profile or settings.get_current_profile_name()
+    if hasattr(config, "workerinput"):
+        config.option.hypothesis_seed = config.workerinput["hypothesis_seed"]
+    elif name == "nightly" and config.option.hypothesis_seed is None:
+        config.option.hypothesis_seed = str(secrets.randbelow(10**9))
     if config.option.hypothesis_seed is not None:  # a profile that draws the same in every run would ignore it
-        name = settings.get_current_profile_name()
-        settings.register_profile(name, settings(), derandomize=False)
+        settings.register_profile(name, settings.get_profile(name), derandomize=False)
         settings.load_profile(name)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    node.workerinput["hypothesis_seed"] = node.config.option.hypothesis_seed
 
 
 @pytest.hookimpl(wrapper=True)
@@ -112,6 +124,8 @@ def pytest_testnodedown(node: Any) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """What was not checked, or not run at all, is said, whatever the verbosity."""
+    if (seed := terminalreporter.config.option.hypothesis_seed) is not None:
+        terminalreporter.write_line(f"to draw the same examples again: --hypothesis-seed={seed}")
     reports = terminalreporter.stats.get("skipped", [])
     reasons = {str(report.longrepr[2]) for report in reports if isinstance(report.longrepr, tuple)}
     for reason in sorted(reason for reason in reasons if "not checked" in reason):

@@ -125,6 +125,7 @@ def test_bad_input_is_one_line_and_exit_2(shell: Shell, arguments: list[str], sa
     "endpoint",
     ["", "nonsense", "host:", ":2379", "host:0", "host:65536", "host:+1", "http://host:2379", "::1:2379", "a b:1"],
 )
+@pytest.mark.ci
 def test_an_endpoint_that_cannot_be_one_is_refused(shell: Shell, endpoint: str) -> None:
     assert f"{endpoint!r} is not HOST:PORT" in refused(shell.run("doctor", "--endpoint", endpoint))
 
@@ -159,6 +160,7 @@ def test_a_sub_command_that_cannot_be_loaded_is_one_line(tmp_path: Path, error: 
     assert f"added cannot be loaded ({error}: libascendcl.so: cannot open): `rallypoint doctor`" in refused(ran)
 
 
+@pytest.mark.ci
 def test_hypothesis_leaves_nothing_where_the_command_was_given(tmp_path: Path) -> None:
     code = "import click\nfrom hypothesis import given, settings, strategies as st"
     code += "\nrun = settings(database=None)(given(st.integers())(lambda _: None))"  # as our live runs are
@@ -216,6 +218,7 @@ def test_a_dash_is_the_standard_output(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["doctor", "--endpoint", "localhost:1"]])
+@pytest.mark.ci
 def test_a_full_disk_is_one_line(shell: Shell, arguments: list[str]) -> None:
     more = without_torch(shell)
     environment = {**os.environ, **more, "TMPDIR": str(shell.folder / "tmp"), MARK: shell.mark}
@@ -236,6 +239,7 @@ def test_a_full_disk_is_one_line(shell: Shell, arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("variable", ["TLA2TOOLS_JAR", "JAVA"])
+@pytest.mark.ci
 def test_tlc_refuses_what_the_user_named_wrongly(shell: Shell, variable: str) -> None:
     named = shell.folder / "named"
     named.write_text("neither a jar with the pinned hash nor a program")

@@ -70,6 +70,7 @@ def test_the_graph_has_every_state_and_every_edge(capsys: pytest.CaptureFixture[
         ([HOLDING, "--dot", "/nowhere/at/all"], "the folder '/nowhere/at' does not exist"),
     ],
 )
+@pytest.mark.ci
 def test_what_cannot_be_drawn_is_one_line_and_no_file(
     arguments: list[str],
     said: str,
@@ -121,6 +122,7 @@ def test_the_register_is_bounded_too(capsys: pytest.CaptureFixture[str], monkeyp
 @pytest.mark.parametrize(
     ("name", "violated"), [("reach-final", "NeverFinal"), ("dead-participant-upstream", "EventuallyFree")]
 )
+@pytest.mark.ci
 def test_what_is_to_be_violated_is_shown_and_survives_other_numbers(
     name: str, violated: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -49,6 +49,7 @@ def test_a_finding_comes_back_whole() -> None:
     assert run(Probe("healthy", healthy)) == Finding(Verdict.OK, "fine — ünïcode", "")
 
 
+@pytest.mark.ci
 def test_a_crash_is_a_finding() -> None:
     finding = run(Probe("crashing", crashing))
     assert finding.verdict is Verdict.BROKEN
@@ -60,6 +61,7 @@ def test_an_exception_is_a_finding() -> None:
     assert (finding.verdict, finding.found) == (Verdict.BROKEN, "RuntimeError: no such thing")
 
 
+@pytest.mark.ci
 def test_a_hang_is_ended_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pid_file = tmp_path / "pid"
 
@@ -82,6 +84,7 @@ def test_no_child_process_means_not_checked(monkeypatch: pytest.MonkeyPatch) -> 
     assert run(Probe("healthy", healthy)).verdict is Verdict.NOT_CHECKED
 
 
+@pytest.mark.ci
 def test_what_needs_an_unmet_condition_is_not_checked() -> None:
     chain = [
         Probe("first", missing),
@@ -106,6 +109,7 @@ def test_an_optional_feature_is_one_line_only_if_no_part_of_it_is_installed() ->
     assert lines(Verdict.NOT_CHECKED) == []
 
 
+@pytest.mark.ci
 def test_what_only_an_option_needs_is_absent_not_missing() -> None:
     (condition,) = examine([Probe("npu", missing, only_for="NPU workers")])
     assert condition.todo == missing().todo
@@ -159,6 +163,7 @@ def test_a_urllib3_that_python_etcd_cannot_use_is_found(modules: Path) -> None:
         ),
     ],
 )
+@pytest.mark.ci
 def test_a_torch_that_cannot_be_used(modules: Path, code: str, verdict: Verdict, said: str) -> None:
     (modules / "torch.py").write_text(code + "\n")
     finding = run(probe("torch"))
@@ -166,6 +171,7 @@ def test_a_torch_that_cannot_be_used(modules: Path, code: str, verdict: Verdict,
     assert said in finding.found
 
 
+@pytest.mark.ci
 def test_torch_npu_without_cann(modules: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refusal = "raise ImportError('libascendcl.so: cannot open shared object file')\n"
     (modules / "torch_npu.py").write_text(refusal)
@@ -286,6 +292,7 @@ def test_a_full_etcd_is_told_what_to_do() -> None:
     assert "defragment" in finding.todo
 
 
+@pytest.mark.ci
 def test_doctor_tries_a_user_on_both_apis(tmp_path: Path) -> None:
     right, wrong = tmp_path / "right", tmp_path / "wrong"
     right.write_text("secret")

@@ -205,6 +205,7 @@ def machine(request: pytest.FixtureRequest) -> Iterator[type[EtcdMachine]]:
 
 
 @pytest.mark.timeout(3600)
+@pytest.mark.ci
 def test_same_replies_indices_and_keys(machine: type[EtcdMachine]) -> None:
     run_state_machine_as_test(machine, settings=settings(stateful_step_count=20))  # type: ignore[no-untyped-call,unused-ignore]
     seen = {name for name, how in machine.performed if how == "done"}

@@ -73,6 +73,7 @@ def test_the_ci_profile() -> None:
     assert all(row.seen for row in result.coverage.rows.values())
 
 
+@pytest.mark.ci
 def test_a_whole_space() -> None:
     result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 600)
     assert (result.verdict, result.failure) == (HOLDS, None)
@@ -118,6 +119,7 @@ PLANTS = {
 
 
 @pytest.mark.parametrize("plant", PLANTS)
+@pytest.mark.ci
 def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.BOUND", 2.0)
     fault: Callable[[], AbstractContextManager[Any]]

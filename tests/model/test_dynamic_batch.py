@@ -29,6 +29,7 @@ def one_by_one(rules, now, nodes):
 
 @settings(max_examples=300)
 @given(st.integers(1, 3), st.integers(0, 2), st.lists(st.tuples(NODES, st.booleans()), max_size=5))
+@pytest.mark.ci
 def test_a_batch_is_its_nodes_one_by_one(low, more, batches):
     rules, now = Rules(low, low + more), Document()
     for nodes, last_call_ends in batches:

@@ -105,6 +105,7 @@ def explored(config: system.Config, names: tuple[str, ...], stop_at_first: bool)
 
 
 @pytest.mark.parametrize("config", SPACES)
+@pytest.mark.ci
 def test_the_explorer_gives_the_manifests_verdict_and_counts(config: manifest.Config) -> None:
     want, counts = config.expected, config.counts
     found = explored(twin.model_config(config), config.invariants, want.verdict == "violated")

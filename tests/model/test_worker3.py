@@ -94,6 +94,7 @@ def test_the_model_has_the_manifests_verdict_and_counts(config: manifest.Config)
 
 
 @pytest.mark.parametrize("switch", SWITCHES)
+@pytest.mark.ci
 def test_each_decision_is_needed(switch: str) -> None:
     """The manifest shows what is violated without it; with it, the same space is sound."""
     (without,) = manifest.select(ALL, [f"v3-without-{switch.replace('_', '-')}"])

@@ -96,6 +96,7 @@ def test_what_hardware_refuses_is_refused_and_the_remedy_works(name: str, misuse
     assert misuses.CASES[name].expected in misused[name]
 
 
+@pytest.mark.ci
 def test_it_is_said_what_it_runs_on(cann: Cann) -> None:
     assert cann.text == "CANN: emulated (4 devices)" if cann.emulated else cann.text.startswith("CANN ")
 

@@ -96,6 +96,7 @@ def test_every_property_is_judged_both_ways() -> None:
 
 
 @pytest.mark.parametrize("config", TEMPORAL, ids=lambda config: config.name)
+@pytest.mark.ci
 def test_the_search_gives_the_manifests_verdict(config: manifest.Config) -> None:
     verdicts = check(config, config.properties)
     broken = [name for name, verdict in verdicts.items() if verdict.violation]

@@ -232,6 +232,7 @@ def test_the_command_prints_the_action_the_conjunct_and_a_counterexample(tmp_pat
     assert re.search(r"the step changes:\n(  .*\n)*  held.* = .*rank \|-> [12]", printed)
 
 
+@pytest.mark.ci
 def test_running_out_of_resources_is_not_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proof, "ATTEMPTS", [Attempt(1)])
     monkeypatch.setattr(examples, "SIZES", ())

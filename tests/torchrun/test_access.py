@@ -83,6 +83,7 @@ def test_members_meet_over_https(backend: str, tls_etcd: EtcdServer, tls_files: 
 
 
 @pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.ci
 def test_what_is_wrong_with_a_certificate_is_said(
     backend: str, tls_etcd: EtcdServer, tls_files: Path, expired: Path, prefix: str
 ) -> None:
@@ -184,6 +185,7 @@ def test_a_password_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: 
 
 
 @pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.ci
 def test_secrets_are_not_shown(backend: str, guarded_etcd: EtcdServer, prefix: str) -> None:
     one = handler(backend, guarded_etcd.get_endpoint(), prefix[6:], username="worker", password=PASSWORD)
     seen: list[str] = []

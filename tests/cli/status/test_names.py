@@ -25,6 +25,7 @@ STEERS = ("\x1b[31mred", "two\nlines", "\u202eright to left", "\x9b2J", "\x07")
 
 
 @pytest.mark.parametrize("make", [create_rdzv_handler, create_etcd3_handler])
+@pytest.mark.ci
 def test_each_id_comes_back_as_it_was_typed(
     make: Any, etcd_server: EtcdServer, prefix: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

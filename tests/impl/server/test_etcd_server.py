@@ -89,6 +89,7 @@ def run_creator(ending: str) -> tuple[int, str]:
     ["", "sys.exit(3)", "raise RuntimeError", "os.kill(os.getpid(), signal.SIGKILL)", "os._exit(1)"],
     ids=["normal", "exit", "exception", "SIGKILL", "_exit"],
 )
+@pytest.mark.ci
 def test_E_A_R75_nothing_survives_the_creator(ending: str) -> None:
     pid, directory = run_creator(ending)
     assert gone(pid)

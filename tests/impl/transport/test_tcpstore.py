@@ -141,6 +141,7 @@ def test_a_host_that_hangs_dies_or_comes_back() -> None:
 
 
 @isolated(60)
+@pytest.mark.ci
 def test_the_first_on_its_machine_serves() -> None:
     assert is_this_host("localhost")
     assert is_this_host(socket.gethostname())
