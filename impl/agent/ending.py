@@ -118,7 +118,7 @@ class JobEnding:
             if self.final_record is None:
                 raise
             roster = Roster()
-        is_stale = record.job_id == self.predecessor and not self._came_late
+        is_stale = record.job_id == self.predecessor and not self._came_late and self.final_record is None
         outcome = record.phase if record.phase in ENDED and not is_stale else ""
         if outcome == FAILED:
             advice = ". A new job needs its own --rdzv-id" * self._came_late

@@ -87,12 +87,12 @@ class WorkerProcesses:
             self._family.mark(pid)
 
     def wait(self, seconds: float, alarms: Collection[int] = ()) -> None:
-        """Sleep until a worker ends or begins to exit, or a descriptor in ``alarms`` is readable.
+        """Sleep until a worker ends or a descriptor in ``alarms`` is readable, but for this long at most.
 
-        It takes so many seconds at most. No worker is reaped here: PyTorch does that.
+        No worker is reaped here: PyTorch does that.
         """
         poller = select.poll()
-        for descriptor in (*self._descriptors.values(), *self._hooks.descriptors(), *alarms):
+        for descriptor in (*self._descriptors.values(), *alarms):
             poller.register(descriptor, select.POLLIN)
         ready = {descriptor for descriptor, _ in poller.poll(1000 * seconds)}
         self._hooks.receive()
@@ -104,6 +104,13 @@ class WorkerProcesses:
             except ChildProcessError:  # It was reaped already, or it is the child of a fork server.
                 if self._descriptors.get(local_rank) in ready or not os.path.exists(f"/proc/{pid}"):
                     self._note_exit(local_rank, None)
+
+    def exit_alarms(self) -> list[int]:
+        """Return descriptors that become readable when a worker begins to exit, which is before ``wait`` sees it.
+
+        Do not poll PyTorch in between: if it finds a failed function first, it signals the other workers.
+        """
+        return self._hooks.descriptors()
 
     def send_signal(self, local_rank: int, number: int) -> None:
         """Signal a worker and its process group, or the Python program that has outlived the worker's wrapper."""

@@ -130,7 +130,7 @@ class LocalWorkers:
             if elapsed > SLOW_STOP_S and not has_told:
                 has_told = True
                 story.tell(f"waiting up to {stop.timeout:g} s for {self._describe_remaining()}")
-            self.processes.wait(STOP_POLL_INTERVAL_S)
+            self.processes.wait(STOP_POLL_INTERVAL_S, self.processes.exit_alarms())
             self._log_failures()
         self.processes.wait(0)
 

@@ -40,6 +40,7 @@ class Hook:
         self._has_warned = False
         self._lock = _thread.allocate_lock()
         self._socket = _socket.socket(_socket.AF_UNIX)
+        self._socket.settimeout(None)  # A preloaded module may have set a default.
         self._socket.connect(f"\0{address}")
         self._socket.sendall(f"{local_rank}\n".encode())
         faulthandler.register(STACKS_SIGNAL, self._socket.fileno())

@@ -93,6 +93,16 @@ def start() -> None:
     """If this process is a spare, preload, and return when it has become a worker."""
     if not (setting := os.environ.pop(SPARE_VARIABLE, "")):
         return
+    try:
+        _become_worker(setting)
+    except BaseException as error:  # Python would go on, and run the script outside any round.
+        try:
+            os.write(2, f"rallypoint: a warm interpreter has failed: {error!r}\n".encode(errors="replace"))
+        finally:
+            os._exit(1)
+
+
+def _become_worker(setting: str) -> None:
     descriptor, *modules = setting.split()
     problem = os.environ.pop(PROBLEM_VARIABLE, "")
     preload = None if problem else _preload_or_start_again(modules, descriptor)
@@ -130,6 +140,7 @@ def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:
 
 def _wait_for_round(descriptor: int) -> "tuple[dict[str, str], dict[str, str | None], list[int]]":
     connection = _socket.socket(fileno=descriptor)
+    connection.settimeout(None)  # A preloaded module may have set a default.
     message, ancillary, _, _ = connection.recvmsg(MAX_MESSAGE_BYTES, _socket.CMSG_SPACE(4 * len(OUTPUTS)))
     connection.close()
     if not message:  # The agent has died.

@@ -113,6 +113,9 @@ class WorkerProcesses:
                 self.exit_codes[local_rank] = self._workers[local_rank].exit_code
                 self.running = self.running - {local_rank}
 
+    def exit_alarms(self) -> list[Descriptor]:
+        return []
+
     def send_signal(self, local_rank: int, number: int) -> None:
         self._workers[local_rank].send_signal(number)
 

@@ -115,3 +115,14 @@ def test_a_spare_does_not_outlive_its_agent():
     job.runs(SCRIPT, "A").until(lambda: imports_of(job))
     job.kill("A")
     job.until(lambda: not is_alive(imports_of(job)[0]))
+
+
+@isolated(120)
+def test_a_default_timeout_of_sockets_does_not_start_the_script_outside_a_round():
+    job = ScriptJob(C10D, "2", conf="preload=torch")
+    job.write("torch.py", f"{TORCH}import socket; socket.setdefaulttimeout(0.01)")
+    job.touch("imports")
+    job.runs(SCRIPT, "A").until(lambda: imports_of(job))
+    job.says("A", "waiting for nodes")
+    job.start("B")
+    job.hears("started", 2, is_warm=True)

@@ -1,13 +1,16 @@
 """The guard: no process of a round outlives the round, its agent or its lifetime."""
 
 import os
+import select
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
+from rallypoint.impl.agent.hooks import startup_path
 from rallypoint.impl.agent.processes import WorkerProcesses
 from rallypoint.live.processes.torchrun_agents import wait_until
 
@@ -72,3 +75,24 @@ def test_a_later_limit_replaces_the_earlier_one(renewed):
         assert worker.wait(30) == -signal.SIGKILL
     finally:
         processes.close()
+
+
+def test_a_worker_that_has_only_begun_to_exit_ends_no_wait_without_its_alarm():
+    """The agent polls PyTorch after a wait, and that would signal the other workers while they save."""
+    processes = WorkerProcesses()
+    lingers = "import atexit, time; input(); atexit._run_exitfuncs(); print(flush=True); time.sleep(60)"
+    environment = os.environ | processes.environment(0) | {"PYTHONPATH": startup_path()}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    worker = subprocess.Popen([sys.executable, "-c", lingers], env=environment, start_new_session=True, **pipes)
+    try:
+        processes.watch({0: worker.pid}, {})
+        assert wait_until(processes.read_status, 30)
+        os.write(worker.stdin.fileno(), b"\n")
+        worker.stdout.readline()
+        assert select.select(processes.exit_alarms(), [], [], 30)[0]
+        began = time.monotonic()
+        processes.wait(0.2)
+        assert time.monotonic() - began > 0.19
+    finally:
+        processes.close()
+        worker.communicate()
