@@ -11,6 +11,7 @@ from whole_jobs import Job
 
 from rallypoint.impl.agent.supervisor import Supervisor
 from rallypoint.live.processes.network import isolated
+from rallypoint.model.job import codec
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
 
 pytestmark = pytest.mark.ci
@@ -22,6 +23,7 @@ def count_before_each_round():
     join = Supervisor.join
 
     def counted(supervisor):
+        codec._parse.cache_clear()  # It is bounded, but which texts it holds depends on the timing.
         gc.collect()
         sys._clear_type_cache()  # CPython keeps up to 4,096 names of attributes there.
         with Path(f"{os.environ['JOB_NODE']}.counts").open("a") as file:
