@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -267,6 +268,11 @@ def _play_random_job(target: Target, seed: str) -> _RecordingRun:
         def create_run(self) -> JobRun:
             runs.append(_RecordingRun(self.cluster, policies=self.checks_policies()))
             return runs[-1]
+
+        def teardown(self) -> None:
+            super().teardown()
+            if sys.exc_info()[1] is not None and runs and not runs[-1].violations:
+                runs.clear()  # hypothesis has abandoned the job before its end.
 
         def report(self, violation: Violation) -> None:
             """The run has recorded it."""
