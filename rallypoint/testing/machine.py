@@ -299,10 +299,18 @@ class JobMachine(RuleBasedStateMachine):
         afterwards=weighted({Wait(0): 2, Wait(0.2): 2, Wait(1): 2}), node=NUMBERS, fails=weighted({False: 4, True: 1})
     )
     def end_training(self, afterwards: Step, node: int, fails: bool) -> None:
-        """Let the workers finish while further faults come, or let them fail until no restart is left."""
+        """Let the workers finish while further faults come, or let them fail until no restart is left.
+
+        The last failure can come when other workers have already finished.
+        """
         if fails:
-            for _ in range(self.cluster.job.max_restarts + 1):
+            for _ in range(self.cluster.job.max_restarts - self.run.history.count_failures()):
                 self.perform(Settle(), self._fault(FaultKind.FAIL_WORKER, node))
+            self.perform(Settle())
+            if self.cluster.is_simulated and afterwards != Wait(0):
+                self._fail_after_first_node_finishes()
+            else:
+                self.perform(self._fault(FaultKind.FAIL_WORKER, node))
         elif len(self.run.history.incidents) > 0 or node % 2:
             self.perform(Finish(), afterwards)
 
@@ -348,6 +356,16 @@ class JobMachine(RuleBasedStateMachine):
             workers = min(spec.workers, self.max_workers)
             times = (spec.start_s, spec.stop_s, spec.finish_s) if self.cluster.is_simulated else (0, 0, 0)
             self.perform(Start(self.run.unused_name("N"), NodeSpec(workers, spec.role, spec.host, *times)))
+
+    def _fail_after_first_node_finishes(self) -> None:
+        members = self.cluster.training_nodes()
+        self.perform(Finish())
+        for _ in range(10):
+            self.perform(Wait(0.03))
+            running = list(dict.fromkeys(worker.node for worker in self.cluster.workers() if worker.is_running))
+            if running and len(running) < len(members):
+                self.perform(Fault(FaultKind.FAIL_WORKER, running[0]))
+                return
 
     def _change_round(self, data: st.DataObject, node: int) -> None:
         change = data.draw(weighted({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1}))
