@@ -10,12 +10,13 @@ import __future__
 import ast
 import inspect
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, reduce
 from importlib import import_module
 from pathlib import Path
 from types import CodeType, ModuleType
+from typing import Any
 
 OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Eq: ast.NotEq,
@@ -148,8 +149,12 @@ def describe(mutant: Mutant) -> str:
 
 
 def compiled(mutant: Mutant) -> CodeType:
-    """Return the code of the changed function. A method is compiled in a class, because it may call ``super``."""
-    definition, _ = _mutated(mutant)
+    """Return the code of the changed function."""
+    return _compile(mutant, _mutated(mutant)[0])
+
+
+def _compile(mutant: Mutant, definition: ast.FunctionDef) -> CodeType:
+    """A method is compiled in a class, because it may call ``super``."""
     tree = ast.parse("class Owner: pass")
     owner = tree.body[0]
     assert isinstance(owner, ast.ClassDef)
@@ -165,6 +170,37 @@ def plant(mutant: Mutant, module: ModuleType | None = None) -> None:
 
     ``module`` is a copy of the mutant's module, such as that of the simulation.
     """
-    function = reduce(getattr, mutant.function.split("."), module or _import(mutant.module))
+    function_of(mutant, module or _import(mutant.module)).__code__ = compiled(mutant)
+
+
+def function_of(mutant: Mutant, module: ModuleType) -> Any:
+    """Return the plain function that the mutant changes, without its decorators."""
+    function = reduce(getattr, mutant.function.split("."), module)
     function = getattr(function, "fget", None) or getattr(function, "func", function)
-    inspect.unwrap(getattr(function, "__func__", function)).__code__ = compiled(mutant)
+    return inspect.unwrap(getattr(function, "__func__", function))
+
+
+def compiled_with_probes(mutants: Sequence[Mutant]) -> CodeType:
+    """Return the unchanged function of these mutants, with probes that tell when each would have made a difference.
+
+    It adds the name of such a mutant to the global set ``_reached``. A skipped ``if`` counts only if its test is true.
+    """
+    definition = ast.parse(ast.unparse(_definitions(mutants[0].module)[mutants[0].function])).body[0]
+    assert isinstance(definition, ast.FunctionDef)
+    nodes = list(ast.walk(definition))
+    names: dict[ast.AST, list[str]] = {}
+    for mutant in mutants:
+        node = nodes[mutant.at]
+        if mutant.kind == "guard" and isinstance(node, ast.If):
+            node.body.insert(0, ast.parse(f"_reached.add({mutant.name!r})").body[0])
+        else:
+            names.setdefault(getattr(node, "test", node), []).append(mutant.name)
+
+    class Probes(ast.NodeTransformer):
+        def visit(self, node: ast.AST) -> Any:
+            self.generic_visit(node)
+            if node not in names or not isinstance(node, ast.expr):
+                return node
+            return ast.BoolOp(ast.Or(), [ast.parse(f"_reached.update({names[node]!r})", mode="eval").body, node])
+
+    return _compile(mutants[0], Probes().visit(definition))

@@ -1,0 +1,85 @@
+"""Play simulated jobs on the agent of commit cf02cc5: ``python benchmarks/earlier_release.py``.
+
+It prints each violation with the faults of its job, which shows whether the jobs find the defects of that release.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+
+from rallypoint.testing.campaign import Result, plan_batches, play_batch
+from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.machine import JobMachine
+from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.run import Violation
+from rallypoint.testing.simulation import BACKENDS, Program, workers
+
+RELEASE = "cf02cc5"
+NEWER_PROMISES = {"LogNamesTheFailure", "CutOffWorkersStop"}
+"""That release does not make these promises, and the first violation of a job would hide all others."""
+
+
+class WorkerProcesses:
+    """The simulation's stand-in, with the interface that this class had in that release."""
+
+    def __init__(self) -> None:
+        self.environment: dict[str, str] = {}
+        self._processes = workers.WorkerProcesses()
+        self.wait, self.close = self._processes.wait, self._processes.close
+
+    @property
+    def failed(self) -> bool:
+        return any(self._processes.exit_codes.values())
+
+    @property
+    def killed(self) -> bool:
+        return any((code or 0) < 0 for code in self._processes.exit_codes.values())
+
+    def watch(self, pids: Iterable[int]) -> None:
+        self._processes.watch(dict(enumerate(pids)), {})
+
+
+def show(number: int, violation: Violation, folder: Path | None) -> None:
+    schedule = violation.schedule
+    faults = [step for step in schedule.steps if isinstance(step, Fault)]
+    names = ", ".join(f"{fault.kind.value} {fault.node} {fault.seconds or ''}".strip() for fault in faults)
+    evidence = violation.evidence.splitlines()[-1]
+    print(f"{number} {schedule.job.backend} {violation.invariant}: {evidence} [{names}]", flush=True)
+    if folder is not None:
+        (folder / f"{number}.json").write_text(schedule.dumps())
+
+
+def main() -> None:
+    options = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
+    options.add_argument("--jobs", type=int, default=300)
+    options.add_argument("--seed", type=int, default=0)
+    options.add_argument("--save", type=Path, help="a folder for the schedules of the violations")
+    options.add_argument("--fault", type=FaultKind, action="append", help="inject only these, such as 'kill agent'")
+    options.add_argument("--last-call", metavar="SECONDS", help="give all jobs this last_call_timeout")
+    given = options.parse_args()
+    JobMachine.faults = given.fault or JobMachine.faults
+    JobMachine.conf = {"last_call_timeout": given.last_call} if given.last_call else {}
+    JobMachine.only = sorted({*INVARIANTS, *POLICIES} - NEWER_PROMISES)
+    with tempfile.TemporaryDirectory() as folder:
+        archive = ["git", "archive", RELEASE, "impl", "model"]
+        sources = subprocess.run(archive, cwd=Path(__file__).parent.parent, stdout=subprocess.PIPE, check=True).stdout
+        subprocess.run(["tar", "-x", "-C", folder], input=sources, check=True)
+        program = Program(Path(folder))
+        program.module("rallypoint.impl.agent.elastic_agent").WorkerProcesses = WorkerProcesses
+        total = Result()
+        for batch in plan_batches(given.jobs, given.seed, BACKENDS[:2]):
+            if batch.shape == "small":
+                result = play_batch(batch, program)
+                for number, violation in enumerate(result.violations, len(total.violations) + 1):
+                    show(number, violation, given.save)
+                total += result
+    print(f"{len(total.violations)} violations in {total.size}")
+
+
+if __name__ == "__main__":
+    main()
