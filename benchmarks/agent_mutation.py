@@ -1,6 +1,6 @@
 """Plant mistakes into impl/, and count which the simulated jobs find: ``python benchmarks/agent_mutation.py``.
 
-The jobs of ``rallypoint check`` are played once on the right code, with probes that tell which mutants each job reaches.
+The jobs of ``rallypoint check`` are run once on the right code, with probes that tell which mutants each job reaches.
 Then each mutant repeats the jobs that reach it, up to the first violation. A run is deterministic, so a mutant has
 changed the behaviour in a job exactly if its log or its number of requests differs.
 """
