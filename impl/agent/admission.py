@@ -181,7 +181,8 @@ class Admission:
                     return current
                 living = self._rendezvous.living_nodes()  # In the dynamic protocol, this sends the heartbeat, too.
                 others = living - {self._rendezvous.node_id}
-                if admission.are_places_needed(record, len(living), len(others), self._rendezvous.bounds[1]):
+                # This node lives, even if it has given up its lease to wait here.
+                if admission.are_places_needed(record, len(others) + 1, len(others), self._rendezvous.bounds[1]):
                     deadline = max(deadline, min(time.monotonic() + timeout, started + limit_if_all_live))
             except (RendezvousConnectionError, DistError):
                 time.sleep(POLL_INTERVAL_S)
