@@ -69,7 +69,9 @@ def test_a_job_recovers_from_an_event(event: Any) -> None:
 @isolated(200)
 def test_the_round_before_an_event_is_no_recovery() -> None:
     recovery.RECOVERY_TIMEOUT_S = 2
-    with mock.patch.object(recovery.Job, "touch"), pytest.raises(NotReachedError, match="not in 2 s"):
+    touch = recovery.Job.touch
+    recovery.Job.touch = lambda job, name: None if name.startswith("fail-") else touch(job, name)
+    with pytest.raises(NotReachedError, match="not in 2 s"):
         recovery.fail_worker(OUR_C10D, 2)
 
 

@@ -74,7 +74,7 @@ def connect(*arguments, connect=connect, **keywords):
         "time.process_time()",
         "from concurrent.futures import ThreadPoolExecutor; ThreadPoolExecutor()",
         "import _thread; _thread.allocate_lock()",
-        "socket.socketpair()",
+        "socket.if_nameindex()",
         "from random import SystemRandom; SystemRandom()",
     ],
 )
