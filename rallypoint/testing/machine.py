@@ -6,6 +6,7 @@ import re
 import shlex
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -44,7 +45,13 @@ DISTURBANCES = [kind for kind in FaultKind if kind not in (*STORE_FAULTS, *LOSSE
 
 def weighted(weights: Mapping[_T, int]) -> st.SearchStrategy[_T]:
     """Draw the keys in these proportions. Shrinking leads to the first."""
-    return st.sampled_from([value for value, weight in weights.items() for _ in range(weight)])
+    return _sampled_from(*(value for value, weight in weights.items() for _ in range(weight)))
+
+
+@lru_cache(maxsize=256, typed=True)
+def _sampled_from(*values: _T) -> st.SearchStrategy[_T]:
+    """hypothesis takes longer to make and validate a strategy than to draw from it."""
+    return st.sampled_from(values)
 
 
 NUMBERS = st.integers(0, 23)

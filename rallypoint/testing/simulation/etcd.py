@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from rallypoint.testing.simulation.etcd2 import V2Api
-from rallypoint.testing.simulation.etcd3 import Fields, V3Api
+from rallypoint.testing.simulation.etcd3 import V3Api
 from rallypoint.testing.simulation.network import Listener, NetworkProcess, Server, Socket
 
 EXPIRY_PERIOD_S = 0.5
@@ -18,17 +18,16 @@ _END_OF_HEAD = b"\r\n\r\n"
 
 
 @lru_cache(maxsize=1024)
-def _parse_head(head: bytes) -> tuple[str, str, int]:
-    """Return the method, the target and the length of the body."""
+def _parse_request(buffer: bytes) -> tuple[str, str, str, int] | None:
+    """Return the method, the target, the body and the size of the first request, or None if it is not complete."""
+    head, end_of_head, rest = buffer.partition(_END_OF_HEAD)
+    if not end_of_head:
+        return None
     match = _HEAD.match(head)
     assert match is not None, head
-    return match[1].decode(), match[2].decode(), int(match[3])
-
-
-@lru_cache(maxsize=1024)
-def _parse_body(body: bytes) -> Fields:
-    fields: Fields = json.loads(body.decode())
-    return fields
+    if len(rest) < (length := int(match[3])):
+        return None
+    return match[1].decode(), match[2].decode(), rest[:length].decode(), len(head) + len(end_of_head) + length
 
 
 class EtcdServer(Server):
@@ -57,23 +56,19 @@ class EtcdServer(Server):
         self.v3.watches.pop(connection, None)
 
     def serve_request(self, connection: Socket) -> bool:
-        head, end_of_head, rest = bytes(connection.buffer).partition(_END_OF_HEAD)
-        if not end_of_head:
+        if (request := _parse_request(bytes(connection.buffer))) is None:
             return False
-        method, target, length = _parse_head(head)
-        if len(rest) < length:
-            return False
-        body = rest[:length]
-        connection.buffer[:] = rest[length:]
+        method, target, body, size = request
+        del connection.buffer[:size]
         if target.startswith("/v3/"):
-            self.v3.serve(connection, target.removeprefix("/v3/"), _parse_body(body))
+            self.v3.serve(connection, target.removeprefix("/v3/"), body)
         else:
-            self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body.decode())
+            self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
         return True
 
-    def respond(self, connection: Socket, status: int, content: object, headers: str = "") -> None:
+    def response(self, status: int, content: object, headers: str = "") -> bytes:
         body = json.dumps(content)
-        self.reply(connection, f"HTTP/1.1 {status} -\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+        return f"HTTP/1.1 {status} -\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode()
 
     def expire_at(self, time: float, expire: Callable[[], None]) -> None:
         """Call ``expire`` at the first of etcd's periodic checks from that time on at which etcd runs."""

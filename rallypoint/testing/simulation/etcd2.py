@@ -6,7 +6,7 @@ import json
 import math
 from collections import deque
 from collections.abc import Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
@@ -49,8 +49,7 @@ class V2Api:
         self._history: deque[_Event] = deque(maxlen=HISTORY_EVENTS)
 
     def serve(self, connection: Socket, method: str, target: str, body: str) -> None:
-        path, _, query = target.partition("?")
-        key, fields = unquote(path) or "/", dict(parse_qsl(body or query, keep_blank_values=True))
+        key, fields = _parse(target, body)
         if "wait" in fields:
             self._watch(connection, _Watch(key, fields.get("recursive") == "true", int(fields["waitIndex"])))
             return
@@ -127,7 +126,14 @@ class V2Api:
         self._respond(connection, _STATUSES.get(code, 400), content)
 
     def _respond(self, connection: Socket, status: int, content: Mapping[str, Any]) -> None:
-        self._server.respond(connection, status, content, f"X-Etcd-Index: {self.store.index}\r\n")
+        self._server.reply(connection, self._server.response(status, content, f"X-Etcd-Index: {self.store.index}\r\n"))
+
+
+@lru_cache(maxsize=1024)
+def _parse(target: str, body: str) -> tuple[str, Mapping[str, str]]:
+    """Return the key and the fields of a request."""
+    path, _, query = target.partition("?")
+    return unquote(path) or "/", dict(parse_qsl(body or query, keep_blank_values=True))
 
 
 def _translate(method: str, key: str, fields: Mapping[str, str], old: model.Node | None) -> tuple[str, model.Request]:

@@ -44,18 +44,18 @@ class V3Api:
         self._server = server
         self._leases: dict[str, _Lease] = {}
         self._history: list[tuple[int, str, Fields]] = []
+        self._reads: dict[str, bytes] = {}
+        """The responses to the reads of this revision. Agents that poll repeat them."""
 
-    def serve(self, connection: Socket, path: str, fields: Fields) -> None:
+    def serve(self, connection: Socket, path: str, body: str) -> None:
         if path == "watch":
-            self._watch(connection, fields["create_request"])
-            return
-        try:
-            answer = self._with_header(self._perform(path, fields))
-        except _RefusedError as error:
-            status, code, message = error.args
-            self._server.respond(connection, status, {"error": message, "code": code, "message": message})
+            self._watch(connection, json.loads(body)["create_request"])
+        elif path == "kv/range":
+            if body not in self._reads:
+                self._reads[body] = self._respond(path, body)
+            self._server.reply(connection, self._reads[body])
         else:
-            self._server.respond(connection, 200, {"result": answer} if path == "lease/keepalive" else answer)
+            self._server.reply(connection, self._respond(path, body))
 
     def disarm_alarm(self) -> None:
         self.alarms -= 1
@@ -64,6 +64,14 @@ class V3Api:
         """A new leader does that, because nobody could renew a lease while there was none."""
         for lease in self._leases.values():
             lease.ends_at = self._server.world.now + lease.ttl + ELECTION_TIMEOUT_S
+
+    def _respond(self, path: str, body: str) -> bytes:
+        try:
+            answer = self._with_header(self._perform(path, json.loads(body)))
+        except _RefusedError as error:
+            status, code, message = error.args
+            return self._server.response(status, {"error": message, "code": code, "message": message})
+        return self._server.response(200, {"result": answer} if path == "lease/keepalive" else answer)
 
     def _perform(self, path: str, fields: Fields) -> Fields:
         name, now = str(fields.get("ID")), self._server.world.now
@@ -152,6 +160,7 @@ class V3Api:
         before, self.store, revision = self.store, store, store.revision
         if revision == before.revision:
             return
+        self._reads.clear()
         written = [node for node in store.nodes if node.modified == revision]
         events: list[tuple[int, str, Fields]] = [(revision, node.key, {"kv": _describe(node)}) for node in written]
         kept = {node.key for node in store.nodes}

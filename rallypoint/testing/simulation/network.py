@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Any
 
-from rallypoint.testing.simulation.kernel import Process, WaitQueue, World, current_process, current_task
+from rallypoint.testing.simulation.kernel import PROCESSOR, Process, WaitQueue, World, current_process, current_task
 
 LOOPBACK = "127.0.0.1"
 LATENCY_S = 0.0005
@@ -104,6 +104,7 @@ class Socket:
         self._held: list[bytes | Control] = []
         self._last_arrival = 0.0
         self._cut_since: float | None = None
+        self._descriptor = Descriptor(self)
         process.files[self] = self._network.sockets[self] = None
 
     def transmit(self, message: bytes | Control) -> None:
@@ -142,7 +143,7 @@ class Socket:
         return bool(self.buffer or self.has_ended or self.error or self.is_closed)
 
     def sendall(self, data: bytes) -> None:
-        task = current_task()
+        task = PROCESSOR.task or current_task()
         task.allow_preemption()
         if not self.process.is_dead:
             self._network.before_send(self)
@@ -185,7 +186,7 @@ class Socket:
         self.readers.wake_all()
 
     def fileno(self) -> int:
-        return -1 if self.is_closed else Descriptor(self)
+        return -1 if self.is_closed else self._descriptor
 
     def getpeername(self) -> tuple[str, int]:
         return self.peer.process.address, self.port
@@ -213,16 +214,17 @@ class Socket:
         world.call_later(self._last_arrival - world.now, self.peer._receive, message)
 
     def _receive(self, message: bytes | Control) -> None:
-        if message is Control.RESET:
-            self._fail(errno.ECONNRESET)
-        elif self.is_closed or self.error:
-            if message is not Control.FIN:
-                self.transmit(Control.RESET)
-        else:
-            if isinstance(message, bytes):
+        is_open = not (self.is_closed or self.error)
+        if isinstance(message, bytes):
+            if is_open:
                 self.buffer += message
+                self._notify()
             else:
-                self.has_ended = True
+                self.transmit(Control.RESET)
+        elif message is Control.RESET:
+            self._fail(errno.ECONNRESET)
+        elif is_open:
+            self.has_ended = True
             self._notify()
 
     def _time_out(self, cut_since: float) -> None:
@@ -256,11 +258,18 @@ def wait_for_input(
     sockets: Sequence[Socket], timeout: float | None, queue: WaitQueue, condition: Callable[[], object]
 ) -> bool:
     """Wait in ``queue`` until a socket is readable or the condition holds, and return whether that was in time."""
-    task = current_task()
+
+    def has_news() -> object:
+        for end in sockets:
+            if end.is_readable():
+                return True
+        return condition()
+
+    task = PROCESSOR.task or current_task()
     for end in sockets:
         end.readers.tasks.append(task)
     try:
-        return queue.wait_until(lambda: condition() or any(map(Socket.is_readable, sockets)), timeout)
+        return queue.wait_until(has_news, timeout)
     finally:
         for end in sockets:
             end.readers.tasks.remove(task)
@@ -276,11 +285,8 @@ class Poll:
         self._sockets.append(file.socket if isinstance(file, Descriptor) else file)
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
-        if milliseconds != 0 and not self._ready():
+        if milliseconds != 0:
             wait_for_input(self._sockets, None if milliseconds is None else milliseconds / 1000, WaitQueue(), bool)
-        return self._ready()
-
-    def _ready(self) -> list[tuple[int, int]]:
         return [(end.fileno(), select.POLLIN) for end in self._sockets if end.is_readable()]
 
 
