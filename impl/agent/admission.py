@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from torch.distributed import DistError
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError
 
 from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.lifetime import WorkerLifetime
@@ -19,7 +19,7 @@ from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job import admission, planning
 from rallypoint.model.job.admission import Arrivals, LastCall
-from rallypoint.model.job.record import ACTIVE, Member, Record
+from rallypoint.model.job.record import ACTIVE, ENDED, REGROUPING, Member, Record
 
 POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no bell tells of its changes.
 LEASE_POLL_INTERVAL_S = 0.25
@@ -29,10 +29,19 @@ STOP_MARGIN_S = 10.0  # For an agent to notice that its round is over, and to ki
 MAX_SHARE_OF_JOIN_TIMEOUT = 0.9
 
 
+class JobEndedError(RendezvousClosedError):
+    """The ``record`` says that the job has ended. Its members may have failed to close the run."""
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(f"the job has {record.phase}")
+        self.record = record
+
+
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
-    ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
+    ``job_id`` names the last job that this node has seen running. ``stop_timeout`` is the time in seconds that this
+    node's workers may take to stop. ``wait_for_turn`` and ``must_give_way`` raise JobEndedError.
     """
 
     def __init__(
@@ -43,7 +52,7 @@ class Admission:
         self._job = job
         self._bell = rendezvous.job_bell()
         self._options = options
-        self.round_id = ""
+        self.round_id = self.job_id = ""
         self.watchdog = Watchdog(stop_timeout + STOP_MARGIN_S, self._is_awaited)
         self._may_have_to_give_way = False
         self._witnessed_round_id = ""
@@ -93,13 +102,21 @@ class Admission:
     def must_give_way(self) -> bool:
         if self._may_have_to_give_way:
             with suppress(RendezvousConnectionError):
-                record = self._job.read_record()
+                record = self._read_running_job()
                 self._may_have_to_give_way = self._is_outside_of(record)
                 return admission.must_give_way(record, self.round_id, self._rendezvous.node_id)
         return False
 
-    def _wait_outside(self, is_standby: bool) -> None:
+    def _read_running_job(self) -> Record:
         record = self._job.read_record()
+        if admission.has_job_ended(record, self.job_id):
+            raise JobEndedError(record)
+        if record.phase not in ENDED:
+            self.job_id = record.job_id
+        return record
+
+    def _wait_outside(self, is_standby: bool) -> None:
+        record = self._read_running_job()
         self._may_have_to_give_way = self._is_outside_of(record)
         if is_standby:
             self._witnessed_round_id = record.round_id
@@ -153,7 +170,7 @@ class Admission:
 
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:
         """Wait as long as this record keeps the node out. Return the next record, or None if the node may join."""
-        if admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
+        if record.phase == REGROUPING and admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
             changed = self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
             self._may_have_to_give_way = changed is not None
             return changed
@@ -177,7 +194,7 @@ class Admission:
             try:
                 if self._bell is not None:
                     self._bell.listen()
-                if (current := self._job.read_record()) != record:
+                if (current := self._read_running_job()) != record:
                     return current
                 living = self._rendezvous.living_nodes()  # In the dynamic protocol, this sends the heartbeat, too.
                 others = living - {self._rendezvous.node_id}

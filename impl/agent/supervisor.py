@@ -28,7 +28,7 @@ from torch.distributed.elastic.rendezvous import (
 
 from rallypoint.impl.agent import story
 from rallypoint.impl.agent.address_check import find_wrong_address
-from rallypoint.impl.agent.admission import Admission
+from rallypoint.impl.agent.admission import Admission, JobEndedError
 from rallypoint.impl.agent.ending import JobEnding
 from rallypoint.impl.agent.exchange import Address, Application, Assignment, RankExchange, coordinate
 from rallypoint.impl.agent.lifetime import WorkerLifetime
@@ -178,9 +178,13 @@ class Supervisor:
         if not self._tickets:
             self._takeover.report_local_losses(self._label, self._liveness.port)
         self._admission.watchdog.feed()
-        self._admission.wait_for_turn(is_standby=False)
-        while (started := self._join_until_assigned()) is None:
-            self._wait_on_bench()
+        try:
+            self._admission.wait_for_turn(is_standby=False)
+            while (started := self._join_until_assigned()) is None:
+                self._wait_on_bench()
+        except JobEndedError as ended:
+            self.ending.final_record = ended.record
+            raise self._closed(ended.record) from None
         self._has_had_workers = True
         return started
 
@@ -476,6 +480,7 @@ class Supervisor:
             lifetime=self._lifetime,
         )
         self._admission.round_id, self._known_launches = assignment.record.round_id, assignment.launches
+        self._admission.job_id = assignment.record.job_id
         return self.monitor
 
     def _check_address(self, address: Address, monitor: RoundMonitor) -> None:

@@ -192,9 +192,12 @@ class DynamicRendezvous(Rendezvous[Worker]):
 
     def _attempt_join(self) -> Worker:
         if self._pid != os.getpid() or not self._ending.alive:
-            store = self._driver.agent_store
+            store, former = self._driver.agent_store, self.node
             self._create_identity()
             self._driver.agent_store = store
+            if node_of(former).pid == self._pid:  # A slow store may have left no time to withdraw that name.
+                with contextlib.suppress(Unavailable):
+                    self._driver.client.expire(former)
         return self._run_machine(self.node)
 
     @property

@@ -14,7 +14,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job import planning
-from rallypoint.model.job.record import INTERRUPTED, REGROUPING, Member, Record
+from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
 
 
 class LastCall(Enum):
@@ -89,9 +89,13 @@ def awaits_members(record: Record, joined: int) -> bool:
 
 
 def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:
-    """Must a node withdraw from a round in the making, because members whose workers still run need all places?"""
-    is_outside = record.phase == REGROUPING and record.round_id != own_round_id
-    return is_outside and planning.is_place_reserved(record, rendezvous_id)
+    """Must a node withdraw from a round in the making, because the members and those they admit need all places?"""
+    return record.round_id != own_round_id and planning.is_place_reserved(record, rendezvous_id)
+
+
+def has_job_ended(record: Record, known_job_id: str) -> bool:
+    """Has the job ended that this node has seen running? Then the node need not wait for the run to be closed."""
+    return record.phase in ENDED and record.job_id == known_job_id
 
 
 def are_places_needed(record: Record, living: int, others: int, max_nodes: int) -> bool:

@@ -93,6 +93,11 @@ class FaultKind(str, Enum):
     STORE_RESTART = "store restart"
     """etcd is down, and then starts again with its data."""
 
+    @property
+    def is_of_store(self) -> bool:
+        """Whether the fault strikes the store, and so needs no node."""
+        return self.name.startswith("STORE_")
+
 
 @dataclass(frozen=True)
 class Fault:

@@ -74,6 +74,12 @@ class Group:
         return f"{f'round {self.number(ROUND)}' if self.number(ROUND) else 'a group'} ({ranks})"
 
 
+def _completes(worker: Worker, others: Sequence[Worker]) -> bool:
+    """Do the other workers lack this one's rank, and is one of them still waiting for it?"""
+    is_awaited = any(other.ended_at is None or other.ended_at > worker.started_at for other in others)
+    return is_awaited and all(other.rank != worker.rank for other in others)
+
+
 @dataclass
 class History:
     """The nodes and the faults of a job. ``groups`` and ``rounds`` are those of the last ``update_groups``."""
@@ -95,6 +101,7 @@ class History:
     def update_groups(self) -> None:
         by_token: dict[object, list[Worker]] = {}
         by_round: dict[object, list[Worker]] = {}
+        latest: dict[object, list[Worker]] = {}
         relaunches = [node.started_at for name, node in self.nodes.items() if self.hosts_store(name)][1:]
         for worker in self.cluster.workers():
             environment = worker.environment
@@ -104,7 +111,10 @@ class History:
                 # A store that has come back empty may count from 1 again.
                 store_number = sum(time < worker.started_at for time in relaunches)
                 address = store_number and (environment["MASTER_ADDR"], environment["MASTER_PORT"])
-                by_round.setdefault((environment[ROUND], store_number, address), []).append(worker)
+                name = environment[ROUND], environment["MASTER_ADDR"], environment["MASTER_PORT"]
+                if not _completes(worker, latest.get(name, ())):  # The store may end while a round's workers start.
+                    latest[name] = by_round.setdefault((environment[ROUND], store_number, address), [])
+                latest[name].append(worker)
         self.groups = [Group(workers) for workers in by_token.values()]
         self.rounds = [Group(workers) for workers in by_round.values()] or self.groups
 

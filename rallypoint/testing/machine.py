@@ -38,7 +38,7 @@ WRITING_FUNCTION = re.compile(r"write|publish|mark_|replace|swap|set_state")
 SWAPPING_FUNCTION = re.compile(r"replace|swap")
 
 INSTANT_FAULTS = FATAL_FAULTS | {FaultKind.FAIL_WORKER, FaultKind.RESET, FaultKind.LOSE_REPLY}
-STORE_FAULTS = [kind for kind in FaultKind if kind.name.startswith("STORE_")]
+STORE_FAULTS = [kind for kind in FaultKind if kind.is_of_store]
 LOSSES = [FaultKind.KILL, FaultKind.TERMINATE, FaultKind.KILL_AGENT, FaultKind.POWER_OFF]
 DISTURBANCES = [kind for kind in FaultKind if kind not in (*STORE_FAULTS, *LOSSES, FaultKind.FAIL_WORKER)]
 

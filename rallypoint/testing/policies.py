@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations, pairwise
 
 from rallypoint.testing.cluster import FaultKind, Outcome
-from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, ROUND, Group, History
+from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, GRACE_S, ROUND, Group, History
 from rallypoint.testing.invariants import STORE_GRACE_S, Invariant, overdue_recovery
 from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES, REGISTRATION_S
 from rallypoint.testing.timing import TIMING_POLICIES
@@ -237,10 +237,18 @@ def _is_next_job(history: History, name: str) -> bool:
 
 
 def end_limit_s(history: History) -> float:
-    """A finished node whose store has ended waits for it as long as for any other outage."""
+    """A finished node whose store has ended waits for it as long as for any other outage.
+
+    A node that times out closes nothing, so one that comes back later waits for its own timeout.
+    """
     is_store_gone = history.cluster.store_node in history.cluster.exit_codes() or bool(history.store_losses())
     wait_s = max(EXIT_BARRIER_TIMEOUT_S, history.option("join_timeout", 900))
-    return history.recovery_limit_s + (wait_s if is_store_gone else 0)
+    return history.recovery_limit_s + (wait_s if is_store_gone or _has_missed_timeout(history) else 0)
+
+
+def _has_missed_timeout(history: History) -> bool:
+    timeouts = (line.time for line in history.cluster.logs() if "rendezvous timed out" in line.text)
+    return history.has_ended and any(history.faults_between(time - GRACE_S, time) for time in timeouts)
 
 
 def job_ends(history: History) -> Iterator[str]:

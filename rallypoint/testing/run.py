@@ -113,7 +113,7 @@ class JobRun:
 
     def _inject(self, fault: Fault) -> None:
         history = self.history
-        needs_node = not (fault.at_request or fault.kind.name.startswith("STORE_"))
+        needs_node = not (fault.at_request or fault.kind.is_of_store)
         if (needs_node or fault.node) and fault.node not in history.healthy_nodes():
             return
         if fault.kind is FaultKind.CUT_PEER and fault.peer not in history.nodes:

@@ -37,12 +37,13 @@ def test_a_suspect_that_joins_again_does_not_stand_in_for_the_standby_that_repla
     assert judge_last_call(record._replace(admitted=("standby",)), just_now) is LastCall.END
 
 
-def test_only_other_nodes_give_way_and_only_to_members_that_regroup():
+def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
     regrouping = Record(round_id="second", phase=REGROUPING, admitted=("on the bench",))
     assert must_give_way(regrouping, "first", "standby")
     assert not must_give_way(regrouping, "first", "on the bench")
     assert not must_give_way(regrouping, "second", "member")
-    assert not must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
+    assert must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
+    assert not must_give_way(regrouping._replace(phase=INTERRUPTED, admitted=None), "first", "standby")
 
 
 def test_a_node_that_arrives_as_a_member_is_lost_is_not_among_the_expected_ones():

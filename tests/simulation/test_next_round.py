@@ -30,6 +30,27 @@ def test_a_node_that_comes_between_two_rounds_leaves_a_stopping_member_its_place
         seconds_until_training(cluster, "AS", 10 + 2)
 
 
+@pytest.mark.parametrize("backend", EVERY_BACKEND)
+@pytest.mark.parametrize("seed", range(6))
+def test_of_several_newcomers_only_as_many_enter_as_there_is_room_for(backend, seed):
+    with SimulatedCluster(JobSpec(backend, 2, 3, conf={"last_call_timeout": "1"}, seed=seed)) as cluster:
+        start(cluster, "AB")
+        for name in "STU":
+            cluster.start_node(name)
+        assert cluster.wait_until(lambda: len(cluster.training_nodes()) == 3, 3), cluster.timeline()
+        assert cluster.training_nodes()[:2] == ["A", "B"]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_standby_leaves_its_place_to_a_member_that_stops_slowly(backend, seed):
+    with SimulatedCluster(JobSpec(backend, 2, 2, 1, {"last_call_timeout": "1"}, True, seed)) as cluster:
+        start(cluster, "AB", standbys="S", B=NodeSpec(stop_s=5))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "AB", 5 + 2)
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize(("backend", "standbys"), [(C10D, "S"), (ETCD3, ""), (ETCD3, "S")])
 def test_a_member_keeps_its_place_for_its_whole_shutdown_timeout(backend, standbys):

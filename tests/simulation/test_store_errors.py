@@ -97,3 +97,25 @@ def test_a_job_without_etcd_does_not_speak_of_it():
         cluster.advance(25)
         assert "is lost" in log_of(cluster, "B")
         assert "etcd" not in cluster.timeline()
+
+
+@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+def test_a_standby_exits_if_the_members_of_a_failed_job_could_not_close_its_run(backend):
+    with SimulatedCluster(JobSpec(backend, 1, 1)) as cluster:
+        start(cluster, "A", standbys="S")
+        cluster.inject(Fault(FaultKind.STORE_RESTART, seconds=40, at_request=1, within="close_run"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 40 + 15), cluster.timeline()
+        assert cluster.exit_codes() == {"A": 1, "S": 1}
+        assert "the job has failed in round 1" in log_of(cluster, "S")
+
+
+@pytest.mark.ci
+def test_a_node_gives_its_place_to_a_standby_although_the_store_is_too_slow_for_it_to_withdraw():
+    with SimulatedCluster(JobSpec(C10D, 2, 2, max_restarts=2, collectives_hang=True)) as cluster:
+        start(cluster, "AB", standbys="S")
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+        seconds_until_training(cluster, "AB")
+        cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=1000))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+        assert cluster.wait_until(cluster.training_nodes, 230), cluster.timeline()

@@ -61,7 +61,7 @@ class SimulatedCluster(Cluster):
     """One job under deterministic simulation. The same calls with the same ``job.seed`` give the same run.
 
     ``struck`` lists the faults that have happened, with their times and nodes. A fault with ``at_request`` and without
-    a node hits the node that sends that request.
+    a node hits the node that sends that request, or the store.
     """
 
     is_simulated = True
@@ -243,7 +243,7 @@ class SimulatedCluster(Cluster):
                 trap.requests_left -= 1
                 if not trap.requests_left:
                     self._traps.remove(trap)
-                    self._strike(replace(trap.fault, node=sender.name))
+                    self._strike(replace(trap.fault, node="" if trap.fault.kind.is_of_store else sender.name))
         if sender in self._reply_faults and connection.port == self.store_port:
             fault = self._reply_faults.pop(sender)
             connection.peer.loses_next_message = fault.kind is FaultKind.LOSE_REPLY
@@ -253,8 +253,10 @@ class SimulatedCluster(Cluster):
         self.struck.append((self.now, fault))
         duration = f" for {fault.seconds:g} s" if fault.seconds else ""
         self.world.write_log(fault.node, f"FAULT {fault.kind.value} {fault.peer}".rstrip() + duration)
-        is_of_store = fault.kind.name.startswith("STORE_")
-        undo = self._strike_store(fault.kind) if is_of_store else self._strike_node(fault, self.agents[fault.node])
+        if fault.kind.is_of_store:
+            undo = self._strike_store(fault.kind)
+        else:
+            undo = self._strike_node(fault, self.agents[fault.node])
         if undo is not None:
             self.world.call_later(fault.seconds, self.world.write_log, fault.node, f"FAULT {fault.kind.value} ends")
             self.world.call_later(fault.seconds, undo)
