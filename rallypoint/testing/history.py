@@ -126,6 +126,10 @@ class History:
         return min(available - available % int(self.option("node_unit", 1)), self.cluster.job.max_nodes)
 
     @property
+    def has_one_port(self) -> bool:
+        return self.cluster.job.conf.get("ports", "").isdigit()
+
+    @property
     def heartbeat_timeout_s(self) -> float:
         return self.option("keep_alive_ttl", 3 * self.option("keep_alive_interval", 10 / 3))
 

@@ -168,9 +168,8 @@ def _needs_no_wait(history: History, episode: Sequence[Incident], deadline: floa
     remaining = history.healthy_nodes(deadline)
     if not groups or history.has_ended or history.store_losses() or any(each.fault.seconds for each in episode):
         return False
-    has_one_port = history.cluster.job.conf.get("ports", "").isdigit()
     kills = history.faults_of(FATAL_FAULTS - {FaultKind.TERMINATE})
-    if has_one_port and any(kill.time <= deadline for kill in kills):  # A worker may still have the port.
+    if history.has_one_port and any(kill.time <= deadline for kill in kills):  # A worker may still have the port.
         return False
     members = groups[-1].nodes.keys()
     if any(node.started_at > began_at - 2 and name not in members for name, node in history.nodes.items()):
@@ -192,8 +191,9 @@ def lasting_faults_block_nobody(history: History) -> Iterator[str]:
         is_spare = fault.kind in SILENCING_FAULTS and not history.hosts_store(fault.node)
         if fault.seconds < history.recovery_limit_s or not (is_spare or fault.kind is FaultKind.STORE_SLOW):
             continue
-        if not is_spare and history.cluster.store_node is not None and len(history.healthy_nodes(incident.end)) > 3:
-            continue  # On a slow TCPStore, so many nodes can keep each other from writing the shared state.
+        is_crowded = len(history.healthy_nodes(incident.end)) > 3
+        if not is_spare and history.cluster.store_node is not None and (is_crowded or history.has_one_port):
+            continue  # On a slow TCPStore, nodes can keep each other from writing, and miss the round that has the port.
         others = [other.end for other in history.faults_between(0, incident.end) if other is not incident]
         starts = [node.started_at for node in history.nodes.values() if node.started_at <= incident.end]
         since = max(incident.time, *others, *starts)

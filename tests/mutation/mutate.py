@@ -30,6 +30,7 @@ OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Is: ast.IsNot,
     ast.IsNot: ast.Is,
 }
+ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
 @dataclass(frozen=True)
@@ -183,24 +184,35 @@ def function_of(mutant: Mutant, module: ModuleType) -> Any:
 def compiled_with_probes(mutants: Sequence[Mutant]) -> CodeType:
     """Return the unchanged function of these mutants, with probes that tell when each would have made a difference.
 
-    It adds the name of such a mutant to the global set ``_reached``. A skipped ``if`` counts only if its test is true.
+    It adds the name of such a mutant to the global set ``_reached``. A skipped ``if`` counts only if its test is true,
+    and a comparison such as ``<`` only if its two sides are equal.
     """
     definition = ast.parse(ast.unparse(_definitions(mutants[0].module)[mutants[0].function])).body[0]
     assert isinstance(definition, ast.FunctionDef)
     nodes = list(ast.walk(definition))
     names: dict[ast.AST, list[str]] = {}
+    boundaries: dict[ast.AST, str] = {}
     for mutant in mutants:
         node = nodes[mutant.at]
         if mutant.kind == "guard" and isinstance(node, ast.If):
             node.body.insert(0, ast.parse(f"_reached.add({mutant.name!r})").body[0])
+        elif isinstance(node, ast.Compare) and len(node.ops) == 1 and isinstance(node.ops[0], ORDERINGS):
+            boundaries[node] = mutant.name
         else:
             names.setdefault(getattr(node, "test", node), []).append(mutant.name)
 
     class Probes(ast.NodeTransformer):
         def visit(self, node: ast.AST) -> Any:
             self.generic_visit(node)
-            if node not in names or not isinstance(node, ast.expr):
+            if not isinstance(node, ast.expr):
                 return node
-            return ast.BoolOp(ast.Or(), [ast.parse(f"_reached.update({names[node]!r})", mode="eval").body, node])
+            probed = node
+            if isinstance(node, ast.Compare) and node in boundaries:
+                comparison = ast.unparse(ast.Compare(ast.Name("a"), node.ops, [ast.Name("b")]))
+                probe = f"lambda a, b: (a == b and _reached.add({boundaries[node]!r})) or {comparison}"
+                probed = ast.Call(ast.parse(probe, mode="eval").body, [node.left, *node.comparators], [])
+            if node not in names:
+                return probed
+            return ast.BoolOp(ast.Or(), [ast.parse(f"_reached.update({names[node]!r})", mode="eval").body, probed])
 
     return _compile(mutants[0], Probes().visit(definition))

@@ -101,12 +101,12 @@ def test_a_job_without_etcd_does_not_speak_of_it():
 
 @pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
 def test_a_standby_exits_if_the_members_of_a_failed_job_could_not_close_its_run(backend):
-    with SimulatedCluster(JobSpec(backend, 1, 1)) as cluster:
-        start(cluster, "A", standbys="S")
+    with SimulatedCluster(JobSpec(backend, 2, 2)) as cluster:
+        start(cluster, "AB", standbys="S")
         cluster.inject(Fault(FaultKind.STORE_RESTART, seconds=40, at_request=1, within="close_run"))
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
-        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 40 + 15), cluster.timeline()
-        assert cluster.exit_codes() == {"A": 1, "S": 1}
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 3, 40 + 15), cluster.timeline()
+        assert cluster.exit_codes() == {"A": 1, "B": 1, "S": 1}
         assert "the job has failed in round 1" in log_of(cluster, "S")
 
 
