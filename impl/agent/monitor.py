@@ -107,7 +107,7 @@ class RoundMonitor:
             # A short join_timeout overrides only the default, for the jobs that use it to give up early.
             limit = self._lifetime.outage_timeout + self._rendezvous.timeout
         try:
-            action = self._outage.ask(lambda: self._act(barrier_over), model.WAIT, limit)
+            action = self._outage.ask(lambda: self._act_and_renew(barrier_over), model.WAIT, limit)
         except RendezvousConnectionError as error:
             if not model.succeeds_without_store(self.node, self.record):
                 raise
@@ -149,6 +149,13 @@ class RoundMonitor:
             logging.WARNING,
         )
         return model.RESTART
+
+    def _act_and_renew(self, barrier_over: bool) -> str:
+        """On a slow store, the requests of one step can outlast a short ``outage_timeout``. That is no outage."""
+        action = self._act(barrier_over)
+        if action == model.WAIT and self._lifetime.remaining <= 0:
+            self._lifetime.read_record(self._job, self.node.round_id)
+        return action
 
     def _act(self, barrier_over: bool) -> str:
         self._false_alarms += 1

@@ -128,6 +128,7 @@ class JobMachine(RuleBasedStateMachine):
         super().__init__()
         self.has_failed = False
         self._rest_s = 0.0
+        self._has_late_node = False
 
     @classmethod
     def is_simulated(cls) -> bool:
@@ -210,6 +211,7 @@ class JobMachine(RuleBasedStateMachine):
         afterwards: Step = data.draw(AFTER_START)
         if self.is_simulated():  # After a rest, the job knows its standbys, and the workers have warmed up.
             self._rest_s = data.draw(weighted({0: 2, REGISTRATION_S: 1}))
+            self._has_late_node = data.draw(weighted({False: 2, True: 1}))
         self.cluster = self.create_cluster(job)
         self.run = self.create_run()
         for spec in specs:
@@ -225,6 +227,8 @@ class JobMachine(RuleBasedStateMachine):
     @rule(kind=st.sampled_from(LOSSES), node=NUMBERS, afterwards=AFTERWARDS, comes_back=st.booleans())
     def lose_node(self, kind: FaultKind, node: int, afterwards: Step, comes_back: bool) -> None:
         fault = self._fault(kind, node)
+        if comes_back and node % 4 == 1 and self.cluster.is_simulated and self._has_restart_left():
+            fault = self._kill_twice(fault)
         self.perform(fault, Wait(0.1) if comes_back and afterwards == Settle() else afterwards)
         if comes_back:
             self._start(NodeSpec(host=fault.node))
@@ -338,6 +342,8 @@ class JobMachine(RuleBasedStateMachine):
             try:
                 if sys.exc_info()[1] is None and not self.has_failed:
                     self.run.play_to_end()
+                    if self._has_late_node and self.run.is_ready_for_late_node:
+                        self.run.add_late_node()
             except Violation as violation:
                 self._fail(violation)
         for incident in self.run.history.incidents:
@@ -363,6 +369,19 @@ class JobMachine(RuleBasedStateMachine):
             workers = min(spec.workers, self.max_workers)
             times = (spec.start_s, spec.stop_s, spec.finish_s) if self.cluster.is_simulated else (0, 0, 0)
             self.perform(Start(self.run.unused_name("N"), NodeSpec(workers, spec.role, spec.host, *times)))
+
+    def _has_restart_left(self) -> bool:
+        return self.run.history.count_failures() < self.cluster.job.max_restarts
+
+    def _kill_twice(self, fault: Fault) -> Fault:
+        """Kill a node and start it again, as if it kept running out of memory. Return the next such kill."""
+        name = fault.node
+        for _ in range(2):
+            self.perform(Settle(), Fault(FaultKind.KILL, name), Wait(0.1))
+            host, name = name, self.run.unused_name("N")
+            self.perform(Start(name, NodeSpec(host=host)))
+        self.perform(Settle())
+        return Fault(FaultKind.KILL, name)
 
     def _fail_after_first_node_finishes(self) -> None:
         members = self.cluster.training_nodes()

@@ -7,8 +7,10 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations, pairwise
 
 from rallypoint.testing.cluster import FaultKind, Outcome
+from rallypoint.testing.costs import COST_POLICIES
 from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, GRACE_S, ROUND, Group, History
 from rallypoint.testing.invariants import STORE_GRACE_S, Invariant, overdue_recovery
+from rallypoint.testing.logs import LOG_POLICIES
 from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES, REGISTRATION_S
 from rallypoint.testing.timing import TIMING_POLICIES
 
@@ -177,7 +179,8 @@ def _may_lack_nodes_or_store(history: History) -> bool:
         if len(known & set(history.healthy_nodes(loss.time))) < history.cluster.job.min_nodes:
             return True
     has_lost_peer = any(worker.outcome is Outcome.LOST_PEER for worker in history.cluster.workers())
-    return bool(history.store_losses()) or (has_lost_peer and any(each.fault.seconds for each in history.incidents))
+    has_failed = has_lost_peer or "hang_timeout" in history.cluster.job.conf
+    return bool(history.store_losses()) or (has_failed and any(each.fault.seconds for each in history.incidents))
 
 
 def _may_give_up_on_address(history: History) -> bool:
@@ -290,4 +293,6 @@ POLICIES: Mapping[str, Invariant] = {
     **REACTION_POLICIES,
     "RanksStable": ranks_are_stable,
     "PortsAreFree": ports_are_free,
+    **COST_POLICIES,
+    **LOG_POLICIES,
 }

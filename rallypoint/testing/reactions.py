@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import FATAL_FAULTS, ROUND, SHUTDOWN_TIMEOUT_S, Group, History, Incident
 from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.timing import PROMPT_RECOVERY_S, aftermath_s, only_simulated, slowest_restart_s
 
 FAILURES = "RALLYPOINT_FAILURE_COUNT"
@@ -22,6 +23,7 @@ REGISTRATION_S = 3
 PROMPT_EXIT_S = 2.5
 """From the end of a job's last worker to the exit of its last node."""
 TRACEBACK_WAIT_S = 1.5
+EVIDENCE_WAIT_S = 2.0
 START_UP_S = 1.0
 """By then, simulated workers have done the collectives that ``hang_timeout`` takes for their start-up."""
 
@@ -39,14 +41,24 @@ class Reaction(NamedTuple):
     """The next round, if it has started by then."""
 
 
-def _next_event(history: History, time: float, besides: Incident | None = None) -> float:
+def in_retrospect(policy: Callable[[History, SimulatedCluster], Iterator[str]]) -> Invariant:
+    """Check a policy that looks back on a whole simulated job only at its end. That saves time."""
+
+    def check(history: History) -> Iterator[str]:
+        if isinstance(history.cluster, SimulatedCluster) and (history.has_ended or history.is_finishing):
+            yield from policy(history, history.cluster)
+
+    return check
+
+
+def next_event(history: History, time: float, besides: Incident | None = None) -> float:
     """Return when the test next did something to the job, or the present."""
     times = [incident.time for incident in history.incidents if incident is not besides]
     times += [node.started_at for node in history.nodes.values() if node.started_at != time]
     return min(each for each in (*times, history.finishing_since, history.cluster.now) if each >= time)
 
 
-def _is_undisturbed(history: History, time: float, besides: Incident | None = None) -> bool:
+def is_undisturbed(history: History, time: float, besides: Incident | None = None) -> bool:
     """Have all faults up to this time passed? A failure or a loss has once it has ended a round and another trains."""
     for incident in history.faults_between(time - aftermath_s(history), time):
         fault = incident.fault
@@ -73,9 +85,9 @@ def reactions(history: History, kinds: Collection[FaultKind]) -> Iterator[Reacti
             continue
         outsiders = set(history.healthy_nodes(time)) - before.nodes.keys()
         could_grow = history.round_size(len(before.nodes) + len(outsiders)) > len(before.nodes)
-        if could_grow or not _is_undisturbed(history, time, incident):
+        if could_grow or not is_undisturbed(history, time, incident):
             continue
-        until = _next_event(history, time, incident)
+        until = next_event(history, time, incident)
         after = next(
             (group for group in history.rounds if group.is_complete and time < group.started_at <= until), None
         )
@@ -92,7 +104,8 @@ def failure_uses_a_restart(history: History) -> Iterator[str]:
 def log_names_the_failed_worker(history: History) -> Iterator[str]:
     """Every node of the next round says which worker has caused the failure. If the job fails, every member does."""
     for incident, before, _, until, after in reactions(history, {FaultKind.FAIL_WORKER}):
-        failed = [worker.rank for worker in before.workers if worker.outcome is Outcome.FAILED]
+        ended = (worker for worker in before.workers if worker.ended_at == incident.time)
+        failed = [worker.rank for worker in ended if worker.outcome is Outcome.FAILED]
         names = after.nodes if after else [name for name in before.nodes if history.nodes[name].exited_at < until]
         if failed and names:
             pattern = re.compile(rf"failed on .*\brank {failed[0]}\b")
@@ -122,6 +135,59 @@ def leaving_node_stops_first(history: History) -> Iterator[str]:
         deadline = incident.time + node.spec.stop_s + PROMPT_EXIT_S
         if deadline < min(until, own_end if history.hosts_store(name) else node.exited_at) or node.exit_code == 0:
             yield f"{name} has not ended with an error {deadline - incident.time:g} s after its signal"
+
+
+def waiting_node_obeys_its_signal(history: History) -> Iterator[str]:
+    """A node that has no workers, and hosts no store, exits at once when it gets a signal."""
+    for incident in history.faults_of({FaultKind.TERMINATE}):
+        name, deadline = incident.fault.node, incident.time + PROMPT_EXIT_S
+        own = (worker for worker in history.cluster.workers() if worker.node == name)
+        is_waiting = all((worker.ended_at or math.inf) < incident.time for worker in own)
+        others = history.faults_between(incident.time - aftermath_s(history), deadline)
+        is_plain = not (history.store_losses() or any(other.fault.seconds for other in others))
+        is_judged = is_waiting and is_plain and deadline < history.finishing_since
+        if is_judged and deadline < min(history.cluster.now, history.nodes[name].exited_at):
+            yield f"{name} has no workers, and still runs {PROMPT_EXIT_S:g} s after its signal"
+
+
+def hung_worker_is_killed(history: History) -> Iterator[str]:
+    """Once its peers have given up, a hung worker is named and killed without waiting for ``--shutdown-timeout``."""
+    for incident, before, _, until, _ in reactions(history, {FaultKind.HANG_WORKER}):
+        deadline = before.ended_at + EVIDENCE_WAIT_S + PROMPT_RECOVERY_S
+        if before.connected_at + START_UP_S < incident.time and deadline < until:
+            hung = [worker for worker in before.workers if worker.node == incident.fault.node][-1]
+            lines = (line for line in history.cluster.logs() if incident.time <= line.time <= deadline)
+            is_named = any(line.text.startswith(f"the stacks of rank {hung.rank}:") for line in lines)
+            if not is_named or (hung.ended_at or math.inf) > deadline:
+                yield f"rank {hung.rank} of {before} has hung, and was not named and killed by {deadline:.1f} s"
+
+
+def repeated_loss_uses_a_restart(history: History) -> Iterator[str]:
+    """When a machine has lost three members within 15 minutes, its return uses up a restart."""
+    losses: dict[str, list[float]] = {}
+    for incident, before, _, _, _ in reactions(history, {FaultKind.KILL, FaultKind.KILL_AGENT}):
+        machine = history.nodes[incident.fault.node].machine
+        losses.setdefault(machine, []).append(incident.time)
+        if len(losses[machine]) >= 3 and incident.time - losses[machine][-3] < 600 and not history.store_losses():
+            for group in history.rounds:
+                is_back = group.started_at > incident.time and any(
+                    history.nodes[name].machine == machine for name in group.nodes
+                )
+                if is_back and group.number(FAILURES) <= before.number(FAILURES):
+                    yield f"the machine of {machine} was lost three times, and {group} has used up no restart"
+
+
+def late_node_exits(history: History) -> Iterator[str]:
+    """A node that starts when all others have exited learns the job's outcome from etcd, and starts no workers."""
+    if not history.has_ended:
+        return
+    *earlier, (name, late) = history.nodes.items()
+    deadline = late.started_at + PROMPT_EXIT_S
+    if earlier and all(node.exited_at <= late.started_at for _, node in earlier) and deadline < history.cluster.now:
+        outcomes = {node.exit_code for _, node in earlier if node.has_exited_by_itself}
+        has_workers = any(worker.node == name for worker in history.cluster.workers())
+        if outcomes and (has_workers or late.exited_at > deadline or late.exit_code not in outcomes):
+            yield f"{name} has come after the end of the job, and has not exited at once with its outcome"
 
 
 def hang_is_noticed(history: History) -> Iterator[str]:
@@ -158,10 +224,10 @@ def new_nodes_train_promptly(history: History) -> Iterator[str]:
         deadline = started_at + PROMPT_RECOVERY_S + slowest_restart_s(history)
         if not is_running and (size < job.max_nodes or len({node.started_at for node in history.nodes.values()}) > 1):
             deadline += history.option("last_call_timeout", 30) + slowest_restart_s(history)
-        if deadline >= _next_event(history, started_at) or started_at >= history.finishing_since:
+        if deadline >= next_event(history, started_at) or started_at >= history.finishing_since:
             continue
         sizes = [len(group.nodes) for group in history.groups if group.connected_at <= deadline < group.ended_at]
-        if sizes != [size] and _is_undisturbed(history, started_at) and not history.has_ended:
+        if sizes != [size] and is_undisturbed(history, started_at) and not history.has_ended:
             yield f"no group of {size} nodes trains {deadline - started_at:g} s after they were all started"
 
 
@@ -169,9 +235,9 @@ def job_ends_promptly(history: History) -> Iterator[str]:
     """All nodes exit at once when the workers have finished, or when one has failed with no restart left."""
     ends = []
     for group in history.groups:
-        if group.has_succeeded and _is_undisturbed(history, group.ended_at):
+        if group.has_succeeded and is_undisturbed(history, group.ended_at):
             ended_at = max(worker.ended_at or 0 for worker in group.workers)
-            ends.append((group, group.ended_at, ended_at + PROMPT_EXIT_S, _next_event(history, group.ended_at)))
+            ends.append((group, group.ended_at, ended_at + PROMPT_EXIT_S, next_event(history, group.ended_at)))
     for incident, before, _, until, _ in reactions(history, {FaultKind.FAIL_WORKER}):
         if before.number(FAILURES) >= history.cluster.job.max_restarts:
             waits_s = PROMPT_RECOVERY_S + TRACEBACK_WAIT_S + slowest_restart_s(history)
@@ -204,7 +270,11 @@ REACTION_POLICIES: Mapping[str, Invariant] = {
     "LogNamesTheFailure": only_simulated(log_names_the_failed_worker),
     "RepeatedFailureYields": only_simulated(repeated_failure_yields),
     "LeavingNodeStopsFirst": only_simulated(leaving_node_stops_first),
+    "WaitingNodeObeysSignal": only_simulated(waiting_node_obeys_its_signal),
     "HangIsNoticed": only_simulated(hang_is_noticed),
+    "HungWorkerIsKilled": only_simulated(hung_worker_is_killed),
+    "RepeatedLossUsesARestart": only_simulated(repeated_loss_uses_a_restart),
+    "LateNodeExits": only_simulated(late_node_exits),
     "FirstRoundInOrder": only_simulated(first_round_is_in_order),
     "StartsPromptly": only_simulated(new_nodes_train_promptly),
     "EndsPromptly": only_simulated(job_ends_promptly),

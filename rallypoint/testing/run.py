@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
@@ -13,8 +14,10 @@ from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.policies import POLICIES, end_limit_s, nodes_that_must_exit
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import SimulatedCluster
+from rallypoint.testing.timing import aftermath_s
 
 LAST_STEPS: tuple[Step, ...] = (Settle(), Finish(), Settle())
+LATE_NODE_S = 3
 
 
 class Violation(AssertionError):  # noqa: N818
@@ -59,6 +62,15 @@ class JobRun:
         sizes = {"agents": history.nodes, "rounds": history.rounds, "workers": self.cluster.workers()}
         return Counter(jobs=1, **{name: len(items) for name, items in sizes.items()}, faults=len(history.incidents))
 
+    @property
+    def is_ready_for_late_node(self) -> bool:
+        """Whether a simulated job has ended undisturbed, on a store that outlives it."""
+        history = self.history
+        faults = history.faults_between(history.calm_at - aftermath_s(history), math.inf)
+        is_undisturbed = all(incident.fault.kind is FaultKind.FAIL_WORKER for incident in faults)
+        has_store = self._policies and self._simulation is not None and self.cluster.store_node is None
+        return has_store and is_undisturbed and all(node.exit_code is not None for node in history.nodes.values())
+
     def perform(self, step: Step) -> None:
         self._steps.append(step)
         self._perform(step)
@@ -68,6 +80,13 @@ class JobRun:
         for step in LAST_STEPS:
             self._perform(step)
             self.check_all()
+
+    def add_late_node(self) -> None:
+        """Start one more node after ``play_to_end``, and add all that to the schedule."""
+        self._steps += LAST_STEPS
+        for step in (Start(self.unused_name("L")), Wait(LATE_NODE_S)):
+            self.perform(step)
+        self.check_all()
 
     def check(self, invariants: Mapping[str, Invariant]) -> None:
         """Raise a Violation if one of these does not hold."""
@@ -106,7 +125,7 @@ class JobRun:
         nodes = self.history.nodes
         machine = nodes[spec.host].machine if spec.host in nodes else name
         is_occupied = any(node.machine == machine and node.exit_code is None for node in nodes.values())
-        if name in nodes or is_occupied or self.history.has_ended:
+        if name in nodes or is_occupied or (self.history.has_ended and not self.is_ready_for_late_node):
             return
         nodes[name] = Node(spec, self.cluster.now, machine)
         self.cluster.start_node(name, spec if spec.host in nodes else replace(spec, host=""))

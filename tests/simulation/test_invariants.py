@@ -77,6 +77,25 @@ class Forger:
     def log(self, *lines):
         self.cluster.logs = lambda: lines
 
+    def rewrite_log(self, old, new):
+        self.log(*(line._replace(text=line.text.replace(old, new)) for line in self.cluster.logs()))
+
+    def send(self, time, requests):
+        self.cluster.agents["A"].request_times += [time] * requests
+        self.cluster.agents["A"].request_times.sort()
+
+    def add_node(self, *faults, **fields):
+        """S runs no workers, and these faults strike it at 1,000 s."""
+        self.history.nodes["S"] = Node(NodeSpec(), machine="S", **fields)
+        self.history.incidents += [Incident(1000, fault) for fault in faults]
+        self.history.finishing_since = self.cluster.world.now = 2000
+
+    def lose_b_three_times(self):
+        self.replace_fault(FaultKind.KILL)
+        self.set(self.new, RALLYPOINT_FAILURE_COUNT=0)
+        self.change(self.old, connected_at=-300, started_at=-300)
+        self.history.incidents[:0] = [Incident(time, Fault(FaultKind.KILL, "B")) for time in (-200, -100)]
+
 
 FORGERIES = {
     "WorkerRanksUnique": lambda job: job.set(job.new[:1], RANK=1),
@@ -114,6 +133,20 @@ FORGERIES = {
     "StartsPromptly": lambda job: (job.history.incidents.clear(), job.never_recover()),
     "EndsPromptly": lambda job: job.stand_still("B"),
     "CutOffWorkersStop": lambda job: job.keep_first_round(FaultKind.CUT_STORE),
+    "WaitingNodeObeysSignal": lambda job: job.add_node(Fault(FaultKind.TERMINATE, "S"), started_at=0),
+    "HungWorkerIsKilled": lambda job: (job.replace_fault(FaultKind.HANG_WORKER), job.change(job.old, connected_at=-5)),
+    "RepeatedLossUsesARestart": Forger.lose_b_three_times,
+    "LateNodeExits": lambda job: job.add_node(started_at=1000),
+    "TrainingIsCheap": lambda job: job.send(3, 50),
+    "RestartsAreCheap": lambda job: job.send(job.history.incidents[0].time + 0.001, 100),
+    "NobodySpins": lambda job: job.change([job.cluster.agents["A"]], busy_loop_s=1),
+    "NoTimeIsWasted": lambda job: (job.change([job.cluster.world], stall_chance=0), job.change(job.new, started_at=2)),
+    "RoundsAreLogged": lambda job: job.rewrite_log("has rank 1", "has rank 0"),
+    "LogExplainsRestarts": lambda job: job.rewrite_log("restart 1 of 1", "restart 0 of 1"),
+    "SuccessIsLogged": lambda job: job.rewrite_log("restarts: 1", "restarts: 0"),
+    "WaitsAreLogged": lambda job: job.log(LogLine(0.01, "A", "waiting for nodes (30 s)")),
+    "LogIsCalm": lambda job: job.cluster.world.warnings.append(LogLine(3, "A", "going on without etcd")),
+    "LogIsShort": lambda job: job.log(*[LogLine(3, "A", "sent SIGTERM to rank 0")] * 3),
     "RanksStable": lambda job: job.set(job.new[:1], GROUP_RANK=1),
     "JobGrows": lambda job: (
         job.never_recover(),

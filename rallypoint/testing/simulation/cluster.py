@@ -32,6 +32,7 @@ from rallypoint.testing.simulation.etcd import EtcdServer
 from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import Cut, Network, NetworkProcess, Server, Socket
+from rallypoint.testing.simulation.tcpstore import TcpStoreServer
 from rallypoint.testing.simulation.training import Agent, Training
 
 C10D, ETCD3 = "rallypoint-c10d", "rallypoint-etcd3"
@@ -61,7 +62,8 @@ class SimulatedCluster(Cluster):
     """One job under deterministic simulation. The same calls with the same ``job.seed`` give the same run.
 
     ``struck`` lists the faults that have happened, with their times and nodes. A fault with ``at_request`` and without
-    a node hits the node that sends that request, or the store.
+    a node hits the node that sends that request, or the store. ``key_counts`` has the number of keys in the store at
+    each time at which a group began to train.
     """
 
     is_simulated = True
@@ -78,12 +80,15 @@ class SimulatedCluster(Cluster):
         self.agents: dict[str, Agent] = {}
         self.struck: list[tuple[float, Fault]] = []
         self.requests = 0
+        self.key_counts: list[tuple[float, int]] = []
         self.store_port = 29400 if job.backend == C10D else 2379
         self.endpoint = f"{STORE_ADDRESS}:{self.store_port}"
         self.etcd: EtcdServer | None = None
         if job.backend != C10D:
             self.etcd = EtcdServer(NetworkProcess(self.network, "etcd", self._add_machine()), self.store_port)
-        self._training = Training(self.network, collectives_hang=job.collectives_hang, on_change=self._note_change)
+        self._training = Training(
+            self.network, collectives_hang=job.collectives_hang, on_change=self._note_change, on_group=self._note_group
+        )
         self._traps: list[_Trap] = []
         self._reply_faults: dict[Process, Fault] = {}
         self._powered_off: dict[str, Cut] = {}
@@ -101,6 +106,17 @@ class SimulatedCluster(Cluster):
     @property
     def now(self) -> float:
         return self.world.now
+
+    def host_name(self, node: str) -> str:
+        return next(name for name, address in self.network.names.items() if address == self.agents[node].address)
+
+    def store_keys(self) -> list[str]:
+        """Return the keys that the rendezvous store has now."""
+        if self.etcd is not None:
+            return [*(key for key, _ in self.etcd.v2.store.nodes), *(node.key for node in self.etcd.v3.store.nodes)]
+        listener = self.network.listeners.get((STORE_ADDRESS, self.store_port))
+        server = listener and listener.server
+        return [key.decode() for key in server.keys] if isinstance(server, TcpStoreServer) else []
 
     def record_traces(self) -> Mapping[str, bytearray]:
         """Trace the agents that start from now on, as RALLYPOINT_TRACE does. The result grows while the job runs."""
@@ -187,6 +203,9 @@ class SimulatedCluster(Cluster):
     def close(self) -> None:
         self.world.close()
 
+    def _note_group(self) -> None:
+        self.key_counts.append((self.now, len(self.store_keys())))
+
     def _note_change(self) -> None:
         self.world.is_interrupted = self._stops_at_changes
 
@@ -238,6 +257,7 @@ class SimulatedCluster(Cluster):
     def _before_send(self, connection: Socket) -> None:
         self.requests += 1
         sender = connection.process
+        sender.request_times.append(self.now)
         for trap in tuple(self._traps):
             if trap.fault.node in ("", sender.name) and sender.name in self.agents and _is_within(trap.fault.within):
                 trap.requests_left -= 1

@@ -26,6 +26,7 @@ FIRST_PID = 5_000_000  # Above Linux's largest, so that no simulated id names a 
 WAKE_LATENCY_S = 0.0003
 STALL_S = 0.05
 CALLS_OF_A_BUSY_LOOP = 2000
+BUSY_LOOP_STEP_S = 0.01
 
 
 @dataclass(slots=True)
@@ -55,12 +56,16 @@ PROCESSOR = _Processor()
 
 
 class World:
-    """One run. ``crashes`` has the tracebacks of errors that the simulated program did not expect."""
+    """One run. ``warnings`` has those lines of ``log`` that were logged as a warning or an error.
+
+    ``crashes`` has the tracebacks of errors that the simulated program did not expect.
+    """
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.now = 0.0
         self.log: list[LogLine] = []
+        self.warnings: list[LogLine] = []
         self.crashes: list[str] = []
         self.uncontrolled: list[str] = []
         self.processes: list[Process] = []
@@ -135,6 +140,8 @@ class Process:
         self.exit_code: int | None = None
         self.is_dead = False
         self.pauses = 0
+        self.busy_loop_s = 0.0
+        """For how long its threads have run without blocking."""
         self.main: Task | None = None
         self.tasks: list[Task] = []
         self.files: dict[Closeable, None] = {}
@@ -246,7 +253,11 @@ class Task:
         world = self.world
         calls = self._calls + self._countdown_at_start
         world.calls_until_preemption = world.random.randrange(1, 2 * world.preemption_period)
-        self.block(0.01 if calls > CALLS_OF_A_BUSY_LOOP else world.random.random() * 0.002)
+        if calls > CALLS_OF_A_BUSY_LOOP:
+            self.process.busy_loop_s += BUSY_LOOP_STEP_S
+            self.block(BUSY_LOOP_STEP_S)
+        else:
+            self.block(world.random.random() * 0.002)
         self._calls = calls
 
     def unwind(self) -> None:

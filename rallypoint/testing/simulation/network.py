@@ -75,6 +75,7 @@ class NetworkProcess(Process):
     def __init__(self, network: Network, name: str, address: str) -> None:
         super().__init__(network.world, name, address)
         self.network = network
+        self.request_times: list[float] = []
 
 
 def current_network_process() -> NetworkProcess:

@@ -114,8 +114,11 @@ class Logger(logging.Logger):
     def _log(self, level: int, msg: object, args: Any, exc_info: object = None, *_: Any, **__: Any) -> None:
         text = str(msg) % args if args else str(msg)
         STANDARD_ERROR.write(text.removeprefix("rallypoint: "))
-        if exc_info and not current_process().is_dead:
-            current_task().world.crashes.append(f"{current_process().name} logs {text}: {traceback.format_exc()}")
+        process = current_process()
+        if level >= logging.WARNING and not process.is_dead:
+            process.world.warnings.append(process.world.log[-1])
+        if exc_info and not process.is_dead:
+            process.world.crashes.append(f"{process.name} logs {text}: {traceback.format_exc()}")
 
 
 class StandardError:

@@ -25,13 +25,19 @@ TIMEOUT_ERROR = "RuntimeError: gloo: timed out"
 
 
 class Training:
-    """All workers of a job. ``on_change`` is called whenever one starts, connects or ends."""
+    """All workers of a job. ``on_change`` is called whenever one starts, connects or ends.
 
-    def __init__(self, network: Network, *, collectives_hang: bool, on_change: Callable[[], None]) -> None:
+    ``on_group`` is called whenever a group begins to train.
+    """
+
+    def __init__(
+        self, network: Network, *, collectives_hang: bool, on_change: Callable[[], None], on_group: Callable[[], None]
+    ) -> None:
         self.network = network
         self.world = network.world
         self.collectives_hang = collectives_hang
         self.on_change = on_change
+        self._on_group = on_group
         self.traces: dict[str, bytearray] | None = None
         """The trace of each agent, if the job is traced."""
         self.workers: list[WorkerProcess] = []
@@ -62,6 +68,7 @@ class Training:
                 worker.record.token, worker.record.connected_at = str(group[0].record.pid), self.world.now
             self.world.write_log("", f"workers train: {' '.join(worker.record.node for worker in group)}")
             self._groups.append(group)
+            self._on_group()
             self.on_change()
             if self._is_finishing:
                 self.call_after(NOTICE_S, 0, self._finish_group, group)
