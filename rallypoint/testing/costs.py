@@ -25,6 +25,7 @@ START_S = 0.8
 """From the launch of the last node, or from the end of the last call, to the start of the first workers."""
 JOIN_S = 0.5
 """From the end of a round's last worker to the start of the next round's."""
+PROBE_S = 0.4
 EXIT_S = 0.6
 
 
@@ -34,16 +35,16 @@ class Budget(NamedTuple):
     idle_requests_per_second: float
     requests_per_round: int
     restart_s: float
-    """From a failure or a kill to the next round, if workers stop at once."""
+    """From a failed worker to the next round, if the others stop at once."""
     deletes_keys: bool
     """Whether the nodes delete the keys of earlier rounds. Otherwise etcd lets them expire."""
 
 
 BUDGETS = {
-    "rallypoint-c10d": Budget(5, 110, 0.8, deletes_keys=True),
-    "rallypoint-etcd3": Budget(1.5, 110, 0.8, deletes_keys=False),
-    "rallypoint-etcd": Budget(35, 160, 1.2, deletes_keys=False),
-    "rallypoint-etcd-v2": Budget(14, 170, 1.2, deletes_keys=True),
+    "rallypoint-c10d": Budget(5, 110, 0.5, deletes_keys=True),
+    "rallypoint-etcd3": Budget(1.5, 110, 0.5, deletes_keys=False),
+    "rallypoint-etcd": Budget(35, 160, 0.8, deletes_keys=False),
+    "rallypoint-etcd-v2": Budget(14, 170, 0.9, deletes_keys=True),
 }
 RESTARTING_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.KILL, FaultKind.KILL_AGENT})
 
@@ -130,7 +131,7 @@ def _find_slow_restarts(history: History, budget: Budget) -> Iterator[str]:
             continue  # A node is left over by node_unit.
         stopped_at = max(worker.ended_at or 0 for worker in before.workers)
         stop_s = 2 * max(history.nodes[name].spec.stop_s for name in before.nodes)
-        deadline = incident.time + budget.restart_s
+        deadline = incident.time + budget.restart_s + (0 if incident.fault.kind is FaultKind.FAIL_WORKER else PROBE_S)
         if after.started_at > min(deadline + stop_s, max(deadline, stopped_at + JOIN_S)):
             yield f"{after} has started {after.started_at - incident.time:.1f} s after {incident.fault.kind.value}"
 

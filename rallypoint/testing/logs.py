@@ -28,7 +28,7 @@ PROGRESS_INTERVAL_S = 2
 REMINDER_S = 30
 NOTICED_OUTAGE_S = 19
 STORE_TROUBLE = re.compile(r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:")
-OTHER_TROUBLE = re.compile(r"was blocked|has no effect|a lost node may cost|PyTorch's rules|outcome is unknown")
+OTHER_TROUBLE = re.compile(r"was blocked|has no effect|a lost node may cost|PyTorch's rules")
 USUAL_WARNINGS = re.compile(
     r"sent SIGTERM|is a standby|is not needed|the rank exchange was interrupted|:29400 cannot be reached.*trying again"
 )
@@ -143,6 +143,10 @@ def log_is_calm(history: History, cluster: SimulatedCluster) -> Iterator[str]:
             faults = (incident.fault for incident in history.faults_between(0, line.time))
             if not history.store_losses() and all(fault.kind in FATAL_FAULTS | WORKER_FAULTS for fault in faults):
                 yield f"the store and the network have had no fault, and {line.node} warns: {line.text}"
+        if "outcome is unknown" in line.text and not history.store_losses():
+            lasting_s = sum(incident.fault.seconds for incident in history.faults_between(history.calm_at, math.inf))
+            if lasting_s < NOTICED_OUTAGE_S and any(group.has_succeeded for group in history.groups):
+                yield f"the faults have lasted only {lasting_s:g} s, and {line.node} warns: {line.text}"
 
 
 def log_is_short(history: History, cluster: SimulatedCluster) -> Iterator[str]:

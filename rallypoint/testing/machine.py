@@ -30,6 +30,8 @@ HYPOTHESIS_STEPS = 50
 MAX_INCIDENTS = 12
 REAL_WAIT_S = 5
 """No fault and no wait lasts longer on a real cluster."""
+WARM_UP_S = 2
+"""By then, the workers have done their first collectives, and a leader has read all heartbeats."""
 LONGER_THAN_ANY_WAIT_S = 260
 SHORT_CLOSED_TTL_S = 300
 LONGER_THAN_ANY_LEASE_S = 620
@@ -237,7 +239,24 @@ class JobMachine(RuleBasedStateMachine):
     @rule(spec=NODES, afterwards=AFTERWARDS)
     def add_node(self, spec: NodeSpec, afterwards: Step) -> None:
         self._start(spec)
+        if self.cluster.is_simulated and spec.workers > 1:  # Newcomers compete for the vacant places.
+            self._start(NodeSpec())
         self.perform(afterwards)
+
+    @precondition(_trains)
+    @rule(
+        kind=weighted({**dict.fromkeys(DISTURBANCES, 1), FaultKind.HANG_WORKER: 3, None: 2}),
+        node=NUMBERS,
+        seconds=SECONDS,
+    )
+    def disturb_warm_job(self, kind: FaultKind | None, node: int, seconds: float) -> None:
+        """Let one fault take its course in a job that has trained for a while. Without a kind, the store stalls."""
+        self.perform(Settle(), Wait(WARM_UP_S))
+        if kind is None:
+            self._disturb_store(FaultKind.STORE_RESTART, seconds + self.run.history.heartbeat_timeout_s)
+        else:
+            self.perform(self._fault(kind, node, seconds))
+        self.perform(Settle())
 
     @rule(kind=st.sampled_from(DISTURBANCES), node=NUMBERS, seconds=SECONDS, afterwards=AFTERWARDS)
     def disturb_node(self, kind: FaultKind, node: int, seconds: float, afterwards: Step) -> None:
@@ -245,12 +264,8 @@ class JobMachine(RuleBasedStateMachine):
 
     @rule(kind=st.sampled_from(STORE_FAULTS), seconds=SECONDS, afterwards=AFTERWARDS)
     def disturb_store(self, kind: FaultKind, seconds: float, afterwards: Step) -> None:
-        """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
-        host = self.cluster.store_node
-        if host is not None and self.cluster.is_simulated and kind not in self.cluster.supported_faults:
-            self.perform(Fault(FaultKind.PAUSE, host, seconds), Fault(FaultKind.CUT_STORE, host, seconds), afterwards)
-        else:
-            self.perform(self._fault(kind, 0, seconds), afterwards)
+        self._disturb_store(kind, seconds)
+        self.perform(afterwards)
 
     @precondition(_trains)
     @rule(seconds=SECONDS, afterwards=AFTERWARDS)
@@ -369,6 +384,14 @@ class JobMachine(RuleBasedStateMachine):
             workers = min(spec.workers, self.max_workers)
             times = (spec.start_s, spec.stop_s, spec.finish_s) if self.cluster.is_simulated else (0, 0, 0)
             self.perform(Start(self.run.unused_name("N"), NodeSpec(workers, spec.role, spec.host, *times)))
+
+    def _disturb_store(self, kind: FaultKind, seconds: float) -> None:
+        """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
+        host = self.cluster.store_node
+        if host is not None and self.cluster.is_simulated and kind not in self.cluster.supported_faults:
+            self.perform(Fault(FaultKind.PAUSE, host, seconds), Fault(FaultKind.CUT_STORE, host, seconds))
+        else:
+            self.perform(self._fault(kind, 0, seconds))
 
     def _has_restart_left(self) -> bool:
         return self.run.history.count_failures() < self.cluster.job.max_restarts

@@ -217,15 +217,16 @@ def _have_only_cut_off_nodes_exited(history: History) -> bool:
     if not exited or any(group.has_succeeded for group in history.groups):
         return False
     for last in history.rounds[-1:]:
-        has_failed = any(worker.outcome is Outcome.FAILED and worker.node not in exited for worker in last.workers)
-        if has_failed and last.number(FAILURES) >= history.cluster.job.max_restarts:
+        failed = (worker for worker in last.workers if worker.outcome is Outcome.FAILED and worker.node not in exited)
+        is_reported = any(not _was_cut_off(history, worker.node, (worker.ended_at or 0) + 1) for worker in failed)
+        if is_reported and last.number(FAILURES) >= history.cluster.job.max_restarts:
             return False
-    return all(_was_cut_off_at_exit(history, name) for name in exited)
+    return all(_was_cut_off(history, name, history.nodes[name].exited_at) for name in exited)
 
 
-def _was_cut_off_at_exit(history: History, name: str) -> bool:
-    exited_at = history.nodes[name].exited_at
-    for _, fault in history.faults_between(exited_at - STORE_GRACE_S, exited_at):
+def _was_cut_off(history: History, name: str, time: float) -> bool:
+    """May this node have been unable to use the store shortly before that time?"""
+    for _, fault in history.faults_between(time - STORE_GRACE_S, time):
         concerns_node = not fault.node or any(
             each == name or history.hosts_store(each) for each in (fault.node, fault.peer)
         )

@@ -193,7 +193,7 @@ def lasting_faults_block_nobody(history: History) -> Iterator[str]:
             continue
         is_crowded = len(history.healthy_nodes(incident.end)) > 3
         if not is_spare and history.cluster.store_node is not None and (is_crowded or history.has_one_port):
-            continue  # On a slow TCPStore, nodes can keep each other from writing, and miss the round that has the port.
+            continue  # On a slow TCPStore, nodes can keep each other from writing, or miss the round with the port.
         others = [other.end for other in history.faults_between(0, incident.end) if other is not incident]
         starts = [node.started_at for node in history.nodes.values() if node.started_at <= incident.end]
         since = max(incident.time, *others, *starts)
