@@ -99,6 +99,8 @@ class StateClient:
         self._slack = place.slack
         self._run_id = run_id
         self.node = node
+        self.former_name = ""
+        """The name under which this node has left. It counts as lost, because withdrawing it may have timed out."""
         self._ttl = ttl
         self._plain_ttl = plain_ttl
         self._period = min(MAX_POLL_INTERVAL_S, ttl / 6)
@@ -249,7 +251,7 @@ class StateClient:
     def _lost_nodes(self) -> set[str]:
         since = time.monotonic() - min(self._ttl, self._plain_ttl)
         silent = (name for name, beat in self._beats.items() if beat.new < since and self._is_lost(name))
-        return {*self._expired, *silent}
+        return {*self._expired, *silent, *(self._state.names & {self.former_name})}
 
     def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
         view, pauses = self.read_view() if seen is None else self.recent_view(), 0

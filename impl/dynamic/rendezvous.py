@@ -195,9 +195,8 @@ class DynamicRendezvous(Rendezvous[Worker]):
             store, former = self._driver.agent_store, self.node
             self._create_identity()
             self._driver.agent_store = store
-            if node_of(former).pid == self._pid:  # A slow store may have left no time to withdraw that name.
-                with contextlib.suppress(Unavailable):
-                    self._driver.client.expire(former)
+            if node_of(former).pid == self._pid:
+                self._driver.client.former_name = former
         return self._run_machine(self.node)
 
     @property

@@ -24,11 +24,12 @@ FATES = {
 DOWN_TIME = re.compile(r"; down ([\d.]+) s")
 DOWN_TIME_ERROR_S = 1.0
 WAITING_TIME = re.compile(r" \((\d+) s\)$")
+JOINED_HOSTS = re.compile(r"^waiting for nodes: .*?: (.*) \(")
 PROGRESS_INTERVAL_S = 2
 REMINDER_S = 30
 NOTICED_OUTAGE_S = 19
 STORE_TROUBLE = re.compile(r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:")
-OTHER_TROUBLE = re.compile(r"was blocked|has no effect|a lost node may cost|PyTorch's rules")
+OTHER_TROUBLE = re.compile(r"was blocked|has no effect|a lost node may cost|PyTorch's rules|^run 'job': ")
 USUAL_WARNINGS = re.compile(
     r"sent SIGTERM|is a standby|is not needed|the rank exchange was interrupted|:29400 cannot be reached.*trying again"
 )
@@ -121,6 +122,8 @@ def waits_are_logged(history: History, cluster: SimulatedCluster) -> Iterator[st
         for line in lines:
             if (match := WAITING_TIME.search(line.text)) and int(match[1]) > line.time - node.started_at + 1:
                 yield f"{name} logs {line.text!r} only {line.time - node.started_at:.0f} s after its start"
+            if (match := JOINED_HOSTS.search(line.text)) and not match[1].startswith("host"):
+                yield f"{name} names a machine that does not exist: {line.text}"
     for incident, _, _, until, _ in reactions(history, {FaultKind.CUT_STORE, FaultKind.ISOLATE, FaultKind.CUT_INBOUND}):
         name, end = incident.fault.node, incident.time + NOTICED_OUTAGE_S
         if end <= min(incident.end, until, history.nodes[name].exited_at) and not history.hosts_store(name):

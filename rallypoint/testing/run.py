@@ -161,7 +161,17 @@ class JobRun:
         for name, code in self.cluster.exit_codes().items():
             if history.nodes[name].exit_code is None:
                 history.nodes[name].exit_code, history.nodes[name].exited_at = code, self.cluster.now
+                if self._was_turned_away(name):
+                    history.nodes[name].lost_at = self.cluster.now
                 history.update_groups()
+
+    def _was_turned_away(self, name: str) -> bool:
+        """A job goes on without a machine that keeps being lost, so the exit of its node counts as one more loss."""
+        nodes = self.history.nodes
+        machines = [nodes[incident.fault.node].machine for incident in self.history.faults_of(FATAL_FAULTS)]
+        if nodes[name].lost_at != math.inf or machines.count(nodes[name].machine) < 3:
+            return False
+        return any(line.node == name and "goes on without this node" in line.text for line in self.cluster.logs())
 
     def _settle(self) -> None:
         while (left_s := self._settling_deadline() - self.cluster.now) >= 0:
