@@ -87,10 +87,21 @@ def plan_round(
         last = Record(round=last.round, first_round=last.round + 1)
     elif foreign := _find_newcomers_of_other_jobs(rules, record.job_id or last.job_id, roster, offers):
         return Plan(REFUSE, record, foreign)
-    return _plan_start(rules, last, offers, new_id)
+    return _plan_start(rules, last, _find_ranking_round(record, offers), offers, new_id)
 
 
-def _plan_start(rules: Rules, last: Record, offers: Sequence[Offer], new_id: str) -> Plan:
+def _find_ranking_round(record: Record, offers: Sequence[Offer]) -> str:
+    """Return the id of the round whose ranks these nodes keep.
+
+    The recorded round may have broken before they got their ranks. If it has not, it is the latest one, whatever the
+    number of a round that a lost store had recorded.
+    """
+    if record.round_id and any(offer.known.round_id == record.round_id for offer in offers):
+        return record.round_id
+    return max((offer.known for offer in offers), key=lambda known: known.round).round_id
+
+
+def _plan_start(rules: Rules, last: Record, ranked_in: str, offers: Sequence[Offer], new_id: str) -> Plan:
     opened = Record(
         job_id=last.job_id or new_id,
         round_id=new_id,
@@ -102,8 +113,6 @@ def _plan_start(rules: Rules, last: Record, offers: Sequence[Offer], new_id: str
         first_round=last.first_round,
         first_failure=last.first_failure,
     )
-    # The recorded round may have broken before these nodes got their ranks. They keep the latest ranks that they had.
-    ranked_in = max((offer.known for offer in offers), key=lambda known: known.round).round_id
     replaced = last.suspect if last.replace_suspect else ""
     chosen = choose_nodes(offers, rules.round_size(len(offers)), ranked_in, replaced)
     ordered = rules.order_nodes(chosen, ranked_in)

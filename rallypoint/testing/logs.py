@@ -78,6 +78,8 @@ def log_explains_restarts(history: History, cluster: SimulatedCluster) -> Iterat
         if after.number(ROUND) != before.number(ROUND) + 1 or before.nodes.keys() - {*survivors, incident.fault.node}:
             continue  # A further node is left over by node_unit.
         line, kind = _round_line(history, after, survivors[0]), incident.fault.kind
+        if kind is FaultKind.POWER_OFF and any(node.started_at == incident.time for node in history.nodes.values()):
+            continue  # A machine that is back at once resets its connections.
         budget = f"(restart {after.number(FAILURES)} of {cluster.job.max_restarts})"
         cause = FATES.get(kind, f"a worker failed on {{}} {budget}").format(cluster.host_name(incident.fault.node))
         if cause not in line:

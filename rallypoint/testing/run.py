@@ -48,8 +48,10 @@ class JobRun:
             raise ValueError(f"no such invariant is checked: {min(unknown)!r}")
         self._steps: list[Step] = []
         self._simulation = cluster if isinstance(cluster, SimulatedCluster) else None
+        self._wait_until = cluster.wait_until
         if self._simulation is not None:
             self.history.crashes = self._simulation.world.crashes
+            self._wait_until = self._simulation.wait_for_change
 
     @property
     def schedule(self) -> Schedule:
@@ -112,7 +114,7 @@ class JobRun:
             case Wait(seconds):
                 end = self.cluster.now + seconds
                 while self.cluster.now < end:
-                    self.cluster.wait_until(self._observe, min(end - self.cluster.now, 1000 * self.cluster.poll_s))
+                    self._wait_until(self._observe, min(end - self.cluster.now, 1000 * self.cluster.poll_s))
             case Settle():
                 self._settle()
             case Finish() if not self.history.is_finishing:
@@ -175,7 +177,7 @@ class JobRun:
 
     def _settle(self) -> None:
         while (left_s := self._settling_deadline() - self.cluster.now) >= 0:
-            if self.cluster.wait_until(self._is_settled, left_s + self.cluster.poll_s):
+            if self._wait_until(self._is_settled, left_s + self.cluster.poll_s):
                 break
         if self._simulation is not None:
             self._simulation.disarm()

@@ -43,7 +43,7 @@ def log_of(cluster, node):
 def punctual_cluster(job, program=None):
     """Return a cluster whose machines are not overloaded, so that a time shows only what the product has waited."""
     cluster = SimulatedCluster(job, program)
-    cluster.world.stall_chance = 0
+    cluster.make_punctual()
     return cluster
 
 

@@ -164,3 +164,19 @@ def test_each_loss_of_the_store_starts_a_new_last_call():
             cluster.advance(7)
         assert cluster.training_nodes() == []
         assert 3 <= seconds_until_training(cluster, "BE") <= 3 + 2
+
+
+def test_a_member_of_a_round_that_was_lost_with_the_store_does_not_move_the_members_of_the_next():
+    with SimulatedCluster(JobSpec(C10D, 2, 2, max_restarts=1, collectives_hang=True)) as cluster:
+        start(cluster, "AB", B=NodeSpec(stop_s=5))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "AB")
+        cluster.inject(Fault(FaultKind.KILL, "A"))
+        cluster.start_node("H", NodeSpec(host="A"))
+        cluster.start_node("C")
+        seconds_until_training(cluster, "HC")
+        cluster.advance(10)
+        cluster.inject(Fault(FaultKind.BLOCK, "H", 1000))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "C"))
+        seconds_until_training(cluster, "BC")
+        assert cluster.training_nodes() == ["B", "C"]

@@ -118,6 +118,10 @@ class SimulatedCluster(Cluster):
         server = listener and listener.server
         return [key.decode() for key in server.keys] if isinstance(server, TcpStoreServer) else []
 
+    def make_punctual(self) -> None:
+        """From now on no thread stalls or oversleeps, so that a time shows only what the product has waited."""
+        self.world.stall_chance = self._training.oversleep_s = 0
+
     def record_traces(self) -> Mapping[str, bytearray]:
         """Trace the agents that start from now on, as RALLYPOINT_TRACE does. The result grows while the job runs."""
         self._training.traces = {}
@@ -180,13 +184,20 @@ class SimulatedCluster(Cluster):
         self.world.run(seconds)
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
-        """The condition is also tested at the instant at which a worker or an agent changes."""
+        """The condition is also tested at the instant at which a worker, an agent or a fault changes."""
+        return self._wait(condition, timeout_s, self.poll_s)
+
+    def wait_for_change(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Like ``wait_until``, but quicker: the condition is tested only at those instants."""
+        return self._wait(condition, timeout_s, timeout_s)
+
+    def _wait(self, condition: Callable[[], object], timeout_s: float, poll_s: float) -> bool:
         deadline, self._stops_at_changes = self.now + timeout_s, True
         try:
             while not condition():
                 if self.now >= deadline:
                     return False
-                self.advance(min(self.poll_s, deadline - self.now))
+                self.advance(min(poll_s, deadline - self.now))
             return True
         finally:
             self._stops_at_changes = False

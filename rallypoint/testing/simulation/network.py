@@ -76,6 +76,9 @@ class NetworkProcess(Process):
         super().__init__(network.world, name, address)
         self.network = network
         self.request_times: list[float] = []
+        self.inputs = 0
+        """How often one of its sockets has had news for a thread."""
+        self.input_waiters = WaitQueue()
 
 
 def current_network_process() -> NetworkProcess:
@@ -240,7 +243,10 @@ class Socket:
 
     def _notify(self) -> None:
         self.readers.wake_all()
-        if self.on_input is not None and not self.is_closed:
+        if self.on_input is None:
+            self.process.inputs += 1
+            self.process.input_waiters.wake_all()
+        elif not self.is_closed:
             self.on_input(self)
 
 

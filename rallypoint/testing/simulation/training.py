@@ -15,6 +15,7 @@ from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
 
 RETRY_S = 1.0
+OVERSLEEP_S = 0.9
 START_S = (0.05, 0.3)
 STOP_S = (0.01, 0.2)
 NOTICE_S = (0.02, 0.3)
@@ -40,6 +41,8 @@ class Training:
         self._on_group = on_group
         self.traces: dict[str, bytearray] | None = None
         """The trace of each agent, if the job is traced."""
+        self.oversleep_s = OVERSLEEP_S
+        """By how much an idle agent may be late for a poll. That saves a quarter of the simulation's work."""
         self.workers: list[WorkerProcess] = []
         self.ranks_by_store: dict[Listener, dict[int, WorkerProcess]] = {}
         self._groups: list[list[WorkerProcess]] = []

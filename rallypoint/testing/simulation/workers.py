@@ -11,7 +11,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
-from rallypoint.testing.simulation.network import Descriptor, wait_for_input
+from rallypoint.testing.simulation.network import Descriptor, Socket, wait_for_input
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
 
 GUARD_LATENCY_S = 0.002
@@ -87,6 +87,7 @@ class WorkerProcesses:
         self._exits = WaitQueue()
         self._deadline: float | None = None
         self._is_closed = False
+        self._traffic = 0
         self._agent.on_death.append(lambda: self._agent.world.call_later(GUARD_LATENCY_S, self.kill))
 
     def environment(self, local_rank: int) -> dict[str, str]:
@@ -102,13 +103,16 @@ class WorkerProcesses:
         by_pid = {worker.record.pid: worker for worker in self._agent.training.workers}
         self._workers, self.running = {local_rank: by_pid[pid] for local_rank, pid in pids.items()}, set(pids)
         for worker in self._workers.values():
-            worker.on_exit.append(self._exits.wake_all)
+            worker.on_exit += [self._exits.wake_all, self._agent.input_waiters.wake_all]
         if self.has_expired:
             self.kill()
 
     def wait(self, seconds: float, alarms: Sequence[Descriptor] = ()) -> None:
         sockets = [alarm.socket for alarm in alarms]
-        if wait_for_input(sockets, seconds, self._exits, self._ended_workers):
+        has_news = wait_for_input(sockets, seconds, self._exits, self._ended_workers)
+        if sockets and not has_news:
+            has_news = self._skip_idle_polls(sockets)
+        if has_news:
             for local_rank in self._ended_workers():
                 self.exit_codes[local_rank] = self._workers[local_rank].exit_code
                 self.running = self.running - {local_rank}
@@ -139,6 +143,17 @@ class WorkerProcesses:
     def close(self) -> None:
         self.kill()
         self._is_closed = True
+
+    def _skip_idle_polls(self, sockets: Sequence[Socket]) -> bool:
+        """Oversleep while an agent polls and no byte has come or gone, so that only the clock can tell it anything."""
+        agent = self._agent
+        inputs, traffic = agent.inputs, agent.inputs + len(agent.request_times)
+        is_idle, self._traffic = traffic == self._traffic, traffic
+
+        def has_news() -> bool:
+            return agent.inputs > inputs or bool(self._ended_workers())
+
+        return is_idle and wait_for_input(sockets, agent.training.oversleep_s, agent.input_waiters, has_news)
 
     def _ended_workers(self) -> list[int]:
         return [local_rank for local_rank in sorted(self.running) if self._workers[local_rank].exit_code is not None]
