@@ -625,7 +625,7 @@ ExpireEarly(i) == i \in store.living /\ HasHeartbeat(i) /\ Pay("expiries") /\ St
 HoldsBack(i) ==
     LET placed == {j \in Members \cup Record.admitted : ~(Record.replace_suspect /\ Record.suspect = j)}
     IN  /\ i \notin placed /\ Record.phase \in {"interrupted", "regrouping"} /\ Record.full
-        /\ Cardinality(store.living) >= Record.expected /\ Cardinality(placed \cap store.living) >= Max
+        /\ Cardinality(placed \cap store.living) >= Max
 
 \* A rendezvous completes, with as many of the waiting nodes as fit.
 Meet ==

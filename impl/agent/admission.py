@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from torch.distributed import DistError
@@ -175,20 +175,21 @@ class Admission:
             self._may_have_to_give_way = changed is not None
             return changed
         if planning.is_place_reserved(record, self._rendezvous.node_id):
-            limit = self._time_to_return(self._job.read_roster(record.round_id).members)
-            return self._wait_for_change(record, self._doubt_timeout(), limit_if_all_live=limit)
+            return self._wait_for_change(record, self._doubt_timeout(), self._job.read_roster(record.round_id).members)
         # The members count only on a standby that they can see, so one without a lease has to get a new one at once.
         if is_standby and planning.is_undecided(record) and self._rendezvous.node_id in self._rendezvous.living_nodes():
             return self._wait_for_change(record, self._doubt_timeout())
         return None
 
-    def _wait_for_change(self, record: Record, timeout: float, limit_if_all_live: float = 0.0) -> Record | None:
+    def _wait_for_change(self, record: Record, timeout: float, members: Sequence[Member] = ()) -> Record | None:
         """Return the next record, or None after the timeout.
 
-        For ``limit_if_all_live`` seconds, the timeout starts anew whenever all expected nodes are seen alive.
+        While these ``members`` have time to return, the timeout starts anew whenever all places are seen to be needed.
         """
         started = time.monotonic()
-        deadline = started + timeout
+        deadline, limit = started + timeout, started + (self._time_to_return(members) if members else 0)
+        returning = (member.rendezvous_id for member in admission.find_returning(record, members))
+        owners = set(map(process_of, (*returning, *(record.admitted or ()))))
         while time.monotonic() < deadline:
             self.watchdog.feed()
             try:
@@ -197,10 +198,8 @@ class Admission:
                 if (current := self._read_running_job()) != record:
                     return current
                 living = self._rendezvous.living_nodes()  # In the dynamic protocol, this sends the heartbeat, too.
-                others = living - {self._rendezvous.node_id}
-                # This node lives, even if it has given up its lease to wait here.
-                if admission.are_places_needed(record, len(others) + 1, len(others), self._rendezvous.bounds[1]):
-                    deadline = max(deadline, min(time.monotonic() + timeout, started + limit_if_all_live))
+                if admission.are_places_needed(owners, set(map(process_of, living)), self._rendezvous.bounds[1]):
+                    deadline = max(deadline, min(time.monotonic() + timeout, limit))
             except (RendezvousConnectionError, DistError):
                 time.sleep(POLL_INTERVAL_S)
                 continue

@@ -210,13 +210,14 @@ def _next_roster(
     job: JobStore, record: Record, before: Roster, plan: Plan, applications: Sequence[Application]
 ) -> Roster:
     members = tuple(offer.member for offer in plan.nodes)
+    present = {application.offer.member.node for application in applications}
     summary = RoundSummary(
         round=plan.record.round,
         started=time.time(),
         nodes=len(members),
         previous_nodes=len(before.members),
         restarts=plan.record.restarts,
-        changes=describe_changes(job, record, before, members),
+        changes=describe_changes(job, record, before, members, present),
     )
     if before.members and plan.record.restarts > record.restarts:
         charge = f"that uses up a restart, because the same host keeps being lost (restart {plan.record.restarts})"

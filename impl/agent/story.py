@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from types import TracebackType
 
@@ -108,15 +108,20 @@ def list_nodes(members: Sequence[Member]) -> str:
     return list_names([member.label for member in members])
 
 
-def describe_changes(job: JobStore, record: Record, roster: Roster, members: Sequence[Member]) -> tuple[str, ...]:
-    """Say why the round of ``record`` and ``roster`` is followed by one with these ``members``."""
+def describe_changes(
+    job: JobStore, record: Record, roster: Roster, members: Sequence[Member], present: Collection[str] = ()
+) -> tuple[str, ...]:
+    """Say why the round of ``record`` and ``roster`` is followed by one with these ``members``.
+
+    ``present`` names all nodes that have joined, also those for which the round has no place.
+    """
     before, now = {member.node for member in roster.members}, {member.node for member in members}
     changes = [
         _root_cause(record, member).describe(f" (restart {record.restarts} of {member.max_restarts})")
         for member in roster.members
         if record.cause == WORKER_FAILURE and member.node == record.suspect
     ]
-    changes += _describe_absent(job, record, [member for member in roster.members if member.node not in now])
+    changes += _describe_absent(job, record, [member for member in roster.members if member.node not in now], present)
     if joined := [member for member in members if member.node not in before]:
         changes.append(f"{list_nodes(joined)} joined")
     return tuple(changes)
@@ -157,11 +162,15 @@ def _root_cause(record: Record, suspect: Member | None) -> Failure:
     return record.root_cause or Failure(host=suspect.label if suspect else "a node")
 
 
-def _describe_absent(job: JobStore, record: Record, absent: Sequence[Member]) -> list[str]:
+def _describe_absent(
+    job: JobStore, record: Record, absent: Sequence[Member], present: Collection[str] = ()
+) -> list[str]:
     by_fate: dict[str, list[Member]] = {}
     for member in absent:
         if record.replace_suspect and member.node == record.suspect:
             fate = "{} gave its place to a standby"
+        elif member.node in present:
+            fate = "{} became a standby"
         elif job.read_report(member.ticket) in (LEFT, FINISHED):
             fate = "{} left"
         else:

@@ -9,7 +9,7 @@ These decisions only delay steps of the protocols, which allow any delay. So non
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from enum import Enum
 from typing import NamedTuple
 
@@ -98,6 +98,6 @@ def has_job_ended(record: Record, known_job_id: str) -> bool:
     return record.phase in ENDED and record.job_id == known_job_id
 
 
-def are_places_needed(record: Record, living: int, others: int, max_nodes: int) -> bool:
-    """Do the nodes for which the places are reserved still seem to be there? ``others`` does not count this node."""
-    return living >= record.expected and others >= max_nodes
+def are_places_needed(owners: Set[str], living: Set[str], max_nodes: int) -> bool:
+    """Do the nodes for which the places are reserved still seem to be there? No other node can stand in for them."""
+    return len(owners & living) >= max_nodes

@@ -148,7 +148,7 @@ def _holds_back(rules: Rules, store: Store, name: str) -> bool:
         placed.discard(record.suspect)
     if name in placed or not planning.is_place_reserved(record, name):
         return False
-    return admission.are_places_needed(record, len(store.living), len(placed & store.living), rules.max_nodes)
+    return admission.are_places_needed(placed, store.living, rules.max_nodes)
 
 
 def _without(store: Store, name: str) -> Store:

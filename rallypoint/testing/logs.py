@@ -62,7 +62,7 @@ def rounds_are_logged(history: History, cluster: SimulatedCluster) -> Iterator[s
             is_right = (
                 (f" (was {len(old)})" in line) == (len(old) != len(new))
                 and (" joined" in line) == bool(new - old)
-                and bool(re.search(r"; lost | left;|gave its place", line)) == bool(old - new)
+                and bool(re.search(r"; lost | left;| a standby", line)) == bool(old - new)
             )
             if not is_right:
                 yield f"{before} became {after}, and the log says {line!r}"
@@ -75,8 +75,8 @@ def log_explains_restarts(history: History, cluster: SimulatedCluster) -> Iterat
         survivors = sorted(before.nodes.keys() & after.nodes.keys()) if after else []
         if after is None or not survivors or history.store_losses() or history.has_one_port:
             continue
-        if after.number(ROUND) != before.number(ROUND) + 1 or before.nodes.keys() - {*survivors, incident.fault.node}:
-            continue  # A further node is left over by node_unit.
+        if after.number(ROUND) != before.number(ROUND) + 1:
+            continue
         line, kind = _round_line(history, after, survivors[0]), incident.fault.kind
         if kind is FaultKind.POWER_OFF and any(node.started_at == incident.time for node in history.nodes.values()):
             continue  # A machine that is back at once resets its connections.

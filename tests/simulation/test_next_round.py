@@ -51,6 +51,23 @@ def test_a_standby_leaves_its_place_to_a_member_that_stops_slowly(backend, seed)
         seconds_until_training(cluster, "AB", 5 + 2)
 
 
+@pytest.mark.parametrize("backend", EVERY_BACKEND)
+def test_the_loss_of_one_standby_gives_no_other_the_place_of_a_member(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 2, 1, {"last_call_timeout": "1"}, True)) as cluster:
+        start(cluster, "AB", standbys="STU", B=NodeSpec(stop_s=20))
+        cluster.inject(Fault(FaultKind.POWER_OFF, "S"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "AB", 20 + 2)
+
+
+def test_a_member_that_is_left_over_by_node_unit_is_not_called_lost():
+    with SimulatedCluster(JobSpec(ETCD3, 2, 4, 1, {"node_unit": "2"})) as cluster:
+        start(cluster, "ABCD")
+        cluster.inject(Fault(FaultKind.KILL, "C"))
+        seconds_until_training(cluster, "AB")
+        assert "lost host4 (connection reset); host5 became a standby; down 0." in log_of(cluster, "A")
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize(("backend", "standbys"), [(C10D, "S"), (ETCD3, ""), (ETCD3, "S")])
 def test_a_member_keeps_its_place_for_its_whole_shutdown_timeout(backend, standbys):

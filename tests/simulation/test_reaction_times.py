@@ -4,11 +4,10 @@ from statistics import median
 from traceback import walk_stack
 
 import pytest
-from scripted_jobs import C10D, ETCD3, log_of, seconds_until_training, start
+from scripted_jobs import C10D, ETCD3, log_of, punctual_cluster, seconds_until_training, start
 
 from rallypoint.impl.agent import monitor
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.simulation import SimulatedCluster
 
 pytestmark = pytest.mark.ci
 with_bell = pytest.mark.parametrize("backend", [C10D, ETCD3])
@@ -18,11 +17,11 @@ PHASES = 7
 
 def job(backend, seed=0):
     """Its collectives hang, so that only the agents can tell each other of a fault."""
-    return SimulatedCluster(JobSpec(backend, 2, 3, 1, collectives_hang=True, seed=seed))
+    return punctual_cluster(JobSpec(backend, 2, 3, 1, collectives_hang=True, seed=seed))
 
 
 def seconds_until_all_stop(backend, fault):
-    """Return the median over the phases of a poll, because the simulation stalls a thread now and then."""
+    """Return the median over the phases of a poll."""
     seconds = []
     for phase in range(PHASES):
         with job(backend, phase) as cluster:
