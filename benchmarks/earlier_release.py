@@ -13,14 +13,20 @@ from pathlib import Path
 
 from rallypoint.testing.campaign import Result, plan_batches, play_batch
 from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.costs import COST_POLICIES
 from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.logs import LOG_POLICIES
 from rallypoint.testing.machine import JobMachine
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS, Program, workers
 
 RELEASE = "cf02cc5"
-NEWER_PROMISES = {"LogNamesTheFailure", "CutOffWorkersStop"}
+NEWER_PROMISES = {
+    *("LogNamesTheFailure", "CutOffWorkersStop", "HungWorkerIsKilled", "RepeatedLossUsesARestart"),
+    *COST_POLICIES,
+    *LOG_POLICIES,
+}
 """That release does not make these promises, and the first violation of a job would hide all others."""
 
 

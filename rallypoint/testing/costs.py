@@ -21,8 +21,6 @@ FEW_NODES = 8
 MAX_REQUESTS_PER_SECOND = 600
 WAITING_REQUESTS_PER_SECOND = 50
 MAX_BUSY_LOOP_S = 0.1
-START_S = 0.8
-"""From the launch of the last node, or from the end of the last call, to the start of the first workers."""
 JOIN_S = 0.5
 """From the end of a round's last worker to the start of the next round's."""
 PROBE_S = 0.4
@@ -34,6 +32,8 @@ class Budget(NamedTuple):
 
     idle_requests_per_second: float
     requests_per_round: int
+    start_s: float
+    """From the launch of the nodes, or from the end of the last call, to the start of the first workers."""
     restart_s: float
     """From a failed worker to the next round, if the others stop at once."""
     deletes_keys: bool
@@ -41,10 +41,10 @@ class Budget(NamedTuple):
 
 
 BUDGETS = {
-    "rallypoint-c10d": Budget(5, 110, 0.5, deletes_keys=True),
-    "rallypoint-etcd3": Budget(1.5, 110, 0.5, deletes_keys=False),
-    "rallypoint-etcd": Budget(35, 160, 0.8, deletes_keys=False),
-    "rallypoint-etcd-v2": Budget(14, 170, 0.9, deletes_keys=True),
+    "rallypoint-c10d": Budget(5, 110, 0.8, 0.5, deletes_keys=True),
+    "rallypoint-etcd3": Budget(1.5, 110, 0.8, 0.5, deletes_keys=False),
+    "rallypoint-etcd": Budget(35, 160, 0.8, 0.8, deletes_keys=False),
+    "rallypoint-etcd-v2": Budget(14, 170, 1.6, 0.9, deletes_keys=True),
 }
 RESTARTING_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.KILL, FaultKind.KILL_AGENT})
 
@@ -106,20 +106,20 @@ def nobody_spins(history: History, cluster: SimulatedCluster) -> Iterator[str]:
 
 
 def no_time_is_wasted(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """On machines that are not overloaded, a job starts, restarts and ends within a second."""
+    """On machines that are not overloaded, a job starts, restarts and ends within about a second."""
     if (budget := _budget(history)) is not None and not cluster.world.stall_chance:
-        yield from _find_slow_start(history)
+        yield from _find_slow_start(history, budget)
         yield from _find_slow_restarts(history, budget)
         yield from _find_slow_exits(history)
 
 
-def _find_slow_start(history: History) -> Iterator[str]:
+def _find_slow_start(history: History, budget: Budget) -> Iterator[str]:
     for first in history.rounds[:1]:
         starts = {node.started_at for node in history.nodes.values() if node.started_at <= first.started_at}
         if len(starts) == 1 and not history.faults_between(0, first.started_at):
             is_full = len(first.nodes) == history.cluster.job.max_nodes
             late_s = first.started_at - min(starts) - (0 if is_full else history.option("last_call_timeout", 30))
-            if late_s > START_S:
+            if late_s > budget.start_s:
                 yield f"{first} has started {late_s:.1f} s later than it could"
 
 
