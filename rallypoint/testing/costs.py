@@ -66,10 +66,8 @@ def training_is_cheap(history: History, cluster: SimulatedCluster) -> Iterator[s
         return
     for group in history.groups:
         start, end = group.connected_at, min(next_event(history, group.workers[0].started_at), group.ended_at)
-        nodes = history.healthy_nodes(start)
-        has_bench = history.option("node_unit", 1) > 1 and len(nodes) > len(group.nodes)
-        if start < end and is_undisturbed(history, start) and not has_bench:
-            for name in nodes:
+        if start < end and is_undisturbed(history, start) and not history.has_bench(group):
+            for name in history.healthy_nodes(start):
                 allowed = budget.idle_requests_per_second * (end - start + 1)
                 allowed += 15 if name in group.nodes else budget.requests_per_round + end - start
                 if (count := _count_requests(cluster, name, start, end)) > allowed:

@@ -10,9 +10,12 @@ from typing import NamedTuple
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec, Outcome, Worker
 
 ROUND = "RALLYPOINT_ROUND"
+RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 FATAL_FAULTS = frozenset({FaultKind.KILL, FaultKind.KILL_AGENT, FaultKind.POWER_OFF, FaultKind.TERMINATE})
 SHUTDOWN_TIMEOUT_S = 30
 GRACE_S = 60
+REGISTRATION_S = 3
+"""A node that has just started may be unknown to the others for this long."""
 EXIT_BARRIER_TIMEOUT_S = 300
 
 
@@ -65,6 +68,11 @@ class Group:
     @property
     def has_succeeded(self) -> bool:
         return self.is_complete and all(worker.outcome is Outcome.FINISHED for worker in self.workers)
+
+    @property
+    def first_round(self) -> int:
+        """The number of its job's first round. A new job that takes over a run id goes on counting the rounds."""
+        return self.number(ROUND) - self.number(RESTARTS)
 
     def number(self, variable: str) -> int:
         return int(self.workers[0].environment.get(variable, 0))
@@ -159,6 +167,10 @@ class History:
     def healthy_nodes(self, time: float | None = None) -> list[str]:
         time = self.cluster.now if time is None else time
         return [name for name, node in self.nodes.items() if node.is_healthy_at(time)]
+
+    def has_bench(self, group: Group) -> bool:
+        """May the members of this group join again, while they train, for a node that ``node_unit`` leaves over?"""
+        return self.option("node_unit", 1) > 1 and len(self.nodes) > len(group.nodes)
 
     def hosts_store(self, name: str) -> bool:
         store_node = self.cluster.store_node

@@ -78,6 +78,8 @@ def log_explains_restarts(history: History, cluster: SimulatedCluster) -> Iterat
         if after.number(ROUND) != before.number(ROUND) + 1:
             continue
         line, kind = _round_line(history, after, survivors[0]), incident.fault.kind
+        if kind is FaultKind.TERMINATE and history.has_bench(before):
+            continue  # A node that leaves while it joins again reports nothing.
         if kind is FaultKind.POWER_OFF and any(node.started_at == incident.time for node in history.nodes.values()):
             continue  # A machine that is back at once resets its connections.
         budget = f"(restart {after.number(FAILURES)} of {cluster.job.max_restarts})"

@@ -15,10 +15,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.history import FATAL_FAULTS
+from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.reactions import REGISTRATION_S
 from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster

@@ -8,13 +8,21 @@ from itertools import combinations, pairwise
 
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.costs import COST_POLICIES
-from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, FATAL_FAULTS, GRACE_S, ROUND, Group, History
+from rallypoint.testing.history import (
+    EXIT_BARRIER_TIMEOUT_S,
+    FATAL_FAULTS,
+    GRACE_S,
+    REGISTRATION_S,
+    RESTARTS,
+    ROUND,
+    Group,
+    History,
+)
 from rallypoint.testing.invariants import STORE_GRACE_S, Invariant, overdue_recovery
 from rallypoint.testing.logs import LOG_POLICIES
-from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES, REGISTRATION_S
+from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES
 from rallypoint.testing.timing import TIMING_POLICIES
 
-RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND})
 UNREACHABLE_ADDRESS_S = 20
 
@@ -200,7 +208,10 @@ def _has_missed_end(history: History, name: str) -> bool:
     if _has_finished_last_round(history, name):
         return False
     is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - REGISTRATION_S
-    return is_new or bool(history.faults_between(history.calm_at - history.heartbeat_timeout_s, math.inf))
+    own = (worker for worker in history.cluster.workers() if worker.node == name)
+    is_still_stopping = any((worker.ended_at or math.inf) > history.finishing_since for worker in own)
+    faults = history.faults_between(history.calm_at - history.heartbeat_timeout_s, math.inf)
+    return is_new or bool(faults) or (is_still_stopping and name not in history.rounds[-1].nodes)
 
 
 def nodes_that_must_exit(history: History) -> list[str]:

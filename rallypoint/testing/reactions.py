@@ -12,14 +12,12 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind, Outcome
-from rallypoint.testing.history import FATAL_FAULTS, ROUND, SHUTDOWN_TIMEOUT_S, Group, History, Incident
+from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, ROUND, SHUTDOWN_TIMEOUT_S, Group, History, Incident
 from rallypoint.testing.invariants import Invariant
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.timing import PROMPT_RECOVERY_S, aftermath_s, only_simulated, slowest_restart_s
 
 FAILURES = "RALLYPOINT_FAILURE_COUNT"
-REGISTRATION_S = 3
-"""A node that has just started may be unknown to the others for this long."""
 PROMPT_EXIT_S = 2.5
 """From the end of a job's last worker to the exit of its last node."""
 TRACEBACK_WAIT_S = 1.5
@@ -164,16 +162,18 @@ def hung_worker_is_killed(history: History) -> Iterator[str]:
 
 def repeated_loss_uses_a_restart(history: History) -> Iterator[str]:
     """When a machine has lost three members within 15 minutes, its return uses up a restart."""
-    losses: dict[str, list[float]] = {}
+    losses: dict[tuple[str, int], list[float]] = {}
     for incident, before, _, _, _ in reactions(history, {FaultKind.KILL, FaultKind.KILL_AGENT}):
         machine = history.nodes[incident.fault.node].machine
-        losses.setdefault(machine, []).append(incident.time)
-        if len(losses[machine]) >= 3 and incident.time - losses[machine][-3] < 600 and not history.store_losses():
+        times = losses.setdefault((machine, before.first_round), [])
+        times.append(incident.time)
+        if len(times) >= 3 and incident.time - times[-3] < 600 and not history.store_losses():
             for group in history.rounds:
                 is_back = group.started_at > incident.time and any(
                     history.nodes[name].machine == machine for name in group.nodes
                 )
-                if is_back and group.number(FAILURES) <= before.number(FAILURES):
+                is_same_job = group.first_round == before.first_round
+                if is_back and is_same_job and group.number(FAILURES) <= before.number(FAILURES):
                     yield f"the machine of {machine} was lost three times, and {group} has used up no restart"
 
 

@@ -11,7 +11,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from rallypoint.testing.cluster import FaultKind, Outcome
-from rallypoint.testing.history import FATAL_FAULTS, GRACE_S, SHUTDOWN_TIMEOUT_S, Group, History, Incident
+from rallypoint.testing.history import (
+    FATAL_FAULTS,
+    GRACE_S,
+    REGISTRATION_S,
+    SHUTDOWN_TIMEOUT_S,
+    Group,
+    History,
+    Incident,
+)
 from rallypoint.testing.invariants import Invariant
 
 PROMPT_RECOVERY_S = 3.0
@@ -67,7 +75,9 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
     is_hang_of_host = _is_one_hang_of_host(history, lasting)
     if not is_hang_of_host and len({(each.time, each.fault.kind, each.fault.seconds) for each in lasting}) > 1:
         return False  # Faults that follow each other can add up to more than any of the limits below.
-    if fault.kind is FaultKind.STORE_SLOW or fault.seconds <= history.heartbeat_timeout_s / 5:
+    if fault.kind is FaultKind.STORE_SLOW:
+        return not history.has_bench(group)
+    if fault.seconds <= history.heartbeat_timeout_s / 5:
         return True
     if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - aftermath_s(history):
         return False
@@ -94,8 +104,8 @@ def nobody_is_lost_without_a_reason(history: History) -> Iterator[str]:
         group = next((group for group in history.groups if group.connected_at <= line.time < group.ended_at), None)
         if group is None or line.node not in group.nodes:
             continue
-        if history.option("node_unit", 1) > 1 and len(history.nodes) > len(group.nodes):
-            continue  # The members join again to let in a node that does not complete a unit.
+        if history.has_bench(group):
+            continue
         incidents = history.faults_between(group.started_at - aftermath_s(history), line.time)
         if any(incident.fault.kind in FATAL_FAULTS | WORKER_FAULTS for incident in incidents):
             continue
@@ -131,12 +141,21 @@ def no_member_is_left_behind(history: History) -> Iterator[str]:
         staying = before.nodes.keys() & set(history.healthy_nodes(after.started_at))
         if after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying)):
             continue
+        if _is_overrun(history, before, after, staying):
+            continue
         failures = [incident.fault.node for incident in history.faults_of(WORKER_FAULTS)]
         hangs = len(history.faults_of({FaultKind.HANG_WORKER}))  # The evidence of a hang may blame the wrong node.
         for name in sorted(staying - after.nodes.keys()):
             is_suspect = name in failures and failures.count(name) + hangs > 1
             if not is_suspect:
                 yield f"{name} is healthy and in {before}, but not in {after}"
+
+
+def _is_overrun(history: History, before: Group, after: Group, staying: set[str]) -> bool:
+    """Have more nodes come than there were vacant places, and one of them too late to be counted?"""
+    late = [name for name in after.nodes if history.nodes[name].started_at > before.ended_at - REGISTRATION_S]
+    is_full = len(staying) < len(after.nodes) == history.cluster.job.max_nodes
+    return is_full and bool(set(late) - staying) and bool(history.faults_between(before.started_at, after.started_at))
 
 
 def recovery_is_prompt(history: History) -> Iterator[str]:
