@@ -5,6 +5,10 @@
    PyTorch's ranks. Otherwise the coordinator plans the round and writes an assignment for every node.
 
 Every wait raises DistError if the round breaks. Nothing is ever assumed in place of a missing value.
+
+A node that was held up can find other keys than those of its round: the others delete theirs once a later round has
+started, and a store that has come back empty counts its rounds anew. So a value names the attempt or the round that it
+is for. Where it cannot, the node makes sure afterwards that its round still exists.
 """
 
 from __future__ import annotations
@@ -67,6 +71,8 @@ class _Announcement(NamedTuple):
     host: str
     port: int
     ports: tuple[GivenPort, ...] = ()
+    round_id: str = ""
+    """It is empty if rank 0 is of an earlier release."""
 
 
 class Neighbour(NamedTuple):
@@ -94,12 +100,19 @@ class Assignment(NamedTuple):
     """The longest ``lifetime`` of the round's members."""
     stopped_round: str = ""
     """The id of the last round, if all its members are known to have stopped their workers."""
+    ticket: str = ""
+    """The ticket of the offer that this answers. It is empty if the coordinator is of an earlier release."""
 
 
 class RankExchange:
-    """One node's part in the exchange after the rendezvous that returned ``info``."""
+    """One node's part, under this ``ticket``, in the exchange after the rendezvous that returned ``info``.
 
-    def __init__(self, info: RendezvousInfo) -> None:
+    ``is_round_over`` asks the store whether that rendezvous has been superseded or lost.
+    """
+
+    def __init__(self, info: RendezvousInfo, ticket: str, is_round_over: Callable[[], bool]) -> None:
+        self._ticket = ticket
+        self._is_round_over = is_round_over
         self._store: Any = info.store  # PyTorch's stubs do not admit bytes as values.
         self._rank = info.rank
         self._offer_keys = [f"{_KEYS}/offer/{rank}" for rank in range(info.world_size)]
@@ -119,26 +132,40 @@ class RankExchange:
                     raise
         all_offered = self._store.check(keys)
         if all_offered and self._rank != 0:
-            return bool(self._store.get(f"{_KEYS}/mixed") == b"yes")
-        return bool(self._store.compare_set(f"{_KEYS}/mixed", b"", b"no" if all_offered else b"yes") == b"yes")
+            answer = self._store.get(f"{_KEYS}/mixed")
+        else:
+            answer = self._store.compare_set(f"{_KEYS}/mixed", b"", b"no" if all_offered else b"yes")
+        if answer == b"yes":
+            self._check_origin("", self._ticket)
+        return bool(answer == b"yes")
 
     def collect_offers(self) -> list[Application]:
-        return [decode_stored(Application, text) for text in self._store.multi_get(self._offer_keys)]
+        applications = [decode_stored(Application, text) for text in self._store.multi_get(self._offer_keys)]
+        self._check_origin(applications[self._rank].offer.member.ticket, self._ticket)
+        return applications
 
     def publish_assignments(self, assignments: Sequence[Assignment]) -> None:
         keys = [f"{_KEYS}/assignment/{rank}" for rank in range(len(assignments))]
         self._store.multi_set(keys, [encode(assignment) for assignment in assignments])
 
     def wait_for_assignment(self) -> Assignment:
-        return decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
+        assignment = decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
+        self._check_origin(assignment.ticket, self._ticket)
+        return assignment
 
-    def publish_address(self, address: Address, ports: tuple[GivenPort, ...]) -> None:
-        self._store.set(f"{_KEYS}/address", encode(_Announcement(address.host, address.port, ports)))
+    def publish_address(self, address: Address, ports: tuple[GivenPort, ...], round_id: str) -> None:
+        self._store.set(f"{_KEYS}/address", encode(_Announcement(address.host, address.port, ports, round_id)))
 
-    def wait_for_address(self) -> tuple[Address, tuple[GivenPort, ...]]:
+    def wait_for_address(self, round_id: str) -> tuple[Address, tuple[GivenPort, ...]]:
         """Return the address of the workers' store, and the ports that are in use."""
         announced = decode_stored(_Announcement, self._store.get(f"{_KEYS}/address"))
+        self._check_origin(announced.round_id, round_id)
         return Address(announced.host, announced.port), announced.ports
+
+    def _check_origin(self, found: str, expected: str) -> None:
+        """Raise DistStoreError unless what was read is of this exchange. ``found`` is empty if it does not say."""
+        if found != expected and (found or self._is_round_over()):
+            raise DistStoreError("the round ended while this node was held up")
 
 
 def coordinate(
@@ -280,7 +307,6 @@ def _assignments(
             lifetime=lifetime,
             stopped_round=stopped_round,
         )
-    return [
-        assignments.get(offer.member.node) or Assignment(plan.action_of(offer), plan.record, refusal=refusal)
-        for offer in offers
-    ]
+    for offer in offers:
+        assignments.setdefault(offer.member.node, Assignment(plan.action_of(offer), plan.record, refusal=refusal))
+    return [assignments[offer.member.node]._replace(ticket=offer.member.ticket) for offer in offers]

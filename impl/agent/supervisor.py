@@ -336,7 +336,7 @@ class Supervisor:
         assert info.bootstrap_store_info is not None
         store = self._worker_store = self._rendezvous.take_worker_store()
         address = Address(info.bootstrap_store_info.master_addr, info.bootstrap_store_info.master_port)
-        exchange = RankExchange(info)
+        exchange = self._open_exchange(info)
         self._lifetime.begin()
         result = self._exchange(exchange, info, workers_running=False)
         if isinstance(result, Ranks):
@@ -366,9 +366,9 @@ class Supervisor:
                     store, host, opened, assignment, exchange.collect_offers, self._keep_waiting
                 )
             address = Address(host, port)
-            exchange.publish_address(address, self._ports.in_use)
+            exchange.publish_address(address, self._ports.in_use, result.record.round_id)
         else:
-            address, self._ports.in_use = exchange.wait_for_address()
+            address, self._ports.in_use = exchange.wait_for_address(result.record.round_id)
         if self._handler.use_agent_store:
             self._check_address(address, monitor)
         self._forget_earlier_rounds()
@@ -412,6 +412,9 @@ class Supervisor:
                 self._job.delete_reports(self._tickets[0])
                 del self._tickets[0]
             self._rendezvous.forget_earlier_rounds()
+
+    def _open_exchange(self, info: RendezvousInfo) -> RankExchange:
+        return RankExchange(info, self._tickets[-1], self._rendezvous.is_round_over)
 
     def _exchange(self, exchange: RankExchange, info: RendezvousInfo, *, workers_running: bool) -> Assignment | Ranks:
         """Return this node's assignment, or its ranks if the round is mixed."""
@@ -506,7 +509,7 @@ class Supervisor:
             info = self._handler.rejoin(
                 max(RETRY_PAUSE_S, min(GRACE_S, self._rendezvous.timeout, self._lifetime.remaining))
             )
-            result = self._exchange(RankExchange(info), info, workers_running=True)
+            result = self._exchange(self._open_exchange(info), info, workers_running=True)
             if isinstance(result, Assignment) and result.action == planning.RESUME:
                 self._monitor_round(result)
                 story.tell(f"round {result.record.round} goes on: all its nodes are back")

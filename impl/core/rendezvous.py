@@ -217,6 +217,10 @@ class Rendezvous(ABC, Generic[W]):
     def forget_earlier_rounds(self) -> None:
         """Delete what this node has written in earlier rounds, where the store does not let it expire."""
 
+    def is_round_over(self) -> bool:
+        """Return whether this member's round is broken or superseded, by a state that is not older than this call."""
+        return self.membership_status().stale
+
     def job_bell(self) -> ChangeBell | None:
         """Return a bell for changes of the job record, if the store can offer one."""
         return None

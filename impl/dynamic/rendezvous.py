@@ -295,6 +295,11 @@ class DynamicRendezvous(Rendezvous[Worker]):
                 )
             return status
 
+    def is_round_over(self) -> bool:
+        with self._translated_errors():
+            self._driver.client.read_view()
+        return super().is_round_over()
+
     def _status_in(self, view: View) -> MembershipStatus:
         """The answer is kept, because it takes a look at every member, and agents ask many times a second."""
         driver, last = self._driver, self._last_status

@@ -232,6 +232,10 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             last = self._last_status = self._worker, view, self._status_in(view)
             return last[2]
 
+    def is_round_over(self) -> bool:
+        self._client.drop_watch()
+        return super().is_round_over()
+
     def _status_in(self, view: requests.View) -> MembershipStatus:
         below = tuple(node for node in view if node.key.startswith(machine.run_prefix(self.rules)))
         self._driver.worker = machine.notice(self.rules, self._worker, below)

@@ -19,7 +19,7 @@ from rallypoint.testing.simulation import SimulatedCluster
 
 FEW_NODES = 8
 MAX_REQUESTS_PER_SECOND = 600
-WAITING_REQUESTS_PER_SECOND = 50
+ROLL_CALL_REQUESTS_PER_SECOND = 45
 MAX_BUSY_LOOP_S = 0.1
 JOIN_S = 0.5
 """From the end of a round's last worker to the start of the next round's."""
@@ -82,7 +82,8 @@ def restarts_are_cheap(history: History, cluster: SimulatedCluster) -> Iterator[
     for incident, before, _, _, after in reactions(history, {FaultKind.FAIL_WORKER, *FATAL_FAULTS}):
         if after is None or history.store_losses():
             continue
-        allowed = budget.requests_per_round + WAITING_REQUESTS_PER_SECOND * (after.started_at - incident.time)
+        waiting_rate = ROLL_CALL_REQUESTS_PER_SECOND + 2 * budget.idle_requests_per_second
+        allowed = budget.requests_per_round + waiting_rate * (after.started_at - incident.time)
         for name in after.nodes:
             if (count := _count_requests(cluster, name, incident.time, after.started_at)) > allowed:
                 yield f"{name} has sent {count} requests between {before} and {after}"

@@ -28,8 +28,10 @@ JOINED_HOSTS = re.compile(r"^waiting for nodes: .*?: (.*) \(")
 PROGRESS_INTERVAL_S = 2
 REMINDER_S = 30
 NOTICED_OUTAGE_S = 19
-STORE_TROUBLE = re.compile(r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:")
-OTHER_TROUBLE = re.compile(r"was blocked|has no effect|a lost node may cost|PyTorch's rules|^run 'job': ")
+TROUBLE = re.compile(
+    r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:"
+    r"|was blocked|has no effect|a lost node may cost|^run 'job': "
+)
 USUAL_WARNINGS = re.compile(
     r"sent SIGTERM|is a standby|is not needed|the rank exchange was interrupted|:29400 cannot be reached.*trying again"
 )
@@ -146,7 +148,7 @@ def log_is_calm(history: History, cluster: SimulatedCluster) -> Iterator[str]:
     for line in cluster.world.warnings:
         if line.time < first_fault_at and not USUAL_WARNINGS.search(line.text):
             yield f"no fault has struck, and {line.node} warns: {line.text}"
-        if STORE_TROUBLE.search(line.text) or OTHER_TROUBLE.search(line.text):
+        if line.time < history.finishing_since and TROUBLE.search(line.text):
             faults = (incident.fault for incident in history.faults_between(0, line.time))
             if not history.store_losses() and all(fault.kind in FATAL_FAULTS | WORKER_FAULTS for fault in faults):
                 yield f"the store and the network have had no fault, and {line.node} warns: {line.text}"

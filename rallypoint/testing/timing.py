@@ -88,7 +88,8 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
     if is_outage or (fault.kind is FaultKind.DELAY_REPLY and fault.seconds < tolerated_delay_s):
         return True
     if is_of_host and fault.kind in (FaultKind.ISOLATE, FaultKind.CUT_STORE, FaultKind.CUT_INBOUND):
-        return history.cluster.job.min_nodes > 1  # Only the host itself still reaches the store.
+        # Only the host itself still reaches the store. Afterwards, a standby may be back before a member.
+        return history.cluster.job.min_nodes > 1 and not standbys
     unaffected = len(group.nodes.keys() - nodes) + (fault.kind is FaultKind.CUT_PEER and is_of_host)
     return unaffected + standbys < history.cluster.job.min_nodes
 

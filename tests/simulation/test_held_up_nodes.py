@@ -1,0 +1,37 @@
+"""A node is held up at each of its requests in turn, while the job goes on without it. It starts no stale workers."""
+
+import pytest
+from scripted_jobs import C10D, ETCD_V2
+
+from rallypoint.testing.campaign import simulate
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
+
+pytestmark = pytest.mark.ci
+REQUESTS = range(1, 64)
+"""A node sends fewer than these until its workers start."""
+
+
+def violations(job, steps_for):
+    found = {number: simulate(Schedule(job, steps_for(number))) for number in REQUESTS}
+    return {number: f"{violation.invariant}: {violation.evidence}" for number, violation in found.items() if violation}
+
+
+@pytest.mark.parametrize("backend", [C10D, ETCD_V2])
+@pytest.mark.parametrize("node", "AB")
+def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
+    def steps(number):
+        hold = Fault(FaultKind.PAUSE, node, 14, at_request=number)
+        return *map(Start, "HAB"), Settle(), hold, Fault(FaultKind.FAIL_WORKER, "H"), Wait(1), Settle()
+
+    assert violations(JobSpec(backend, 2, 3, 1, {"last_call_timeout": "1", "ports": "29500-29503"}), steps) == {}
+
+
+@pytest.mark.parametrize("kind", [FaultKind.PAUSE, FaultKind.CUT_STORE])
+def test_the_store_comes_back_empty_and_has_a_round_of_the_same_number(kind):
+    def steps(number):
+        hold = Fault(kind, "B", 4, at_request=number)
+        relaunch = Fault(FaultKind.POWER_OFF, "A"), Start("H", NodeSpec(host="A")), Start("C")
+        return Start("A"), Start("B"), hold, Wait(1), *relaunch, Wait(20), Settle()
+
+    assert violations(JobSpec(C10D, 2, 2, 1, {"ports": "29500-29503"}), steps) == {}
