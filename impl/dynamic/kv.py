@@ -13,7 +13,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
-from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.impl.transport.tcpstore import ABSENT, TcpStore
 
 ABORT_CHECK_INTERVAL_S = 0.5
 
@@ -52,17 +52,25 @@ class RoundStore(PrefixStore):
         return bytes(self._store.compare_set(self._full_key(key), expected_value, desired_value))
 
     def get(self, key: str) -> bytes:
-        """Return the value of the key, and wait for it if necessary."""
-        self.wait([key])
-        return bytes(self._store.get(self._full_key(key)))
+        """Return the value of the key, and wait for it if necessary.
+
+        Its writer may delete it right after the wait. The store's own ``get`` would then wait on, beyond the round.
+        """
+        while True:
+            self.wait([key])
+            if (value := bytes(self._store.compare_set(self._full_key(key), ABSENT, ABSENT))) != ABSENT:
+                return value
 
     def multi_get(self, keys: Iterable[str]) -> list[bytes]:
         """Return the values of several keys, and wait for all of them."""
         wanted = list(keys)
         if not wanted or not isinstance(self._store, TcpStore):  # On etcd, each wait reads all its keys again.
             return [self.get(key) for key in wanted]
-        self.wait(wanted)
-        return self._store.multi_get(map(self._full_key, wanted))
+        while True:
+            self.wait(wanted)
+            values = [value for value in self._store.read_many(map(self._full_key, wanted)) if value is not None]
+            if len(values) == len(wanted):
+                return values
 
     def multi_set(self, keys: Iterable[str], values: Iterable[str | bytes]) -> None:
         """Write several keys, one after the other."""

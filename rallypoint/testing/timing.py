@@ -26,6 +26,7 @@ PROMPT_RECOVERY_S = 3.0
 """From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
 SLOW_STORE_RECOVERY_S = 230.0
 """A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
+SLOW_REPLY_MEMORY_S = 33.0
 WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
@@ -33,8 +34,11 @@ LOSS_IN_LOG = re.compile(r"^lost |all its nodes are back")
 
 
 def aftermath_s(history: History) -> float:
-    """For how long after its end a fault can have effects: requests time out, and then heartbeats do."""
-    return 2 * history.heartbeat_timeout_s
+    """For how long after its end a fault can have effects.
+
+    Requests time out, and then heartbeats do. And a slow reply lengthens a node's short deadlines for 30 s.
+    """
+    return max(2 * history.heartbeat_timeout_s, SLOW_REPLY_MEMORY_S)
 
 
 def slowest_restart_s(history: History) -> float:
@@ -79,7 +83,7 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
         return not history.has_bench(group)
     if fault.seconds <= history.heartbeat_timeout_s / 5:
         return True
-    if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - aftermath_s(history):
+    if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - 2 * history.heartbeat_timeout_s:
         return False
     is_of_host = any(map(history.hosts_store, nodes))
     is_outage = fault.kind in STORE_OUTAGES or is_hang_of_host

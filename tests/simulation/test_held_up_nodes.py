@@ -17,12 +17,11 @@ def violations(job, steps_for):
     return {number: f"{violation.invariant}: {violation.evidence}" for number, violation in found.items() if violation}
 
 
-@pytest.mark.parametrize("backend", [C10D, ETCD_V2])
-@pytest.mark.parametrize("node", "AB")
+@pytest.mark.parametrize(("backend", "node"), [(C10D, "A"), (ETCD_V2, "A"), (ETCD_V2, "H")])
 def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
     def steps(number):
         hold = Fault(FaultKind.PAUSE, node, 14, at_request=number)
-        return *map(Start, "HAB"), Settle(), hold, Fault(FaultKind.FAIL_WORKER, "H"), Wait(1), Settle()
+        return *map(Start, "HAB"), Settle(), hold, Fault(FaultKind.FAIL_WORKER, "B"), Wait(1), Settle()
 
     assert violations(JobSpec(backend, 2, 3, 1, {"last_call_timeout": "1", "ports": "29500-29503"}), steps) == {}
 
