@@ -19,7 +19,7 @@ from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.job import admission, planning
 from rallypoint.model.job.admission import Arrivals, LastCall
-from rallypoint.model.job.record import ACTIVE, ENDED, REGROUPING, Member, Record
+from rallypoint.model.job.record import ENDED, REGROUPING, Member, Record
 
 POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no bell tells of its changes.
 LEASE_POLL_INTERVAL_S = 0.25
@@ -55,6 +55,8 @@ class Admission:
         self.round_id = self.job_id = ""
         self.watchdog = Watchdog(stop_timeout + STOP_MARGIN_S, self._is_awaited)
         self._may_have_to_give_way = False
+        self._waited_out = "", ""
+        """The round and the phase in which this node has stayed out for as long as it had to."""
         self._witnessed_round_id = ""
         self._was_extended = False
         self._judged_record: Record | None = None
@@ -104,7 +106,8 @@ class Admission:
             with suppress(RendezvousConnectionError):
                 record = self._read_running_job()
                 self._may_have_to_give_way = self._is_outside_of(record)
-                return admission.must_give_way(record, self.round_id, self._rendezvous.node_id)
+                has_waited = (record.round_id, record.phase) == self._waited_out
+                return not has_waited and admission.must_give_way(record, self.round_id, self._rendezvous.node_id)
         return False
 
     def _read_running_job(self) -> Record:
@@ -128,9 +131,10 @@ class Admission:
             if changed.round_id != round_id and not is_standby:
                 break
             record = changed
+        self._waited_out = record.round_id, record.phase
 
     def _is_outside_of(self, record: Record) -> bool:
-        return record.phase in ACTIVE and record.round_id != self.round_id
+        return record.round_id not in ("", self.round_id) and record.phase not in ENDED
 
     def _is_awaited(self) -> bool:
         """Do other nodes wait for this one? Their collectives may do so forever once its guard has struck."""
@@ -171,9 +175,7 @@ class Admission:
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:
         """Wait as long as this record keeps the node out. Return the next record, or None if the node may join."""
         if record.phase == REGROUPING and admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
-            changed = self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
-            self._may_have_to_give_way = changed is not None
-            return changed
+            return self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
         if planning.is_place_reserved(record, self._rendezvous.node_id):
             return self._wait_for_change(record, self._doubt_timeout(), self._job.read_roster(record.round_id).members)
         # The members count only on a standby that they can see, so one without a lease has to get a new one at once.

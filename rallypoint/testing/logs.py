@@ -33,7 +33,8 @@ TROUBLE = re.compile(
     r"|was blocked|has no effect|a lost node may cost|^run 'job': "
 )
 USUAL_WARNINGS = re.compile(
-    r"sent SIGTERM|is a standby|is not needed|the rank exchange was interrupted|:29400 cannot be reached.*trying again"
+    r"sent SIGTERM|gloo: connection closed|is a standby|is not needed|the rank exchange was interrupted"
+    r"|:29400 cannot be reached.*trying again"
 )
 
 

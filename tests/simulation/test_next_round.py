@@ -60,6 +60,20 @@ def test_the_loss_of_one_standby_gives_no_other_the_place_of_a_member(backend):
         seconds_until_training(cluster, "AB", 20 + 2)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(4))
+def test_nodes_that_have_missed_a_round_still_leave_its_members_their_places(seed):
+    conf = {"last_call_timeout": "1", "ports": "29500", "outage_timeout": "15"}
+    with SimulatedCluster(JobSpec(C10D, 2, 3, 1, conf, True, seed)) as cluster:
+        start(cluster, "ABC", standbys="STU")
+        cluster.inject(Fault(FaultKind.BLOCK, "C", 16, at_request=1, within="next_rendezvous"))
+        for name in "STU":
+            cluster.inject(Fault(FaultKind.BLOCK, name, 20, at_request=1, within="_swap"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(70)
+        assert cluster.training_nodes()[:2] == ["A", "B"], cluster.timeline()
+
+
 def test_a_member_that_is_left_over_by_node_unit_is_not_called_lost():
     with SimulatedCluster(JobSpec(ETCD3, 2, 4, 1, {"node_unit": "2"})) as cluster:
         start(cluster, "ABCD")
