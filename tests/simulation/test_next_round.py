@@ -61,14 +61,12 @@ def test_the_loss_of_one_standby_gives_no_other_the_place_of_a_member(backend):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(8))
 def test_nodes_that_have_missed_a_round_still_leave_its_members_their_places(seed):
     conf = {"last_call_timeout": "1", "ports": "29500", "outage_timeout": "15"}
     with SimulatedCluster(JobSpec(C10D, 2, 3, 1, conf, True, seed)) as cluster:
-        start(cluster, "ABC", standbys="STU")
-        cluster.inject(Fault(FaultKind.BLOCK, "C", 16, at_request=1, within="next_rendezvous"))
-        for name in "STU":
-            cluster.inject(Fault(FaultKind.BLOCK, name, 20, at_request=1, within="_swap"))
+        start(cluster, "ABC", standbys="S")
+        cluster.inject(Fault(FaultKind.BLOCK, "C", 16, at_request=1, within="_swap"))
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
         cluster.advance(70)
         assert cluster.training_nodes()[:2] == ["A", "B"], cluster.timeline()
