@@ -145,8 +145,8 @@ class ProtocolDriver(Generic[R, W]):
                     worker = self._enter_state(machine.last_call_over(worker), on_step)
                     continue
                 until = min(until, next_look)
-            elif last_call_ends is not None and worker.pc == last_call_ends[1]:
-                last_call_ends = None  # it waits on, but no longer with min workers: the next last call is a whole one
+            elif last_call_ends is not None and worker.pc in (last_call_ends[1], "leave"):
+                last_call_ends = None  # Too few nodes remain, or the round broke. The next last call is a whole one.
             if machine.awaits_others(worker):
                 if others_known is None or others_known[0] != worker.version:
                     others_known = (worker.version, now + self._max_lease_ttl() + EXPIRY_LAG_S)

@@ -1,7 +1,7 @@
 """The next round waits for every member that lives and acts, and for nobody else."""
 
 import pytest
-from scripted_jobs import C10D, ETCD3, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
+from scripted_jobs import C10D, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
@@ -70,6 +70,17 @@ def test_nodes_that_have_missed_a_round_still_leave_its_members_their_places(see
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
         cluster.advance(70)
         assert cluster.training_nodes()[:2] == ["A", "B"], cluster.timeline()
+
+
+@pytest.mark.parametrize("backend", [C10D, ETCD_V2])
+@pytest.mark.parametrize("seed", range(3))
+def test_the_last_call_starts_anew_after_a_round_that_broke_before_it_began(backend, seed):
+    with SimulatedCluster(JobSpec(backend, 1, 4, 1, {"last_call_timeout": "1"}, seed=seed)) as cluster:
+        start(cluster, "ABCD")
+        cluster.inject(Fault(FaultKind.POWER_OFF, "D", at_request=1, within="_set_round_keys"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "ABC")
+        assert round_sizes(cluster) == [4, 3]
 
 
 def test_a_member_that_is_left_over_by_node_unit_is_not_called_lost():
