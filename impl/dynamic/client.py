@@ -359,16 +359,18 @@ class StateClient:
     def _remember_state(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
         """Take over what the store has returned. ``state`` is its parsed form, if that is known."""
         (text, token), now = found or (None, None), time.monotonic()
-        known = self._beats if now - self._read_at < self._ttl / 2 else {}  # while nobody looked, nobody was lost
+        was_away = now - self._read_at >= self._ttl / 2
+        if was_away:  # While nobody looked, nobody was lost. But the others have looked at this node's heartbeat.
+            self._beats = {name: beat for name, beat in self._beats.items() if name == self.node}
         has_changed = text != self._state.text
         if has_changed:
             self._take_over(SharedState(text, state, self._state))
         if not self._watches_heartbeats:
             self._beats = {}
-        elif has_changed or not known:
+        elif has_changed or was_away or not self._beats:
             beats = {}
             for name, written in self._state.heartbeats.items():
-                before = known.get(name)
+                before = self._beats.get(name)
                 beats[name] = (
                     before if before and before.written == written else Heartbeat(written, now, before is not None)
                 )

@@ -126,8 +126,8 @@ def _find_slow_restarts(history: History, budget: Budget) -> Iterator[str]:
     for incident, before, _, _, after in reactions(history, RESTARTING_FAULTS):
         if after is None or after.nodes.keys() - before.nodes.keys() or history.store_losses() or history.has_one_port:
             continue
-        if len(history.healthy_nodes(after.started_at)) > len(after.nodes) < len(before.nodes):
-            continue  # A node is left over by node_unit.
+        if history.has_bench(after):
+            continue
         stopped_at = max(worker.ended_at or 0 for worker in before.workers)
         stop_s = 2 * max(history.nodes[name].spec.stop_s for name in before.nodes)
         deadline = incident.time + budget.restart_s + (0 if incident.fault.kind is FaultKind.FAIL_WORKER else PROBE_S)

@@ -227,7 +227,8 @@ def new_nodes_train_promptly(history: History) -> Iterator[str]:
         if deadline >= next_event(history, started_at) or started_at >= history.finishing_since:
             continue
         sizes = [len(group.nodes) for group in history.groups if group.connected_at <= deadline < group.ended_at]
-        if sizes != [size] and is_undisturbed(history, started_at) and not history.has_ended:
+        are_all_there = history.healthy_nodes(deadline) == history.healthy_nodes(started_at)
+        if sizes != [size] and are_all_there and is_undisturbed(history, started_at) and not history.has_ended:
             yield f"no group of {size} nodes trains {deadline - started_at:g} s after they were all started"
 
 
