@@ -37,6 +37,12 @@ class JobEndedError(RendezvousClosedError):
         self.record = record
 
 
+def _find_place_owners(record: Record, members: Sequence[Member]) -> set[str]:
+    """Return the processes for which the record reserves places."""
+    returning = (member.rendezvous_id for member in admission.find_returning(record, members))
+    return set(map(process_of, (*returning, *(record.admitted or ()))))
+
+
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
@@ -107,7 +113,10 @@ class Admission:
                 record = self._read_running_job()
                 self._may_have_to_give_way = self._is_outside_of(record)
                 has_waited = (record.round_id, record.phase) == self._waited_out
-                return not has_waited and admission.must_give_way(record, self.round_id, self._rendezvous.node_id)
+                if not has_waited and admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
+                    # A node whose exchange was interrupted is a member without knowing it.
+                    owners = _find_place_owners(record, self._job.read_roster(record.round_id).members)
+                    return process_of(self._rendezvous.node_id) not in owners
         return False
 
     def _read_running_job(self) -> Record:
@@ -190,8 +199,7 @@ class Admission:
         """
         started = time.monotonic()
         deadline, limit = started + timeout, started + (self._time_to_return(members) if members else 0)
-        returning = (member.rendezvous_id for member in admission.find_returning(record, members))
-        owners = set(map(process_of, (*returning, *(record.admitted or ()))))
+        owners = _find_place_owners(record, members)
         while time.monotonic() < deadline:
             self.watchdog.feed()
             try:

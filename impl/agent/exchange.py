@@ -150,7 +150,8 @@ class RankExchange:
 
     def wait_for_assignment(self) -> Assignment:
         assignment = decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
-        self._check_origin(assignment.ticket, self._ticket)
+        if assignment.ticket or assignment.action != REFUSE:  # A refused node that exits ends the round.
+            self._check_origin(assignment.ticket, self._ticket)
         return assignment
 
     def publish_address(self, address: Address, ports: tuple[GivenPort, ...], round_id: str) -> None:

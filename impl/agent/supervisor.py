@@ -57,6 +57,7 @@ COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them times out and wi
 BENCH_POLL_INTERVAL_S = 0.1
 RETRY_PAUSE_S = 0.2
 MAX_RETRY_PAUSE_S = 2.0
+ENDED_BEFORE_START = "the round ended before this node could start its workers"
 
 
 class NodeSpec(NamedTuple):
@@ -374,6 +375,8 @@ class Supervisor:
         self._forget_earlier_rounds()
         if self._lifetime.remaining < self._lifetime.outage_timeout / 2:
             self._keep_waiting()
+        elif self._handler.membership_status().stale:
+            raise DistStoreError(ENDED_BEFORE_START)
         record = result.record
         self.restarts, self._down_since, self._takeover.witnessed_round = record.restarts, None, ""
         self._job.trace(Started(self._name, record.round_id, result.ranks))
@@ -403,7 +406,7 @@ class Supervisor:
             raise self._closed(record)
         goes_on = record.round_id == round_id and record.phase in (RUNNING, FINISHING) and not record.doubt
         if not goes_on or self._handler.membership_status().stale:
-            raise DistStoreError("the round ended before this node could start its workers")
+            raise DistStoreError(ENDED_BEFORE_START)
 
     def _forget_earlier_rounds(self) -> None:
         """Delete this node's keys of earlier rounds. What cannot be deleted now does no harm."""

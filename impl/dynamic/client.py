@@ -24,6 +24,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
 from rallypoint.impl.dynamic import wire
+from rallypoint.impl.dynamic.kv import read_if_present
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic import store as requests
@@ -147,7 +148,7 @@ class StateClient:
             key = round_key(self._run_id, request.round)
             address = [f"{key}/MASTER_ADDR", f"{key}/MASTER_PORT"]  # written in this order
             # a late write for a state that is lost reaches nobody
-            ours = f"{key}/rallypoint/{self.incarnation}"
+            ours = self.own_prefix(request.round)
             if isinstance(request, requests.Confirm):
                 return self._set_round_keys(request.round, {f"{ours}/confirmed/{request.rank}": "1"})
             if isinstance(request, requests.Publish):
@@ -162,10 +163,16 @@ class StateClient:
             while time.monotonic() < deadline:
                 there = not awaited or self._wait_for_keys(awaited, deadline)
                 if there:
-                    return Found(b":".join(self._store.multi_get(told)).decode(), self.read_view())
+                    values = [read_if_present(self._store, key) for key in told]
+                    text = b":".join(value or b"" for value in values).decode()
+                    return Found(None if None in values else text, self.read_view())
                 if (view := self._view_while_waiting()) != request.seen:
                     return Found(None, view)
         return None
+
+    def own_prefix(self, round_number: int) -> str:
+        """Return the prefix of the keys of this round that no store has which has come back empty."""
+        return f"{round_key(self._run_id, round_number)}/rallypoint/{self.incarnation}"
 
     def read_view(self, *, anew: bool = False) -> View:
         """Read the state, and send a heartbeat if one is due. A closed run stays known when its store is gone.

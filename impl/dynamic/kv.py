@@ -13,9 +13,15 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
-from rallypoint.impl.transport.tcpstore import ABSENT, TcpStore
+from rallypoint.impl.transport.tcpstore import ABSENT, CheckedTcpStore, TcpStore
 
 ABORT_CHECK_INTERVAL_S = 0.5
+
+
+def read_if_present(store: Any, key: str) -> bytes | None:
+    """Read without waiting. A key can be gone right after the wait for it, and ``get`` would outwait its round."""
+    value = bytes(store.compare_set(key, ABSENT, ABSENT))
+    return None if value == ABSENT else value
 
 
 class JobKeys(PrefixStore):
@@ -30,14 +36,17 @@ class JobKeys(PrefixStore):
 class RoundStore(PrefixStore):
     """``store`` below ``prefix``. A wait outlasts network errors, and ends with an error once the round is over.
 
+    ``proof`` names a key by which a TCPStore shows that it is still the one of this round, and not its successor.
     ``rank`` and ``world`` are accepted for callers of earlier releases, and not used.
     """
 
     should_abort = AbortCheck()
 
-    def __init__(self, prefix: str, store: Store, rank: int = 0, world: int = 1) -> None:
-        super().__init__(prefix, store)
-        self._store: Any = store  # PrefixStore keeps only the C++ half of a store alive.
+    def __init__(self, prefix: str, store: Store, rank: int = 0, world: int = 1, *, proof: str = "") -> None:
+        checked = CheckedTcpStore(store, proof) if proof and isinstance(store, TcpStore) else store
+        super().__init__(prefix, checked)
+        self._unchecked: Any = store
+        self._store: Any = checked  # PrefixStore keeps only the C++ half of a store alive.
         self.prefix = prefix
         self._written: dict[str, None] = {}
 
@@ -52,13 +61,10 @@ class RoundStore(PrefixStore):
         return bytes(self._store.compare_set(self._full_key(key), expected_value, desired_value))
 
     def get(self, key: str) -> bytes:
-        """Return the value of the key, and wait for it if necessary.
-
-        Its writer may delete it right after the wait. The store's own ``get`` would then wait on, beyond the round.
-        """
+        """Return the value of the key, and wait for it if necessary."""
         while True:
             self.wait([key])
-            if (value := bytes(self._store.compare_set(self._full_key(key), ABSENT, ABSENT))) != ABSENT:
+            if (value := read_if_present(self._store, self._full_key(key))) is not None:
                 return value
 
     def multi_get(self, keys: Iterable[str]) -> list[bytes]:
@@ -110,7 +116,7 @@ class RoundStore(PrefixStore):
         """Delete what this node has written, once a later round has started. Nothing depends on the success."""
         with suppress(DistError):
             if isinstance(self._store, TcpStore):
-                self._store.delete_keys(map(self._full_key, self._written))
+                self._unchecked.delete_keys(map(self._full_key, self._written))
                 self._written.clear()
             while self._written:
                 self._store.delete_key(self._full_key(self._written.popitem()[0]))

@@ -36,7 +36,7 @@ from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.document import Document, is_pytorch_node
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
@@ -251,7 +251,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
         return self._place.slack()
 
     def setup_kv_store(self, rdzv_version: str | int) -> RoundStore:
-        store = RoundStore(round_key(self._run_id, int(rdzv_version)), self._place.agents)
+        number, roster = int(rdzv_version), self._worker.roster
+        has_own_address = number == self._worker.version and roster and not is_pytorch_node(roster[0])
+        proof = f"{self._driver.client.own_prefix(number)}/address" if has_own_address else ""
+        store = RoundStore(round_key(self._run_id, number), self._place.agents, proof=proof)
         self._round_stores = [*self._round_stores[-1:], store]
         return store
 

@@ -107,6 +107,7 @@ class _Connection:
         self.deadline = time.monotonic() + timeout
         self.late_since: float | None = None
         self.is_waiting = False
+        self._proof = ""
         self._greeted = False
         self.send(Query.VALIDATE, struct.pack("=I", VALIDATION_MAGIC) + PING)
 
@@ -144,6 +145,14 @@ class _Connection:
             while tail != marker:
                 tail = (tail + self._receive_some(1 << 16))[-len(marker) :]
         self.late_since = None
+
+    def require(self, key: str) -> None:
+        """Raise ConnectionError unless the store at the other end has had this key."""
+        if key != self._proof:
+            self.send(Query.CHECK, _encode_keys([key]))
+            if self.receive("=B") != 0:
+                raise ConnectionError("it no longer holds this node's round")
+            self._proof = key
 
     def send(self, query: Query, body: bytes) -> None:
         self._socket.settimeout(self._seconds_left())
@@ -388,8 +397,8 @@ class TcpStore(Store):
         return replies
 
     @contextmanager
-    def _request(self, query: Query, body: bytes) -> Iterator[_Connection]:
-        """Send a request, whose reply is to be read inside the block.
+    def _request(self, query: Query, body: bytes, proof: str = "") -> Iterator[_Connection]:
+        """Send a request, whose reply is to be read inside the block. With a ``proof``, the store must have that key.
 
         A late reply does not end the connection: the server looks up the name of every new client and serves nobody
         meanwhile, so with a slow name server, connecting again would make all replies late for ever.
@@ -405,6 +414,8 @@ class TcpStore(Store):
                     self._line = _Connection(self.host, self.port, timeout)
                 self._line.deadline = time.monotonic() + timeout
                 self._line.catch_up()
+                if proof:
+                    self._line.require(proof)
                 self._line.send(query, body)
                 yield self._line
             except OSError as error:
@@ -417,6 +428,23 @@ class TcpStore(Store):
             except BaseException:  # Ctrl-C, too
                 self.close()
                 raise
+
+
+class CheckedTcpStore(TcpStore):
+    """Uses the connection of ``store``, but sends nothing to a server that lacks the key ``proof``.
+
+    A ``TcpStore`` connects anew without a word, so its caller could read and write in a store that has come back empty.
+    """
+
+    def __init__(self, store: TcpStore, proof: str) -> None:
+        super().__init__(store.host, store.port, store.timeout)
+        self._shared = store
+        self._proof = proof
+
+    @contextmanager
+    def _request(self, query: Query, body: bytes, proof: str = "") -> Iterator[_Connection]:
+        with self._shared._request(query, body, self._proof) as line:
+            yield line
 
 
 def serve(port: int) -> TCPStore | None:

@@ -27,6 +27,7 @@ PROMPT_RECOVERY_S = 3.0
 SLOW_STORE_RECOVERY_S = 230.0
 """A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
 SLOW_REPLY_MEMORY_S = 33.0
+DOUBT_TIMEOUT_S = 2.0
 WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
@@ -178,6 +179,8 @@ def recovery_is_prompt(history: History) -> Iterator[str]:
             deadline += 2 * history.heartbeat_timeout_s
         elif incident.fault.kind is FaultKind.POWER_OFF:
             deadline += history.heartbeat_timeout_s
+        if history.option("node_unit", 1) > 1:  # A node from the bench is a stranger to the last call.
+            deadline += DOUBT_TIMEOUT_S
         ends = (later.time for later in history.incidents[index + 1 :])
         is_judged = deadline < min(history.cluster.now, history.finishing_since, *ends)
         if is_judged and _needs_no_wait(history, episode, deadline) and not _trains(history, incident.time, deadline):

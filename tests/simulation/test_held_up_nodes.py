@@ -26,11 +26,18 @@ def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
     assert violations(JobSpec(backend, 2, 3, 1, {"last_call_timeout": "1", "ports": "29500-29503"}), steps) == {}
 
 
-@pytest.mark.parametrize("kind", [FaultKind.PAUSE, FaultKind.CUT_STORE])
-def test_the_store_comes_back_empty_and_has_a_round_of_the_same_number(kind):
+@pytest.mark.parametrize(
+    ("kind", "loss", "newcomers"),
+    [
+        (FaultKind.PAUSE, FaultKind.POWER_OFF, "C"),
+        (FaultKind.DELAY_REPLY, FaultKind.KILL, "C"),
+        (FaultKind.DELAY_REPLY, FaultKind.KILL, ""),
+    ],
+)
+def test_the_store_comes_back_empty_and_has_a_round_of_the_same_number(kind, loss, newcomers):
     def steps(number):
         hold = Fault(kind, "B", 4, at_request=number)
-        relaunch = Fault(FaultKind.POWER_OFF, "A"), Start("H", NodeSpec(host="A")), Start("C")
+        relaunch = Fault(loss, "A"), Start("H", NodeSpec(host="A")), *map(Start, newcomers)
         return Start("A"), Start("B"), hold, Wait(1), *relaunch, Wait(20), Settle()
 
     assert violations(JobSpec(C10D, 2, 2, 1, {"ports": "29500-29503"}), steps) == {}

@@ -83,6 +83,16 @@ def test_the_last_call_starts_anew_after_a_round_that_broke_before_it_began(back
         assert round_sizes(cluster) == [4, 3]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("request_number", range(2, 11))
+def test_a_standby_that_misses_its_assignment_keeps_the_place_that_it_was_given(request_number):
+    with SimulatedCluster(JobSpec(C10D, 3, 3)) as cluster:
+        start(cluster, "ABC", standbys="S")
+        cluster.inject(Fault(FaultKind.LOSE_REPLY, "S", at_request=request_number, within="_exchange"))
+        cluster.inject(Fault(FaultKind.KILL, "C"))
+        seconds_until_training(cluster, "ABS", 2)
+
+
 def test_a_member_that_is_left_over_by_node_unit_is_not_called_lost():
     with SimulatedCluster(JobSpec(ETCD3, 2, 4, 1, {"node_unit": "2"})) as cluster:
         start(cluster, "ABCD")
