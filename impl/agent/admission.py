@@ -46,8 +46,9 @@ def _find_place_owners(record: Record, members: Sequence[Member]) -> set[str]:
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
-    ``job_id`` names the last job that this node has seen running. ``stop_timeout`` is the time in seconds that this
-    node's workers may take to stop. ``wait_for_turn`` and ``must_give_way`` raise JobEndedError.
+    ``job_id`` names the last job that this node has seen running, and ``predecessor`` one that was over at its start.
+    ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
+    ``wait_for_turn`` and ``must_give_way`` raise JobEndedError.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class Admission:
         self._job = job
         self._bell = rendezvous.job_bell()
         self._options = options
-        self.round_id = self.job_id = ""
+        self.round_id = self.job_id = self.predecessor = ""
         self.watchdog = Watchdog(stop_timeout + STOP_MARGIN_S, self._is_awaited)
         self._may_have_to_give_way = False
         self._waited_out = "", ""
@@ -121,7 +122,7 @@ class Admission:
 
     def _read_running_job(self) -> Record:
         record = self._job.read_record()
-        if admission.has_job_ended(record, self.job_id):
+        if admission.has_job_ended(record, self.job_id, self.predecessor):
             raise JobEndedError(record)
         if record.phase not in ENDED:
             self.job_id = record.job_id

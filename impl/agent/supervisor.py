@@ -129,6 +129,7 @@ class Supervisor:
             handler.options.outage_timeout, spec.stop_timeout, spec.limit_lifetime, spec.has_lifetime_expired
         )
         self._admission = Admission(self._rendezvous, self._job, handler.options, spec.stop_timeout, self._lifetime)
+        self._admission.predecessor = self.ending.predecessor
         self._takeover = Takeover(self._rendezvous, self._job, self._name, self._lifetime.seconds)
         self._ports = PortKeeper(self._job, agent_store=handler.use_agent_store)
         self._tickets: list[str] = []

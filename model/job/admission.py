@@ -93,9 +93,12 @@ def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool
     return record.round_id != own_round_id and planning.is_place_reserved(record, rendezvous_id)
 
 
-def has_job_ended(record: Record, known_job_id: str) -> bool:
-    """Has the job ended that this node has seen running? Then the node need not wait for the run to be closed."""
-    return record.phase in ENDED and record.job_id == known_job_id
+def has_job_ended(record: Record, known_job_id: str, predecessor: str) -> bool:
+    """Has the job ended that this node has seen running? Then the node need not wait for the run to be closed.
+
+    The end of its ``predecessor``, which had died out when the node started, is not the end of its own job.
+    """
+    return record.phase in ENDED and record.job_id == known_job_id != predecessor
 
 
 def are_places_needed(owners: Set[str], living: Set[str], max_nodes: int) -> bool:

@@ -2,7 +2,15 @@
 
 import pytest
 
-from rallypoint.model.job.admission import Arrivals, LastCall, is_expected, judge_last_call, must_give_way
+from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.admission import (
+    Arrivals,
+    LastCall,
+    has_job_ended,
+    is_expected,
+    judge_last_call,
+    must_give_way,
+)
 from rallypoint.model.job.record import INTERRUPTED, NOT_STARTED, REGROUPING, RUNNING, Record
 
 ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell_losses=True)
@@ -44,6 +52,14 @@ def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
     assert not must_give_way(regrouping, "second", "member")
     assert must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
     assert not must_give_way(regrouping._replace(phase=INTERRUPTED, admitted=None), "first", "standby")
+
+
+def test_only_the_end_of_its_own_job_ends_the_wait_of_a_node():
+    ended = Record(job_id="job", phase=SUCCEEDED)
+    assert has_job_ended(ended, "job", predecessor="")
+    assert not has_job_ended(ended, "", predecessor="")
+    assert not has_job_ended(ended, "job", predecessor="job")
+    assert not has_job_ended(ended._replace(phase=INTERRUPTED), "job", predecessor="")
 
 
 def test_a_node_that_arrives_as_a_member_is_lost_is_not_among_the_expected_ones():
