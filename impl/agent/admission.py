@@ -9,6 +9,7 @@ from contextlib import suppress
 from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError
 
+from rallypoint.impl.agent import story
 from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.lifetime import WorkerLifetime
 from rallypoint.impl.agent.record import JobStore
@@ -187,6 +188,8 @@ class Admission:
         if record.phase == REGROUPING and admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
             return self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
         if planning.is_place_reserved(record, self._rendezvous.node_id):
+            if not is_standby:
+                story.tell("waiting until the next round has formed, because all its places are reserved")
             return self._wait_for_change(record, self._doubt_timeout(), self._job.read_roster(record.round_id).members)
         # The members count only on a standby that they can see, so one without a lease has to get a new one at once.
         if is_standby and planning.is_undecided(record) and self._rendezvous.node_id in self._rendezvous.living_nodes():

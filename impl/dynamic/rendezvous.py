@@ -255,7 +255,9 @@ class DynamicRendezvous(Rendezvous[Worker]):
         has_own_address = number == self._worker.version and roster and not is_pytorch_node(roster[0])
         proof = f"{self._driver.client.own_prefix(number)}/address" if has_own_address else ""
         store = RoundStore(round_key(self._run_id, number), self._place.agents, proof=proof)
-        self._round_stores = [*self._round_stores[-1:], store]
+        if self.policy is None:  # Without our agent, nothing may ever call ``forget_earlier_rounds``.
+            del self._round_stores[:-1]
+        self._round_stores.append(store)
         return store
 
     def forget_earlier_rounds(self) -> None:

@@ -129,3 +129,14 @@ def test_a_short_outage_of_a_member_does_not_put_off_its_next_heartbeat(seed):
         cluster.inject(Fault(FaultKind.CUT_STORE, "B", 4))
         cluster.advance(20)
         assert len(cluster.workers()) == 2, cluster.timeline()
+
+
+def test_the_keys_of_a_round_that_went_on_after_an_outage_are_deleted_with_the_next():
+    with SimulatedCluster(JobSpec(C10D, 2, 2, max_restarts=1)) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 15))
+        cluster.advance(25)
+        assert "round 1 goes on" in log_of(cluster, "A")
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "AB")
+        assert [key for key in cluster.store_keys() if ".job.0/rallypoint/job/offer" in key] == []
