@@ -12,6 +12,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError, Rendezvo
 from rallypoint.impl.agent import story
 from rallypoint.impl.agent.health import check_health
 from rallypoint.impl.agent.lifetime import WorkerLifetime
+from rallypoint.impl.agent.predecessor import Predecessor
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.identity import process_of
 from rallypoint.impl.core.options import Options
@@ -47,20 +48,27 @@ def _find_place_owners(record: Record, members: Sequence[Member]) -> set[str]:
 class Admission:
     """The ``JoinPolicy`` of an agent. ``round_id`` names the round in which this node has a place to keep.
 
-    ``job_id`` names the last job that this node has seen running, and ``predecessor`` one that was over at its start.
+    ``job_id`` names the last job that this node has seen running.
     ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
     ``wait_for_turn`` and ``must_give_way`` raise JobEndedError.
     """
 
     def __init__(
-        self, rendezvous: AnyRendezvous, job: JobStore, options: Options, stop_timeout: float, lifetime: WorkerLifetime
+        self,
+        rendezvous: AnyRendezvous,
+        job: JobStore,
+        options: Options,
+        stop_timeout: float,
+        lifetime: WorkerLifetime,
+        predecessor: Predecessor,
     ) -> None:
         self._lifetime = lifetime
         self._rendezvous = rendezvous
         self._job = job
         self._bell = rendezvous.job_bell()
         self._options = options
-        self.round_id = self.job_id = self.predecessor = ""
+        self._predecessor = predecessor
+        self.round_id = self.job_id = ""
         self.watchdog = Watchdog(stop_timeout + STOP_MARGIN_S, self._is_awaited)
         self._may_have_to_give_way = False
         self._waited_out = "", ""
@@ -123,7 +131,8 @@ class Admission:
 
     def _read_running_job(self) -> Record:
         record = self._job.read_record()
-        if admission.has_job_ended(record, self.job_id, self.predecessor):
+        self._predecessor.reconsider(record)
+        if admission.has_job_ended(record, self.job_id, self._predecessor.job_id):
             raise JobEndedError(record)
         if record.phase not in ENDED:
             self.job_id = record.job_id

@@ -16,6 +16,7 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.agent import story
+from rallypoint.impl.agent.predecessor import Predecessor
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
@@ -30,6 +31,7 @@ from rallypoint.model.job.rules import Rules
 POLL_INTERVAL_S = 0.5
 ACKNOWLEDGEMENT_POLL_INTERVAL_S = 0.05
 LATE_READER_S = 3.0
+OWN_STORE_TIMEOUT_S = 1.0  # A host that is about to exit repeats a request whose connection was reset.
 CUT_OFF_READER_S = 30.0  # The store's host waits this long for a finished node that has not yet learnt the outcome.
 
 _T = TypeVar("_T")
@@ -37,7 +39,7 @@ _runs_of_this_process: set[str] = set()
 
 
 class JobEnding:
-    """Create it when the node starts. ``predecessor`` is the id of a job that had ended or died out by then."""
+    """Create it when the node starts. ``predecessor`` is the job that had ended or died out by then."""
 
     def __init__(self, handler: AnyHandler, job: JobStore, rules: Rules, launch: Launch, label: str) -> None:
         self._handler = handler
@@ -50,14 +52,14 @@ class JobEnding:
         self._ran_before = handler.run_id in _runs_of_this_process
         _runs_of_this_process.add(handler.run_id)
         self._came_late = self._finished_before = False
-        self.predecessor = ""
+        self.predecessor = Predecessor(Record())
         self.final_record: Record | None = None
         """The end of this node's job, if the node has read it already. The store may not be there much longer."""
         with suppress(RendezvousConnectionError):  # The store's host may start later.
             record = job.read_record()
             self._came_late = self._rendezvous.is_closed()
             if record.job_id and (record.phase in ENDED or not self._rendezvous.living_nodes()):
-                self.predecessor = record.job_id
+                self.predecessor = Predecessor(record)
             elif record.phase == FINISHING:
                 living = self._rendezvous.living_nodes()
                 call = job.call_roll(job.read_roster(record.round_id), living)
@@ -67,7 +69,7 @@ class JobEnding:
         """Raise RendezvousStateError if the running job would refuse this node, before its workers restart for it."""
         with suppress(RendezvousConnectionError):
             record = self._job.read_record()
-            if record.phase == RUNNING and record.job_id != self.predecessor:
+            if record.phase == RUNNING and record.job_id != self.predecessor.job_id:
                 roster = self._job.read_roster(record.round_id)
                 if self._rules.runs_other_command(self._launch, roster.launches, is_relaunch=False):
                     raise RendezvousStateError(story.OTHER_COMMAND)
@@ -118,7 +120,8 @@ class JobEnding:
             if self.final_record is None:
                 raise
             roster = Roster()
-        is_stale = record.job_id == self.predecessor and not self._came_late and self.final_record is None
+        self.predecessor.reconsider(record)
+        is_stale = record.job_id == self.predecessor.job_id and not self._came_late and self.final_record is None
         outcome = record.phase if record.phase in ENDED and not is_stale else ""
         if outcome == FAILED:
             advice = ". A new job needs its own --rdzv-id" * self._came_late
@@ -146,15 +149,19 @@ class JobEnding:
             if self._rendezvous.hosts_store and not at_once:
                 self._rendezvous.leave()
                 with suppress(RendezvousError):
-                    self._host_for_others()
-                    self._wait_for_finished_nodes()
+                    self._retry(self._host_for_others, is_worthwhile=True)
+                    self._retry(self._wait_for_finished_nodes, is_worthwhile=True)
         finally:
             with suppress(RendezvousError):
-                if self._rendezvous.hosts_store and not self._rendezvous.is_closed():
-                    record = self._job.update_record(self._rules.store_host_leaves)
-                    if record.phase in ENDED or self._handler.has_joined is not False:  # A timeout closes nothing.
-                        self.close_run(SUCCEEDED if record.phase == SUCCEEDED else FAILED)
+                if self._rendezvous.hosts_store:
+                    retry_during_outage(self._end_job_for_all, OWN_STORE_TIMEOUT_S, self._rendezvous.where)
             self._rendezvous.close()
+
+    def _end_job_for_all(self) -> None:
+        if not self._rendezvous.is_closed():
+            record = self._job.update_record(self._rules.store_host_leaves)
+            if record.phase in ENDED or self._handler.has_joined is not False:  # A timeout closes nothing.
+                self.close_run(SUCCEEDED if record.phase == SUCCEEDED else FAILED)
 
     def _wait_for_finished_nodes(self) -> None:
         """Keep the store until each finished member has left, because its exit code depends on the record."""

@@ -34,7 +34,7 @@ from rallypoint.model.job.identity import Launch, host_of, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
 from rallypoint.model.job.planning import REFUSE, RESUME, START, Plan, find_unit_conflict, plan_round
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
-from rallypoint.model.job.record import ACTIVE, FINISHED, LEFT, Member, Record
+from rallypoint.model.job.record import ACTIVE, FINISHED, LEFT, WORKER_FAILURE, Member, Record
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Loss, Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
 
@@ -194,7 +194,8 @@ def coordinate(
             losses = _find_losses(job, before, offers) if is_same_job else ()
             plan = charge_returning_nodes(rules, record, plan, losses, time.time())
             roster = _next_roster(job, record, before if is_same_job else Roster(), plan, applications)
-            roster = _with_down_time(roster, applications, heartbeat_timeout)._replace(losses=losses)
+            unnoticed_s = 0.0 if record.cause == WORKER_FAILURE else heartbeat_timeout
+            roster = _with_down_time(roster, applications, unnoticed_s)._replace(losses=losses)
         if plan.action in (START, RESUME):
             job.write_roster(plan.record.round_id, roster)
         if plan.record == record or job.replace_record(plan.record):
@@ -259,13 +260,13 @@ def _next_roster(
     )
 
 
-def _with_down_time(roster: Roster, applications: Sequence[Application], heartbeat_timeout: float) -> Roster:
-    """Add how long no workers ran before the roster's round. A silent node had stopped them before it was noticed."""
+def _with_down_time(roster: Roster, applications: Sequence[Application], unnoticed_s: float) -> Roster:
+    """Add how long no workers ran before the roster's round. A silent node had stopped them ``unnoticed_s`` earlier."""
     summary = roster.history[-1]
     survivors = [application for application in applications if application.offer.known.round == summary.round - 1]
     down_s = max((survivor.down_s for survivor in survivors), default=0.0)
     if survivors and any(NO_HEARTBEAT in change for change in summary.changes):
-        down_s = max(down_s, heartbeat_timeout + max(survivor.joining_s for survivor in survivors))
+        down_s = max(down_s, unnoticed_s + max(survivor.joining_s for survivor in survivors))
     history = (*roster.history[:-1], summary._replace(down_s=down_s))
     return roster._replace(history=history, total_down_s=roster.total_down_s + down_s)
 

@@ -128,8 +128,9 @@ class Supervisor:
         self._lifetime = WorkerLifetime(
             handler.options.outage_timeout, spec.stop_timeout, spec.limit_lifetime, spec.has_lifetime_expired
         )
-        self._admission = Admission(self._rendezvous, self._job, handler.options, spec.stop_timeout, self._lifetime)
-        self._admission.predecessor = self.ending.predecessor
+        self._admission = Admission(
+            self._rendezvous, self._job, handler.options, spec.stop_timeout, self._lifetime, self.ending.predecessor
+        )
         self._takeover = Takeover(self._rendezvous, self._job, self._name, self._lifetime.seconds)
         self._ports = PortKeeper(self._job, agent_store=handler.use_agent_store)
         self._tickets: list[str] = []
@@ -348,6 +349,7 @@ class Supervisor:
             self._forget_earlier_rounds()
             self._down_since = None
             return Round(self._rendezvous.round_number, result, address, info, self.restarts, self.restarts)
+        self.ending.predecessor.reconsider(result.record)
         if result.action == planning.EXIT:
             raise self._closed(result.record)
         if result.action == planning.REFUSE:
@@ -434,7 +436,7 @@ class Supervisor:
             known=self._known,
             last_rank=self._last_rank,
             workers_running=workers_running,
-            predecessor=self.ending.predecessor,
+            predecessor=self.ending.predecessor.job_id,
             launch=spec.launch,
             known_launches=self._known_launches,
             witnessed_round=self._takeover.witnessed_round,

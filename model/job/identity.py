@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from itertools import zip_longest
 from typing import NamedTuple
 
-from rallypoint.model.job.record import RollCall
+from rallypoint.model.job.record import Record, RollCall
 
 ANY = "*"
 
@@ -96,6 +96,11 @@ def has_finished_and_left(label: str, call: RollCall, living: Collection[str]) -
     """Has a member with this label finished and exited? Whatever starts there while the job goes on is the next job."""
     finished = (call.members[rank] for rank in call.finished)
     return any(host_of(member.label) == label and member.rendezvous_id not in living for member in finished)
+
+
+def has_gone_on(earlier: Record, later: Record) -> bool:
+    """Has the job started another round? A job can seem dead while its nodes, between two rounds, have no lease."""
+    return later.job_id == earlier.job_id and later.round > earlier.round
 
 
 def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> bool:

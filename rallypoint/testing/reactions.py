@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
-from rallypoint.testing.cluster import FaultKind, Outcome
+from rallypoint.testing.cluster import FaultKind, Outcome, Worker
 from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, ROUND, SHUTDOWN_TIMEOUT_S, Group, History, Incident
 from rallypoint.testing.invariants import Invariant
 from rallypoint.testing.simulation import SimulatedCluster
@@ -72,6 +72,9 @@ def is_undisturbed(history: History, time: float, besides: Incident | None = Non
             return False
         if is_lost and fault.node in rounds[-1].nodes:
             return False
+        has_witness = any(history.nodes[name].started_at < incident.time for name in rounds[-1].nodes)
+        if is_lost and not has_witness and time < incident.time + history.heartbeat_timeout_s:
+            return False  # Nobody has evicted the node, so it still has its heartbeat.
     return True
 
 
@@ -248,8 +251,16 @@ def job_ends_promptly(history: History) -> Iterator[str]:
         has_newcomers = not names <= {*group.nodes, *history.healthy_nodes(began_at - REGISTRATION_S)}
         if has_newcomers or history.round_size(len(names)) > len(group.nodes):
             continue
+        names -= {worker.node for worker in _stale_workers(history, group, began_at)}
         if deadline < until and (remaining := names & set(history.healthy_nodes(deadline))):
             yield f"{min(remaining)} still runs {deadline - began_at:.1f} s after the job began to end"
+
+
+def _stale_workers(history: History, group: Group, time: float) -> Iterator[Worker]:
+    """Yield the workers that a node outside this group was still stopping at that time."""
+    for worker in history.cluster.workers():
+        if worker.node not in group.nodes and worker.started_at < time < (worker.ended_at or math.inf):
+            yield worker
 
 
 def cut_off_workers_stop(history: History) -> Iterator[str]:
