@@ -79,7 +79,7 @@ def main() -> None:
         program.module("rallypoint.impl.agent.elastic_agent").WorkerProcesses = WorkerProcesses
         total = Result()
         for batch in plan_batches(given.jobs, given.seed, BACKENDS[:2]):
-            if batch.shape == "small":
+            if batch.shape in ("simple", "small"):
                 result = play_batch(batch, program)
                 for number, violation in enumerate(result.violations, len(total.violations) + 1):
                     show(number, violation, given.save)

@@ -14,9 +14,11 @@ def main() -> None:
     for backend in BACKENDS:
         play_batch(Batch(backend, 2, seed=0))  # The first job loads the code.
         gc.freeze()
-        result = play_batch(Batch(backend, JOBS, seed=1))
-        speedup = result.counts["simulated seconds"] / result.seconds
-        print(f"{backend}: {JOBS / result.seconds:.1f} jobs and {speedup:.0f} simulated seconds per CPU second")
+        for shape in ("simple", "small"):
+            result = play_batch(Batch(backend, JOBS, seed=1, shape=shape))
+            speedup = result.counts["simulated seconds"] / result.seconds
+            rates = f"{JOBS / result.seconds:.1f} jobs and {speedup:.0f} simulated seconds per CPU second"
+            print(f"{backend}, {result.counts['faults'] / JOBS:.1f} faults per job: {rates}")
 
 
 if __name__ == "__main__":

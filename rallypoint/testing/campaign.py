@@ -29,10 +29,13 @@ BYTES_PER_JOB = 2048
 SHRINK_SEEDS = 3
 SHAPES: Mapping[str, Mapping[str, Any]] = {
     "small": {},
+    "simple": {},
     "large": {"min_size": 17, "max_nodes": 24},
     "long": {"max_nodes": 3, "idle_s": 7500},
 }
 """The attributes of the machine for each kind of job. From 17 nodes on, the dynamic protocol writes in batches."""
+STEPS_PER_SIMPLE_JOB = 1
+"""The strictest invariants apply only while nothing else disturbs a job, which is rare after several steps."""
 BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1))
 """The two recommended backends get most jobs."""
 
@@ -75,9 +78,10 @@ class Result:
 
 
 def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) -> list[Batch]:
-    """Of 1,000 jobs, about 10 are large, and one lasts for hours."""
+    """Of 1,000 jobs, 500 are simple, 10 are large, and one lasts for hours."""
     batches: list[Batch] = []
-    for shape, share, size in (("long", 0.001, 2), ("large", 0.01, 5), ("small", 1, BATCH_JOBS)):
+    shapes = ("long", 0.001, 2), ("large", 0.01, 5), ("simple", 0.5, BATCH_JOBS), ("small", 1, BATCH_JOBS)
+    for shape, share, size in shapes:
         count = int(share * jobs) if shape != "small" else jobs - sum(batch.jobs for batch in batches)
         for index, done in enumerate(range(0, count, size)):
             batches.append(Batch(backends[index % len(backends)], min(size, count - done), seed + len(batches), shape))
@@ -120,7 +124,8 @@ def play_batch(
 
     for name, value in {**SHAPES[batch.shape], "backend": batch.backend, "program": program}.items():
         setattr(Machine, name, value)
-    how = settings(stateful_step_count=STEPS_PER_JOB + 1, database=None, deadline=None)
+    steps = STEPS_PER_SIMPLE_JOB if batch.shape == "simple" else STEPS_PER_JOB
+    how = settings(stateful_step_count=steps + 1, database=None, deadline=None)
     play_job = get_state_machine_test(Machine, settings=how).hypothesis.fuzz_one_input  # type: ignore[no-untyped-call]
     random = Random(f"{batch.seed} {batch.backend}")
     while result.counts["jobs"] < batch.jobs:

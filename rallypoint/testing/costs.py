@@ -20,6 +20,7 @@ from rallypoint.testing.simulation import SimulatedCluster
 FEW_NODES = 8
 MAX_REQUESTS_PER_SECOND = 600
 ROLL_CALL_REQUESTS_PER_SECOND = 45
+START_REQUESTS = 62
 MAX_BUSY_LOOP_S = 0.1
 JOIN_S = 0.5
 """From the end of a round's last worker to the start of the next round's."""
@@ -93,6 +94,22 @@ def restarts_are_cheap(history: History, cluster: SimulatedCluster) -> Iterator[
             yield f"the store has {growth} keys more in {after} than in {before}"
 
 
+def start_is_cheap(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """The requests that an average node needs for an undisturbed first round do not grow with the size of the job."""
+    for first in history.rounds[:1]:
+        starts = [node.started_at for node in history.nodes.values() if node.started_at <= first.started_at]
+        if starts == [0] * cluster.job.max_nodes and not history.faults_between(0, first.started_at):
+            count = sum(_count_requests(cluster, name, 0, first.started_at) for name in first.nodes) / len(starts)
+            if count > START_REQUESTS:
+                yield f"the nodes have sent {count:.0f} requests each until {first}"
+
+
+def keys_expire(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """A job leaves nothing in etcd for good, however it ends."""
+    for key in cluster.keys_without_lease():
+        yield f"the key {key} has no lease"
+
+
 def nobody_spins(history: History, cluster: SimulatedCluster) -> Iterator[str]:
     """Whatever the faults, no agent computes or sends requests without a pause."""
     for name, agent in cluster.agents.items():
@@ -147,6 +164,8 @@ def _find_slow_exits(history: History) -> Iterator[str]:
 COST_POLICIES: Mapping[str, Invariant] = {
     "TrainingIsCheap": in_retrospect(training_is_cheap),
     "RestartsAreCheap": in_retrospect(restarts_are_cheap),
+    "StartIsCheap": in_retrospect(start_is_cheap),
+    "KeysExpire": in_retrospect(keys_expire),
     "NobodySpins": in_retrospect(nobody_spins),
     "NoTimeIsWasted": in_retrospect(no_time_is_wasted),
 }

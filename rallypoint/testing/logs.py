@@ -24,10 +24,13 @@ FATES = {
 DOWN_TIME = re.compile(r"; down ([\d.]+) s")
 DOWN_TIME_ERROR_S = 1.0
 WAITING_TIME = re.compile(r" \((\d+) s\)$")
+JOB_FAILURE = re.compile(r"the job has failed in round .*? in total\): (.*)")
 JOINED_HOSTS = re.compile(r"^waiting for nodes: .*?: (.*) \(")
 PROGRESS_INTERVAL_S = 2
 REMINDER_S = 30
 NOTICED_OUTAGE_S = 19
+FLOOD_LINES = 8
+FLOOD_S = 3
 TROUBLE = re.compile(
     r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:"
     r"|was blocked|has no effect|a lost node may cost|^run 'job': "
@@ -117,6 +120,27 @@ def success_is_logged(history: History, cluster: SimulatedCluster) -> Iterator[s
                     yield f"{name} has exited with 0 after {group}, and has not logged {summary!r}"
 
 
+def failure_has_a_true_cause(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """The line that says why a job has failed names something that has happened."""
+    for line in cluster.logs():
+        if (match := JOB_FAILURE.search(line.text)) and not _has_happened(history, cluster, match[1], line.time):
+            yield f"{line.node} gives a wrong cause: {line.text}"
+
+
+def _has_happened(history: History, cluster: SimulatedCluster, cause: str, time: float) -> bool:
+    incidents = history.faults_between(0, time)
+    if any(incident.fault.seconds for incident in incidents) or history.store_losses():
+        return True  # A node that is held up can look like a lost one, or make workers fail.
+    lost = [cluster.host_name(each.fault.node) for each in incidents if each.fault.kind in FATAL_FAULTS]
+    hosts = re.findall(r"host\d+", cause.partition(". The first failure")[0])
+    if "too few nodes remain and no restart is left" in cause:
+        return bool(hosts) and set(hosts) <= set(lost)
+    if "times or more" in cause:
+        return bool(hosts) and lost.count(hosts[0]) >= 3
+    has_failed_worker = any(incident.fault.kind is FaultKind.FAIL_WORKER for incident in incidents)
+    return has_failed_worker and "--max-restarts is exhausted" in cause
+
+
 def waits_are_logged(history: History, cluster: SimulatedCluster) -> Iterator[str]:
     """A node says what it waits for, and since when. One that is cut off from the store warns of that once."""
     first_event = min((incident.time for incident in history.incidents), default=cluster.now)
@@ -180,6 +204,16 @@ def log_is_short(history: History, cluster: SimulatedCluster) -> Iterator[str]:
             last_wait[line.node] = line
 
 
+def log_is_not_flooded(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """Whatever the faults, no node repeats a warning in quick succession."""
+    times: dict[tuple[str, str], list[float]] = {}
+    for line in cluster.world.warnings:
+        earlier = times.setdefault((line.node, re.sub(r"[\d.]+ s\b", "", line.text)), [])
+        earlier.append(line.time)
+        if len(earlier) >= FLOOD_LINES and line.time - earlier[-FLOOD_LINES] < FLOOD_S:
+            yield f"{line.node} has warned {FLOOD_LINES} times within {FLOOD_S} s: {line.text}"
+
+
 def _has_store_trouble(history: History, time: float) -> bool:
     faults = (incident.fault for incident in history.faults_between(time - aftermath_s(history), time))
     return bool(history.store_losses()) or any(fault.kind not in FATAL_FAULTS | WORKER_FAULTS for fault in faults)
@@ -189,7 +223,9 @@ LOG_POLICIES: Mapping[str, Invariant] = {
     "RoundsAreLogged": in_retrospect(rounds_are_logged),
     "LogExplainsRestarts": in_retrospect(log_explains_restarts),
     "SuccessIsLogged": in_retrospect(success_is_logged),
+    "FailureCauseIsTrue": in_retrospect(failure_has_a_true_cause),
     "WaitsAreLogged": in_retrospect(waits_are_logged),
     "LogIsCalm": in_retrospect(log_is_calm),
     "LogIsShort": in_retrospect(log_is_short),
+    "LogIsNotFlooded": in_retrospect(log_is_not_flooded),
 }

@@ -139,11 +139,17 @@ FORGERIES = {
     "LateNodeExits": lambda job: job.add_node(started_at=1000),
     "TrainingIsCheap": lambda job: job.send(3, 50),
     "RestartsAreCheap": lambda job: job.send(job.history.incidents[0].time + 0.001, 100),
+    "StartIsCheap": lambda job: job.send(0.001, 100),
+    "KeysExpire": lambda job: job.change([job.cluster], keys_without_lease=lambda: ["record"]),
     "NobodySpins": lambda job: job.change([job.cluster.agents["A"]], busy_loop_s=1),
     "NoTimeIsWasted": lambda job: (job.change([job.cluster.world], stall_chance=0), job.change(job.new, started_at=2)),
     "RoundsAreLogged": lambda job: job.rewrite_log("has rank 1", "has rank 0"),
     "LogExplainsRestarts": lambda job: job.rewrite_log("restart 1 of 1", "restart 0 of 1"),
     "SuccessIsLogged": lambda job: job.rewrite_log("restarts: 1", "restarts: 0"),
+    "FailureCauseIsTrue": lambda job: job.log(
+        LogLine(3, "A", "the job has failed in round 2 (down 0 s in total): the node that hosts the store has left")
+    ),
+    "LogIsNotFlooded": lambda job: job.cluster.world.warnings.extend([LogLine(3, "A", "waiting for etcd")] * 8),
     "WaitsAreLogged": lambda job: job.log(LogLine(0.01, "A", "waiting for nodes (30 s)")),
     "LogIsCalm": lambda job: job.cluster.world.warnings.append(LogLine(3, "A", "going on without etcd")),
     "LogIsShort": lambda job: job.log(*[LogLine(3, "A", "sent SIGTERM to rank 0")] * 3),
@@ -252,7 +258,7 @@ def test_an_invalid_schedule_is_one_line(old, new, tmp_path, capsys):
 def test_a_campaign_has_all_kinds_of_jobs():
     batches = plan_batches(4000, seed=1)
     assert sum(batch.jobs for batch in batches) == 4000
-    assert {batch.shape for batch in batches} == {"small", "large", "long"}
+    assert {batch.shape for batch in batches} == {"simple", "small", "large", "long"}
     assert len({batch.seed for batch in batches}) == len(batches)
 
 

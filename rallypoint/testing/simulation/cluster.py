@@ -118,6 +118,10 @@ class SimulatedCluster(Cluster):
         server = listener and listener.server
         return [key.decode() for key in server.keys] if isinstance(server, TcpStoreServer) else []
 
+    def keys_without_lease(self) -> list[str]:
+        """Return the keys of etcd's v3 API that will never expire."""
+        return [] if self.etcd is None else [node.key for node in self.etcd.v3.store.nodes if not node.lease]
+
     def make_punctual(self) -> None:
         """From now on no thread stalls or oversleeps, so that a time shows only what the product has waited."""
         self.world.stall_chance = self._training.oversleep_s = 0
