@@ -122,12 +122,18 @@ class Admission:
             with suppress(RendezvousConnectionError):
                 record = self._read_running_job()
                 self._may_have_to_give_way = self._is_outside_of(record)
-                has_waited = (record.round_id, record.phase) == self._waited_out
-                if not has_waited and admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
-                    # A node whose exchange was interrupted is a member without knowing it.
-                    owners = _find_place_owners(record, self._job.read_roster(record.round_id).members)
-                    return process_of(self._rendezvous.node_id) not in owners
+                return self.is_kept_out_by(record)
         return False
+
+    def is_kept_out_by(self, record: Record) -> bool:
+        """Return whether this record reserves all places for others, and this node has not yet waited for them."""
+        has_waited = (record.round_id, record.phase) == self._waited_out
+        if has_waited or not admission.must_give_way(record, self.round_id, self._rendezvous.node_id):
+            return False
+        self._may_have_to_give_way = True
+        # A node whose exchange was interrupted is a member without knowing it.
+        owners = _find_place_owners(record, self._job.read_roster(record.round_id).members)
+        return process_of(self._rendezvous.node_id) not in owners
 
     def _read_running_job(self) -> Record:
         record = self._job.read_record()

@@ -175,12 +175,18 @@ def coordinate(
     living_nodes: Callable[[], frozenset[str]],
     applications: Sequence[Application],
     heartbeat_timeout: float = 0.0,
+    keeps_out: Callable[[Record], bool] = lambda record: False,
 ) -> list[Assignment]:
-    """Plan the round, record it, and return one assignment for each application."""
+    """Plan the round, record it, and return one assignment for each application.
+
+    ``keeps_out`` tells whether a record reserves all places for others. It may be newer than the rendezvous.
+    """
     applications = _with_distinct_labels(applications)
     offers, new_id = [application.offer for application in applications], secrets.token_hex(6)
     while True:
         record = job.read_record()
+        if keeps_out(record):
+            raise DistStoreError("the members of the last round need their places")
         before, living = job.read_roster(record.round_id), living_nodes()
         if any(offer.member.rendezvous_id not in living for offer in offers):
             raise DistStoreError("a node was lost after it had made its offer")

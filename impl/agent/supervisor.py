@@ -453,8 +453,14 @@ class Supervisor:
         if exchange.is_mixed():
             return ranks
         if info.rank == 0:
-            living_nodes, heartbeat_timeout = self._rendezvous.living_nodes, self._rendezvous.heartbeat_timeout
-            assignments = coordinate(self._rules, self._job, living_nodes, exchange.collect_offers(), heartbeat_timeout)
+            assignments = coordinate(
+                self._rules,
+                self._job,
+                self._rendezvous.living_nodes,
+                exchange.collect_offers(),
+                self._rendezvous.heartbeat_timeout,
+                self._admission.is_kept_out_by,
+            )
             own = assignments[0].ranks
             if not workers_running and (own is None or own.group_rank != 0):
                 self._worker_store.close()  # The node that gets rank 0 may need the same port on the same host.

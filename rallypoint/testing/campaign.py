@@ -36,8 +36,8 @@ SHAPES: Mapping[str, Mapping[str, Any]] = {
 """The attributes of the machine for each kind of job. From 17 nodes on, the dynamic protocol writes in batches."""
 STEPS_PER_SIMPLE_JOB = 1
 """The strictest invariants apply only while nothing else disturbs a job, which is rare after several steps."""
-BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1))
-"""The two recommended backends get most jobs."""
+BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1, 0, 1, 0, 0, 1, 0, 0, 1, 0, 0))
+"""The two recommended backends get nine jobs in ten."""
 
 
 class Batch(NamedTuple):

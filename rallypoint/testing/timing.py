@@ -15,6 +15,7 @@ from rallypoint.testing.history import (
     FATAL_FAULTS,
     GRACE_S,
     REGISTRATION_S,
+    ROUND,
     SHUTDOWN_TIMEOUT_S,
     Group,
     History,
@@ -158,8 +159,13 @@ def no_member_is_left_behind(history: History) -> Iterator[str]:
 
 
 def _is_overrun(history: History, before: Group, after: Group, staying: set[str]) -> bool:
-    """Have more nodes come than there were vacant places, and one of them too late to be counted?"""
+    """Have more nodes come than there were vacant places, and one of them too late to be counted?
+
+    Standbys register anew for each round, so they come late for one that breaks while it starts.
+    """
     late = [name for name in after.nodes if history.nodes[name].started_at > before.ended_at - REGISTRATION_S]
+    if after.number(ROUND) > before.number(ROUND) + 1:
+        late = list(after.nodes)
     is_full = len(staying) < len(after.nodes) == history.cluster.job.max_nodes
     return is_full and bool(set(late) - staying) and bool(history.faults_between(before.started_at, after.started_at))
 

@@ -230,3 +230,17 @@ def test_a_member_of_a_round_that_was_lost_with_the_store_does_not_move_the_memb
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "C"))
         seconds_until_training(cluster, "BC")
         assert cluster.training_nodes() == ["B", "C"]
+
+
+@pytest.mark.ci
+def test_standbys_that_have_met_before_the_members_are_back_do_not_stop_their_workers():
+    with SimulatedCluster(JobSpec(ETCD3, 2, 2)) as cluster:
+        start(cluster, "AB", standbys="ST")
+        cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=12))
+        for name in "AB":
+            cluster.inject(Fault(FaultKind.PAUSE, name, 14))
+        cluster.inject(Fault(FaultKind.PAUSE, seconds=4, at_request=1, within="collect_offers"))
+        cluster.advance(40)
+        assert cluster.struck[-1][1].node in "ST"
+        assert round_sizes(cluster) == [2], cluster.timeline()
+        assert cluster.training_nodes() == ["A", "B"]
