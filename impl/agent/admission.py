@@ -183,13 +183,17 @@ class Admission:
         stopping = [member for member in self._members if member.rendezvous_id in living]
         if stopping:
             self._witnessed_round_id = record.round_id
+        if (joined_nodes := self._rendezvous.joined_nodes()) is not None:
+            # A member that has tried to regroup stops its workers under another lease than the roster names.
+            outside = set(map(process_of, living - joined_nodes))
+            stopping += [member for member in returning if process_of(member.rendezvous_id) in outside]
         # The record may be that of a job that has died out, and then the nodes of the next one are still starting.
         knows_round = record.round_id in (self.round_id, self._witnessed_round_id)
         is_in_time = now - self._judging_since < self._time_to_return(stopping)
         return Arrivals(
             joined=joined,
             living=len(living),
-            stopping=len(stopping) if is_in_time else 0,
+            stopping=len(set(stopping)) if is_in_time else 0,
             is_settled=now - self._changed_at > self._doubt_timeout(),
             can_tell_losses=knows_round and not self._rendezvous.had_outage_recently(),
             is_owner_expected=admission.is_expected(

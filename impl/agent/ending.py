@@ -16,11 +16,12 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.agent import story
+from rallypoint.impl.agent.monitor import GRACE_S
 from rallypoint.impl.agent.predecessor import Predecessor
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
-from rallypoint.impl.core.outage import retry_during_outage
+from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage, retry_once
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.identity import Launch, has_finished_and_left
 from rallypoint.model.job.losses import is_turned_away
@@ -31,7 +32,6 @@ from rallypoint.model.job.rules import Rules
 POLL_INTERVAL_S = 0.5
 ACKNOWLEDGEMENT_POLL_INTERVAL_S = 0.05
 LATE_READER_S = 3.0
-OWN_STORE_TIMEOUT_S = 1.0  # A host that is about to exit repeats a request whose connection was reset.
 CUT_OFF_READER_S = 30.0  # The store's host waits this long for a finished node that has not yet learnt the outcome.
 
 _T = TypeVar("_T")
@@ -51,7 +51,9 @@ class JobEnding:
         self._started = time.monotonic()
         self._ran_before = handler.run_id in _runs_of_this_process
         _runs_of_this_process.add(handler.run_id)
-        self._came_late = self._finished_before = False
+        self._came_late = self._rendezvous.store_outlives_job  # If etcd does not say, that is the safe assumption.
+        self._finished_before = False
+        self._needed_until = 0.0
         self.predecessor = Predecessor(Record())
         self.final_record: Record | None = None
         """The end of this node's job, if the node has read it already. The store may not be there much longer."""
@@ -107,7 +109,9 @@ class JobEnding:
             self._retry(close, is_worthwhile=self._rendezvous.store_outlives_job and outcome == SUCCEEDED)
 
     def _retry(self, request: Callable[[], _T], *, is_worthwhile: bool) -> _T:
-        return retry_during_outage(request, self._rendezvous.timeout if is_worthwhile else 0, self._rendezvous.where)
+        if is_worthwhile:
+            return retry_during_outage(request, self._rendezvous.timeout, self._rendezvous.where)
+        return retry_once(request)
 
     def accept_closed_run(self, error: RendezvousClosedError, *, workers_failed: bool) -> None:
         """Return if this node's own job has succeeded without it. Otherwise raise RendezvousClosedError."""
@@ -121,7 +125,12 @@ class JobEnding:
                 raise
             roster = Roster()
         self.predecessor.reconsider(record)
-        is_stale = record.job_id == self.predecessor.job_id and not self._came_late and self.final_record is None
+        is_of_predecessor = record.job_id == self.predecessor.job_id
+        # The node may have started after the success, and before the run was closed.
+        came_late = self._came_late or (
+            is_of_predecessor and record.phase == SUCCEEDED and isinstance(error, JobSucceededError)
+        )
+        is_stale = is_of_predecessor and not came_late and self.final_record is None
         outcome = record.phase if record.phase in ENDED and not is_stale else ""
         if outcome == FAILED:
             advice = ". A new job needs its own --rdzv-id" * self._came_late
@@ -134,7 +143,7 @@ class JobEnding:
         why = self._rules.why_another_job(
             self._launch,
             launches,
-            came_late=self._came_late,
+            came_late=came_late,
             ran_before=self._ran_before,
             finished_before=self._finished_before,
         )
@@ -149,12 +158,12 @@ class JobEnding:
             if self._rendezvous.hosts_store and not at_once:
                 self._rendezvous.leave()
                 with suppress(RendezvousError):
-                    self._retry(self._host_for_others, is_worthwhile=True)
+                    self._host_for_others()
                     self._retry(self._wait_for_finished_nodes, is_worthwhile=True)
         finally:
             with suppress(RendezvousError):
                 if self._rendezvous.hosts_store:
-                    retry_during_outage(self._end_job_for_all, OWN_STORE_TIMEOUT_S, self._rendezvous.where)
+                    retry_once(self._end_job_for_all)
             self._rendezvous.close()
 
     def _end_job_for_all(self) -> None:
@@ -176,13 +185,19 @@ class JobEnding:
             time.sleep(ACKNOWLEDGEMENT_POLL_INTERVAL_S)
 
     def _host_for_others(self) -> None:
-        told = False
-        while not self._rendezvous.is_closed() and self._job.read_record().phase not in ENDED:
-            others_may_come = time.monotonic() - self._started < self._handler.options.last_call_timeout
-            is_early = others_may_come and self._handler.has_joined is None
-            if not self._rules.store_host_stays(len(self._rendezvous.living_nodes()), is_early=is_early):
-                return
-            if not told:
+        outage, has_told = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where), False
+        while outage.ask(self._is_store_needed, True):
+            if not has_told:
                 story.tell("this node has left the job, but keeps hosting its store for the others", logging.WARNING)
-            told = True
+            has_told = True
             time.sleep(POLL_INTERVAL_S)
+
+    def _is_store_needed(self) -> bool:
+        """The others ride out the absence of a node for ``GRACE_S``, and need the store meanwhile."""
+        if self._rendezvous.is_closed() or self._job.read_record().phase in ENDED:
+            return False
+        others, now = len(self._rendezvous.living_nodes()), time.monotonic()
+        if self._rules.store_host_stays(others, is_early=False):
+            self._needed_until = now + GRACE_S
+        is_early = now - self._started < self._handler.options.last_call_timeout and self._handler.has_joined is None
+        return now < self._needed_until or self._rules.store_host_stays(others, is_early=is_early)

@@ -102,7 +102,8 @@ class RoundMonitor:
         restarts_left = self._member.max_restarts - self.record.restarts
         limit = None
         if model.gives_up_without_store(self.node, restarts_left, barrier_over):
-            limit = 0.0 if leaving else STORE_GRACE_S
+            is_needed = self.node.serves and workers == SUCCEEDED
+            limit = 0.0 if leaving and not is_needed else STORE_GRACE_S
         elif workers == RUNNING and self._lifetime.outage_timeout != DEFAULTS.outage_timeout:
             # A short join_timeout overrides only the default, for the jobs that use it to give up early.
             limit = self._lifetime.outage_timeout + self._rendezvous.timeout

@@ -16,7 +16,11 @@ class Predecessor:
     def job_id(self) -> str:
         return self._record.job_id
 
+    def forget(self) -> None:
+        """Call this when a member of that job has shown that it lives."""
+        self._record = Record()
+
     def reconsider(self, seen: Record) -> None:
         """Forget the job if this later record shows that it was not over."""
         if has_gone_on(self._record, seen):
-            self._record = Record()
+            self.forget()

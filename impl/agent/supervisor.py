@@ -131,7 +131,9 @@ class Supervisor:
         self._admission = Admission(
             self._rendezvous, self._job, handler.options, spec.stop_timeout, self._lifetime, self.ending.predecessor
         )
-        self._takeover = Takeover(self._rendezvous, self._job, self._name, self._lifetime.seconds)
+        self._takeover = Takeover(
+            self._rendezvous, self._job, self._name, self._lifetime.seconds, self.ending.predecessor
+        )
         self._ports = PortKeeper(self._job, agent_store=handler.use_agent_store)
         self._tickets: list[str] = []
         self._member_ticket = ""
@@ -206,6 +208,7 @@ class Supervisor:
                 deadline = None
                 continue
             deadline = deadline or time.monotonic() + self._rendezvous.timeout
+            deadline = max(deadline, self._rendezvous.standby_until + self._rendezvous.timeout)
             self._tickets.append(secrets.token_hex(6))
             try:
                 return self._start_round(info)
@@ -233,7 +236,10 @@ class Supervisor:
             if not self._handler.membership_status().stale:
                 return False
             # Members that have finished may leave. That does not end the round while others are there.
-            return self._job.read_record().phase != FINISHING or len(self._rendezvous.living_nodes()) <= 1
+            if (record := self._job.read_record()).phase != FINISHING:
+                return True
+            members = self._job.read_roster(record.round_id).members
+            return self._rendezvous.living_nodes().isdisjoint(member.rendezvous_id for member in members)
 
         story.tell(f"waiting as a standby, because a round takes nodes in steps of {self._rules.node_unit} (node_unit)")
         self._close_round()

@@ -18,6 +18,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 
 from rallypoint.impl.agent import story
 from rallypoint.impl.agent.liveness import LivenessWatcher, is_refused
+from rallypoint.impl.agent.predecessor import Predecessor
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.outage import OutageTolerance
@@ -38,7 +39,10 @@ class Takeover:
     ``witnessed_round`` is the id of a round that this node has seen running, and does not know to have stopped.
     """
 
-    def __init__(self, rendezvous: AnyRendezvous, job: JobStore, name: str, lifetime: float) -> None:
+    def __init__(
+        self, rendezvous: AnyRendezvous, job: JobStore, name: str, lifetime: float, predecessor: Predecessor
+    ) -> None:
+        self._predecessor = predecessor
         self._rendezvous = rendezvous
         self._job = job
         self._name = name
@@ -46,6 +50,8 @@ class Takeover:
         self._witnessed_members: tuple[Member, ...] = ()
         self._store_lost_at: float | None = None
         self._has_left = False
+        self._unreported: tuple[str, int] | None = None
+        """The arguments of a ``report_local_losses`` that could not reach the store."""
         self.witnessed_round = ""
 
     def report_local_losses(self, label: str, own_liveness_port: int) -> None:
@@ -56,15 +62,18 @@ class Takeover:
             is_loopback = member.host.startswith("127.") and label.startswith("127.")  # Both were given --local-addr.
             return is_loopback or (host_of(member.label) == label and is_this_host(member.host))
 
-        with suppress(RendezvousConnectionError):
+        self._unreported = None
+        try:
             record = self._job.read_record()
             if not record.round_id or record.phase in ENDED:
                 return
-            members = self._job.read_roster(record.round_id).members
+            members = (member for member in self._job.read_roster(record.round_id).members if member.node != self._name)
             local = (member for member in members if member.liveness_port and is_local(member))
             for member in islice(local, MAX_LOCAL_MEMBERS):
                 if member.liveness_port == own_liveness_port or is_refused(member.host, member.liveness_port):
                     self._job.mark_dead(member.ticket)
+        except RendezvousConnectionError:
+            self._unreported = label, own_liveness_port
 
     @contextmanager
     def watching_members(self) -> Iterator[None]:
@@ -102,7 +111,11 @@ class Takeover:
         asked_at = time.monotonic()
         record = self._job.read_record()
         if record.doubt != doubted.doubt or record.phase in ENDED:
+            if record.job_id == self._predecessor.job_id and self._has_member_answered(record):
+                self._predecessor.forget()
             return True
+        if self._unreported is not None:
+            self.report_local_losses(*self._unreported)
         roster = self._job.read_roster(doubted.round_id)
         lifetime = self._longest_lifetime(roster.members)
         for member in roster.members:
@@ -120,6 +133,11 @@ class Takeover:
                 logging.WARNING,
             )
         return False
+
+    def _has_member_answered(self, record: Record) -> bool:
+        """Other nodes end a doubt only if a member has stopped."""
+        roster = self._job.read_roster(record.round_id)
+        return bool(roster.members) and not self._job.find_stopped(record, roster)
 
     def _forget_lost_round(self) -> None:
         """The store has lost its data. The members of the witnessed round cannot renew their lifetime since then."""

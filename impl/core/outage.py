@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
@@ -41,6 +41,7 @@ class OutageTolerance:
                 self._since = asked
                 if limit:
                     logger.warning("going on without %s, for %g s at most: %s", self._where, limit, error)
+                    return meanwhile  # One failure shows no outage, however long this node was held up before it.
             if time.monotonic() - self._since > limit:
                 raise
             return meanwhile
@@ -66,6 +67,13 @@ def retry_during_outage(request: Callable[[], _T], timeout: float, where: str) -
                 has_warned = True
                 logger.warning("waiting for %s, for %.0f s at most: %s", where, deadline - time.monotonic(), error)
             time.sleep(RETRY_PAUSE_S)
+
+
+def retry_once(request: Callable[[], _T]) -> _T:
+    """Repeat a request whose reply may have been lost, to a store that is not worth waiting for."""
+    with suppress(RendezvousConnectionError):
+        return request()
+    return request()
 
 
 class OutageMemory:

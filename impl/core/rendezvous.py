@@ -120,6 +120,11 @@ class Rendezvous(ABC, Generic[W]):
         """Whether the store has lost the round behind which this node was waiting as a standby."""
         return False
 
+    @property
+    def standby_until(self) -> float:
+        """When this node last stopped waiting as a standby, on the monotonic clock, or 0."""
+        return self._was_standby_at
+
     def had_outage_recently(self) -> bool:
         """Return whether this node has had trouble with the store within one heartbeat timeout. It makes no request."""
         return self._driver.outages.is_recent()
@@ -220,6 +225,10 @@ class Rendezvous(ABC, Generic[W]):
     def is_round_over(self) -> bool:
         """Return whether this member's round is broken or superseded, by a state that is not older than this call."""
         return self.membership_status().stale
+
+    def joined_nodes(self) -> frozenset[str] | None:
+        """Return the ids of the nodes in the last call that this node owns, if the protocol names them."""
+        return None
 
     def job_bell(self) -> ChangeBell | None:
         """Return a bell for changes of the job record, if the store can offer one."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
@@ -74,15 +73,21 @@ class TcpStoreBackend:
 
     def holds_closed_run(self) -> bool:
         """Return whether the store answers, and its run is closed."""
-        with contextlib.suppress(DistNetworkError):
+        is_closed = self._ask_if_closed()
+        return bool(self._ask_if_closed() if is_closed is None else is_closed)
+
+    def _ask_if_closed(self) -> bool | None:
+        """Return None if a store may be there, but no answer has come."""
+        try:
             found = self.get_state()
-            return found is not None and SharedState(found[0]).document.closed
-        return False
+        except DistNetworkError as error:
+            return False if isinstance(error.__cause__, ConnectionRefusedError) else None
+        return found is not None and SharedState(found[0]).document.closed
 
     def wait_for_previous_job(self, seconds: float) -> None:
         """Wait while the store holds a closed run. That is the previous job, whose host is about to exit."""
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and self.holds_closed_run():
+        while time.monotonic() < deadline and self._ask_if_closed() is not False:
             time.sleep(RETRY_PAUSE_S)
 
     def serve_if_host(self) -> None:

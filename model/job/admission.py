@@ -36,7 +36,7 @@ class Arrivals(NamedTuple):
     living: int
     """How many nodes have a lease. A node has none for a moment when it moves from one round to the next."""
     stopping: int
-    """How many members of the last round still have their old lease, and have time left to stop their workers."""
+    """How many members of the last round still have an old lease, and have time left to stop their workers."""
     is_settled: bool
     """Whether the living nodes have been the same for longer than that moment."""
     can_tell_losses: bool

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from itertools import zip_longest
 from typing import NamedTuple
 
-from rallypoint.model.job.record import Record, RollCall
+from rallypoint.model.job.record import INTERRUPTED, Record, RollCall
 
 ANY = "*"
 
@@ -99,8 +99,12 @@ def has_finished_and_left(label: str, call: RollCall, living: Collection[str]) -
 
 
 def has_gone_on(earlier: Record, later: Record) -> bool:
-    """Has the job started another round? A job can seem dead while its nodes, between two rounds, have no lease."""
-    return later.job_id == earlier.job_id and later.round > earlier.round
+    """Have members of the job acted between these records? A job seems dead while its nodes have no lease.
+
+    That happens between two rounds, and in an outage. Nodes of the next job can only interrupt its round.
+    """
+    has_acted = later.round > earlier.round or later.phase not in (earlier.phase, INTERRUPTED)
+    return later.job_id == earlier.job_id and has_acted
 
 
 def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> bool:

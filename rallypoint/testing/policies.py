@@ -63,7 +63,7 @@ def role_ranks_are_dense(history: History) -> Iterator[str]:
 def ranks_are_stable(history: History) -> Iterator[str]:
     """From one round to the next, nodes keep their ranks. If the job shrinks, they keep their order."""
     for before, after in pairwise(history.rounds):
-        if after.number(ROUND) in (0, before.number(ROUND) + 1):
+        if after.number(ROUND) in (0, before.number(ROUND) + 1) and not _may_hide_a_round(history, before, after):
             survivors = sorted(before.nodes.keys() & after.nodes.keys(), key=before.nodes.__getitem__)
             if after.number("GROUP_WORLD_SIZE") < before.number("GROUP_WORLD_SIZE"):
                 is_stable = survivors == sorted(survivors, key=after.nodes.__getitem__)
@@ -73,20 +73,27 @@ def ranks_are_stable(history: History) -> Iterator[str]:
                 yield f"{before} became {after}"
 
 
+def _may_hide_a_round(history: History, before: Group, after: Group) -> bool:
+    """New nodes may have filled a round on an empty store, which a fault has ended before any worker started."""
+    relaunches = [node.started_at for name, node in history.nodes.items() if history.hosts_store(name)][1:]
+    return any(before.started_at < time and history.faults_between(time, after.started_at) for time in relaunches)
+
+
 def one_round_runs_at_a_time(history: History) -> Iterator[str]:
     """No two rounds ever have all their workers running."""
     complete = sorted((group for group in history.rounds if group.is_complete), key=lambda group: group.started_at)
     for earlier, later in combinations(complete, 2):
         end = min(earlier.ended_at, later.ended_at, history.cluster.now)
-        if later.started_at < end and not _cannot_know_of_earlier_rounds(history, later):
+        if later.started_at < end and not _cannot_know_of(history, earlier, later):
             yield f"{earlier} and {later} ran side by side from {later.started_at:.1f} s to {end:.1f} s"
 
 
-def _cannot_know_of_earlier_rounds(history: History, group: Group) -> bool:
-    """The store has lost its data, and none of these agents was a member before."""
-    losses = [incident.time for incident in history.store_losses() if incident.time < group.started_at]
-    workers = history.cluster.workers()
-    return bool(losses) and not any(worker.node in group.nodes and worker.started_at < losses[-1] for worker in workers)
+def _cannot_know_of(history: History, earlier: Group, later: Group) -> bool:
+    """The store has lost its data, and no agent of the later round was a member of the earlier one, or since then."""
+    losses = [incident.time for incident in history.store_losses() if incident.time < later.started_at]
+    workers = (worker for worker in history.cluster.workers() if worker.node in later.nodes)
+    since = earlier.workers[0].started_at
+    return bool(losses) and not any(since <= worker.started_at < losses[-1] for worker in workers)
 
 
 def rounds_stay_apart(history: History) -> Iterator[str]:
@@ -107,7 +114,7 @@ def ports_are_free(history: History) -> Iterator[str]:
         old, new = earlier.workers[0], later.workers[0]
         if all(old.environment[name] == new.environment[name] for name in ("MASTER_ADDR", "MASTER_PORT")):
             alive_at = max(worker.ended_at or history.cluster.now for worker in earlier.workers)
-            if alive_at > new.started_at and not _cannot_know_of_earlier_rounds(history, later):
+            if alive_at > new.started_at and not _cannot_know_of(history, earlier, later):
                 yield f"{later} got the port of {earlier} at {new.started_at:.1f} s, while a worker of that still ran"
 
 

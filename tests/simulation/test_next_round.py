@@ -244,3 +244,14 @@ def test_standbys_that_have_met_before_the_members_are_back_do_not_stop_their_wo
         assert cluster.struck[-1][1].node in "ST"
         assert round_sizes(cluster) == [2], cluster.timeline()
         assert cluster.training_nodes() == ["A", "B"]
+
+
+@pytest.mark.ci
+def test_a_member_that_stops_slowly_after_a_failed_regrouping_is_waited_for():
+    with SimulatedCluster(JobSpec(ETCD3, 2, 4, conf={"last_call_timeout": "1", "node_unit": "2"})) as cluster:
+        start(cluster, "AB", B=NodeSpec(stop_s=8))
+        cluster.start_node("C")
+        cluster.advance(0.5)  # The members have begun to regroup, to let it wait on the bench.
+        cluster.start_node("D")
+        seconds_until_training(cluster, "ABCD", 8 + 8)
+        assert round_sizes(cluster) == [2, 4]
