@@ -73,22 +73,27 @@ class TcpStoreBackend:
 
     def holds_closed_run(self) -> bool:
         """Return whether the store answers, and its run is closed."""
-        is_closed = self._ask_if_closed()
-        return bool(self._ask_if_closed() if is_closed is None else is_closed)
-
-    def _ask_if_closed(self) -> bool | None:
-        """Return None if a store may be there, but no answer has come."""
         try:
-            found = self.get_state()
+            return self._is_run_closed()
         except DistNetworkError as error:
-            return False if isinstance(error.__cause__, ConnectionRefusedError) else None
-        return found is not None and SharedState(found[0]).document.closed
+            return isinstance(error.__cause__, ConnectionResetError) and self._may_hold_closed_run()
 
     def wait_for_previous_job(self, seconds: float) -> None:
         """Wait while the store holds a closed run. That is the previous job, whose host is about to exit."""
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and self._ask_if_closed() is not False:
+        while time.monotonic() < deadline and self._may_hold_closed_run():
             time.sleep(RETRY_PAUSE_S)
+
+    def _may_hold_closed_run(self) -> bool:
+        """Only an answer, or a refused connection, shows that it does not."""
+        try:
+            return self._is_run_closed()
+        except DistNetworkError as error:
+            return not isinstance(error.__cause__, ConnectionRefusedError)
+
+    def _is_run_closed(self) -> bool:
+        found = self.get_state()
+        return found is not None and SharedState(found[0]).document.closed
 
     def serve_if_host(self) -> None:
         """Start the store if this node is the endpoint, and the port is free by now."""
