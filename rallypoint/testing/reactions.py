@@ -15,7 +15,7 @@ from rallypoint.testing.cluster import FaultKind, Outcome, Worker
 from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, ROUND, SHUTDOWN_TIMEOUT_S, Group, History, Incident
 from rallypoint.testing.invariants import Invariant
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.timing import PROMPT_RECOVERY_S, aftermath_s, only_simulated, slowest_restart_s
+from rallypoint.testing.timing import DOUBT_TIMEOUT_S, PROMPT_RECOVERY_S, aftermath_s, only_simulated, slowest_restart_s
 
 FAILURES = "RALLYPOINT_FAILURE_COUNT"
 PROMPT_EXIT_S = 2.5
@@ -227,6 +227,8 @@ def new_nodes_train_promptly(history: History) -> Iterator[str]:
         deadline = started_at + PROMPT_RECOVERY_S + slowest_restart_s(history)
         if not is_running and (size < job.max_nodes or len({node.started_at for node in history.nodes.values()}) > 1):
             deadline += history.option("last_call_timeout", 30) + slowest_restart_s(history)
+        if is_running and history.option("node_unit", 1) > 1:  # The members may be regrouping for an earlier node.
+            deadline += DOUBT_TIMEOUT_S
         if deadline >= next_event(history, started_at) or started_at >= history.finishing_since:
             continue
         sizes = [len(group.nodes) for group in history.groups if group.connected_at <= deadline < group.ended_at]
