@@ -105,6 +105,13 @@ def only_the_end_of_the_same_job_is_final(is_same_job: bool, is_over: bool) -> N
     assert records.has_ended_since(earlier, later) == (is_same_job and is_over)
 
 
+def only_what_members_write_shows_that_a_job_lives(phase: int, is_same_job: bool, is_next_round: bool) -> None:
+    earlier = Record("job", round=1, phase=REGROUPING)
+    later = Record("job" if is_same_job else "other", round=1 + is_next_round, phase=PHASES[phase], doubt="a token")
+    is_by_member = is_next_round or later.phase not in (REGROUPING, INTERRUPTED)
+    assert identity.has_gone_on(earlier, later) == (is_same_job and is_by_member)
+
+
 def records_survive_their_text(number: int, missing: list[int], is_full: bool) -> None:
     record = Record(
         "job",
@@ -335,6 +342,11 @@ CONTRACTS = (
     ),
     Contract(only_the_end_of_the_same_job_is_final, ("has_ended_since",), {"is_same_job": _flag, "is_over": _flag}),
     Contract(
+        only_what_members_write_shows_that_a_job_lives,
+        ("has_gone_on",),
+        {"phase": st.integers(0, len(PHASES) - 1), "is_same_job": _flag, "is_next_round": _flag},
+    ),
+    Contract(
         records_survive_their_text,
         ("encode", "decode"),
         {"number": _three, "missing": st.lists(_three, max_size=2), "is_full": _flag},
@@ -454,6 +466,7 @@ PLANTS = (
     Plant(records, "suspected", "forgets the streak", after(lambda it: it._replace(streak=0)), _STREAK),
     Plant(records, "interrupted", "costs a restart", after(lambda it: it._replace(restarts=it.restarts + 1)), _STREAK),
     Plant(records, "has_ended_since", "never", _NEVER, "only_the_end_of_the_same_job_is_final"),
+    Plant(identity, "has_gone_on", "never", _NEVER, "only_what_members_write_shows_that_a_job_lives"),
     Plant(codec, "encode", "drops the later fields", lambda right: lambda value: right(value[:12]), _TEXT),
     Plant(codec, "decode", "returns a list", after(list), _TEXT),
     Plant(identity, "merge_launches", "keeps the first", instead(lambda launches: launches[:1]), _IDLE),
