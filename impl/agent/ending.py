@@ -16,7 +16,7 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.agent import story
-from rallypoint.impl.agent.monitor import GRACE_S
+from rallypoint.impl.agent.monitor import GRACE_S, STORE_GRACE_S
 from rallypoint.impl.agent.predecessor import Predecessor
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
@@ -51,7 +51,7 @@ class JobEnding:
         self._started = time.monotonic()
         self._ran_before = handler.run_id in _runs_of_this_process
         _runs_of_this_process.add(handler.run_id)
-        self._came_late = self._rendezvous.store_outlives_job  # If etcd does not say, that is the safe assumption.
+        self._came_late = self._ran_before and self._rendezvous.store_outlives_job  # This holds if etcd does not say.
         self._finished_before = False
         self._needed_until = 0.0
         self.predecessor = Predecessor(Record())
@@ -59,13 +59,20 @@ class JobEnding:
         """The end of this node's job, if the node has read it already. The store may not be there much longer."""
         with suppress(RendezvousConnectionError):  # The store's host may start later.
             record = job.read_record()
-            self._came_late = self._rendezvous.is_closed()
+            self._came_late = self._rendezvous.is_closed() or self._is_about_to_be_closed(record)
             if record.job_id and (record.phase in ENDED or not self._rendezvous.living_nodes()):
                 self.predecessor = Predecessor(record)
             elif record.phase == FINISHING:
                 living = self._rendezvous.living_nodes()
                 call = job.call_roll(job.read_roster(record.round_id), living)
                 self._finished_before = call is not None and has_finished_and_left(label, call, living)
+
+    def _is_about_to_be_closed(self, record: Record) -> bool:
+        """The members of a job first record its success, and then close its run."""
+        if record.phase != SUCCEEDED:
+            return False
+        members = self._job.read_roster(record.round_id).members
+        return not self._rendezvous.living_nodes().isdisjoint(member.rendezvous_id for member in members)
 
     def check_program(self) -> None:
         """Raise RendezvousStateError if the running job would refuse this node, before its workers restart for it."""
@@ -125,12 +132,7 @@ class JobEnding:
                 raise
             roster = Roster()
         self.predecessor.reconsider(record)
-        is_of_predecessor = record.job_id == self.predecessor.job_id
-        # The node may have started after the success, and before the run was closed.
-        came_late = self._came_late or (
-            is_of_predecessor and record.phase == SUCCEEDED and isinstance(error, JobSucceededError)
-        )
-        is_stale = is_of_predecessor and not came_late and self.final_record is None
+        is_stale = record.job_id == self.predecessor.job_id and not self._came_late and self.final_record is None
         outcome = record.phase if record.phase in ENDED and not is_stale else ""
         if outcome == FAILED:
             advice = ". A new job needs its own --rdzv-id" * self._came_late
@@ -143,7 +145,7 @@ class JobEnding:
         why = self._rules.why_another_job(
             self._launch,
             launches,
-            came_late=came_late,
+            came_late=self._came_late,
             ran_before=self._ran_before,
             finished_before=self._finished_before,
         )
@@ -159,7 +161,7 @@ class JobEnding:
                 self._rendezvous.leave()
                 with suppress(RendezvousError):
                     self._host_for_others()
-                    self._retry(self._wait_for_finished_nodes, is_worthwhile=True)
+                    retry_during_outage(self._wait_for_finished_nodes, CUT_OFF_READER_S, self._rendezvous.where)
         finally:
             with suppress(RendezvousError):
                 if self._rendezvous.hosts_store:
@@ -185,7 +187,7 @@ class JobEnding:
             time.sleep(ACKNOWLEDGEMENT_POLL_INTERVAL_S)
 
     def _host_for_others(self) -> None:
-        outage, has_told = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where), False
+        outage, has_told = OutageTolerance(STORE_GRACE_S, self._rendezvous.where), False
         while outage.ask(self._is_store_needed, True):
             if not has_told:
                 story.tell("this node has left the job, but keeps hosting its store for the others", logging.WARNING)
@@ -194,10 +196,18 @@ class JobEnding:
 
     def _is_store_needed(self) -> bool:
         """The others ride out the absence of a node for ``GRACE_S``, and need the store meanwhile."""
-        if self._rendezvous.is_closed() or self._job.read_record().phase in ENDED:
+        if self._rendezvous.is_closed() or (record := self._job.read_record()).phase in ENDED:
             return False
         others, now = len(self._rendezvous.living_nodes()), time.monotonic()
         if self._rules.store_host_stays(others, is_early=False):
             self._needed_until = now + GRACE_S
+            return True
+        if now < self._needed_until and self._has_remaining_member(record):
+            return True
         is_early = now - self._started < self._handler.options.last_call_timeout and self._handler.has_joined is None
-        return now < self._needed_until or self._rules.store_host_stays(others, is_early=is_early)
+        return self._rules.store_host_stays(others, is_early=is_early)
+
+    def _has_remaining_member(self, record: Record) -> bool:
+        """Is there a member that is not known to have exited?"""
+        tickets = [member.ticket for member in self._job.read_roster(record.round_id).members]
+        return len(self._job.find_marked(tickets)) < len(tickets)

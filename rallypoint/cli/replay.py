@@ -113,7 +113,7 @@ def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
 
 def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
     """The JSON in a file, and the schedule that it is. Raises UnusableError for anything else."""
-    todo = "name a file with one line of JSON, as a failed live run prints it"
+    todo = "name a file with one line of JSON, as a failed test or `rallypoint simulate` saves or prints it"
     try:
         with file.open("rb") as stream:
             data = stream.read(LONGEST + 1)

@@ -80,11 +80,14 @@ class Result:
 def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) -> list[Batch]:
     """Of 1,000 jobs, 500 are simple, 10 are large, and one lasts for hours."""
     batches: list[Batch] = []
+    first_seed = seed * 1_000_003 % 1_000_000_007  # Otherwise neighbouring seeds would share most of their batches.
     shapes = ("long", 0.001, 2), ("large", 0.01, 5), ("simple", 0.5, BATCH_JOBS), ("small", 1, BATCH_JOBS)
-    for shape, share, size in shapes:
+    for shape, share, limit in shapes:
         count = int(share * jobs) if shape != "small" else jobs - sum(batch.jobs for batch in batches)
+        size = min(limit, count // len(backends) + 1)
         for index, done in enumerate(range(0, count, size)):
-            batches.append(Batch(backends[index % len(backends)], min(size, count - done), seed + len(batches), shape))
+            backend = backends[index % len(backends)]
+            batches.append(Batch(backend, min(size, count - done), first_seed + len(batches), shape))
     return batches
 
 
@@ -113,7 +116,9 @@ def play_batch(
 
         def teardown(self) -> None:
             super().teardown()
-            if sys.exc_info()[1] is None:  # Otherwise hypothesis has abandoned the job before its end.
+            if (
+                sys.exc_info()[1] is None or self.has_failed
+            ):  # Otherwise hypothesis has abandoned the job before its end.
                 result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
                 if self.traces:
                     job = f"job {result.counts['jobs']} on {batch.backend}"

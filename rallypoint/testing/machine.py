@@ -352,6 +352,8 @@ class JobMachine(RuleBasedStateMachine):
         """Play the job to its end, unless the example has failed or was abandoned."""
         if not hasattr(self, "run"):
             return
+        if isinstance(sys.exc_info()[1], AssertionError) and not self.has_failed:  # That is the user's own invariant.
+            note(self.cluster.timeline())
         with self.cluster:
             try:
                 if sys.exc_info()[1] is None and not self.has_failed:

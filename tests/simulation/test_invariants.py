@@ -17,7 +17,7 @@ from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import Violation, replay
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
-from rallypoint.testing.simulation import Program, SimulatedCluster
+from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
 
 STEPS = Start("A"), Start("B", NodeSpec(workers=2)), Settle(), Fault(FaultKind.FAIL_WORKER, "B"), Settle(), Wait(6)
@@ -212,8 +212,9 @@ def test_a_subclass_adds_its_own_invariant():
         def nobody_trains(self):
             assert not self.cluster.training_nodes(), "somebody trains"
 
-    with pytest.raises(AssertionError, match="somebody trains"):
+    with pytest.raises(AssertionError, match="somebody trains") as failure:
         run_state_machine_as_test(Mine, settings=settings(phases=[Phase.generate], report_multiple_bugs=False))
+    assert "workers train" in "".join(failure.value.__notes__)
 
 
 @pytest.mark.parametrize(
@@ -260,6 +261,12 @@ def test_a_campaign_has_all_kinds_of_jobs():
     assert sum(batch.jobs for batch in batches) == 4000
     assert {batch.shape for batch in batches} == {"simple", "small", "large", "long"}
     assert len({batch.seed for batch in batches}) == len(batches)
+
+
+def test_a_small_campaign_has_all_backends_and_jobs_of_its_own():
+    first, second = (plan_batches(20, seed) for seed in (7, 8))
+    assert {batch.backend for batch in first} == set(BACKENDS)
+    assert not {batch.seed for batch in first} & {batch.seed for batch in second}
 
 
 @pytest.mark.ci

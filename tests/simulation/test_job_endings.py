@@ -148,6 +148,13 @@ def test_a_host_that_has_left_ends_the_job_when_too_few_nodes_have_remained_for_
     assert cluster.wait_until(lambda: cluster.exit_codes() == {"H": 1, "A": -9, "B": 1}, 5), cluster.timeline()
 
 
+def test_a_host_that_has_left_exits_at_once_when_all_others_have(job_whose_host_has_left):
+    cluster = job_whose_host_has_left
+    for name in "AB":
+        cluster.inject(Fault(FaultKind.TERMINATE, name))
+    assert cluster.wait_until(lambda: cluster.exit_codes() == dict.fromkeys("HAB", 1), 3), cluster.timeline()
+
+
 def test_a_finished_host_that_got_a_signal_keeps_the_store_although_a_reply_is_lost():
     with punctual_cluster(JobSpec(C10D, 2, 2, 3)) as cluster:
         start(cluster, "HA", A=NodeSpec(finish_s=20))

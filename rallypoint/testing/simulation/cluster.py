@@ -141,7 +141,7 @@ class SimulatedCluster(Cluster):
         agent = self.agents[name] = Agent(self._training, name, address, spec)
         agent.on_death.append(self._note_change)
         self.program.prepare(agent)
-        self.world.write_log(name, f"starts on {address}")
+        self.world.write_log(name, f"starts on {self.host_name(name)} ({address})")
         Task(agent, partial(self._run_agent, agent, options))
 
     def call(self, function: Callable[[], _T], timeout_s: float = 3600) -> _T:
