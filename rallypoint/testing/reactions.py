@@ -64,7 +64,8 @@ def is_undisturbed(history: History, time: float, besides: Incident | None = Non
             continue
         is_lost = fault.kind in FATAL_FAULTS and not history.hosts_store(fault.node)
         rounds = [group for group in history.rounds if group.started_at <= time and group.is_complete]
-        was_member = any(fault.node in group.nodes and group.started_at <= incident.time for group in rounds)
+        earlier = [group for group in rounds if group.started_at <= incident.time]
+        was_member = bool(earlier) and fault.node in earlier[-1].nodes
         has_recovered = any(
             incident.time < group.workers[0].started_at <= group.connected_at <= time for group in rounds
         )
