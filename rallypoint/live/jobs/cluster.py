@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from torch.distributed import run as torchrun
+from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
+from torch.distributed.launcher import api as launcher
 
 from rallypoint.live.processes import tree
 from rallypoint.live.processes.rig import ENDPOINT, Rig
@@ -131,6 +133,8 @@ def use_release(folder: str, backend: str) -> None:
     sys.meta_path[:] = [finder for finder in sys.meta_path if finder.__module__ != "rallypoint.moved"]
     for name in [name for name in sys.modules if name.partition(".")[0] == "rallypoint"]:
         del sys.modules[name]
+    if vars(launcher)["LocalElasticAgent"].__module__.startswith("rallypoint."):  # The parent has created a handler.
+        vars(launcher)["LocalElasticAgent"] = LocalElasticAgent
     sys.path.insert(0, folder)
     entry_point = getattr(importlib.import_module("rallypoint.impl.torchrun"), backend.replace("-", "_"))
     vars(rendezvous_handler_registry)["_registry"][backend] = entry_point()
