@@ -116,9 +116,8 @@ def play_batch(
 
         def teardown(self) -> None:
             super().teardown()
-            if (
-                sys.exc_info()[1] is None or self.has_failed
-            ):  # Otherwise hypothesis has abandoned the job before its end.
+            is_abandoned = sys.exc_info()[1] is not None  # hypothesis has run out of random bytes.
+            if self.has_failed or not is_abandoned:
                 result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
                 if self.traces:
                     job = f"job {result.counts['jobs']} on {batch.backend}"

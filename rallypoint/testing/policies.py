@@ -84,15 +84,14 @@ def one_round_runs_at_a_time(history: History) -> Iterator[str]:
     complete = sorted((group for group in history.rounds if group.is_complete), key=lambda group: group.started_at)
     for earlier, later in combinations(complete, 2):
         end = min(earlier.ended_at, later.ended_at, history.cluster.now)
-        if later.started_at < end and not _cannot_know_of(history, earlier, later):
+        if later.started_at < end and not _knows_no_round_since(history, later, 0):
             yield f"{earlier} and {later} ran side by side from {later.started_at:.1f} s to {end:.1f} s"
 
 
-def _cannot_know_of(history: History, earlier: Group, later: Group) -> bool:
-    """The store has lost its data, and no agent of the later round was a member of the earlier one, or since then."""
-    losses = [incident.time for incident in history.store_losses() if incident.time < later.started_at]
-    workers = (worker for worker in history.cluster.workers() if worker.node in later.nodes)
-    since = earlier.workers[0].started_at
+def _knows_no_round_since(history: History, group: Group, since: float) -> bool:
+    """The store has lost its data, and none of these agents was a member between that time and the loss."""
+    losses = [incident.time for incident in history.store_losses() if incident.time < group.started_at]
+    workers = (worker for worker in history.cluster.workers() if worker.node in group.nodes)
     return bool(losses) and not any(since <= worker.started_at < losses[-1] for worker in workers)
 
 
@@ -114,7 +113,7 @@ def ports_are_free(history: History) -> Iterator[str]:
         old, new = earlier.workers[0], later.workers[0]
         if all(old.environment[name] == new.environment[name] for name in ("MASTER_ADDR", "MASTER_PORT")):
             alive_at = max(worker.ended_at or history.cluster.now for worker in earlier.workers)
-            if alive_at > new.started_at and not _cannot_know_of(history, earlier, later):
+            if alive_at > new.started_at and not _knows_no_round_since(history, later, old.started_at):
                 yield f"{later} got the port of {earlier} at {new.started_at:.1f} s, while a worker of that still ran"
 
 
