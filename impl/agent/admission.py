@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -50,7 +51,7 @@ class Admission:
 
     ``job_id`` names the last job that this node has seen running.
     ``stop_timeout`` is the time in seconds that this node's workers may take to stop.
-    ``wait_for_turn`` and ``must_give_way`` raise JobEndedError.
+    ``wait_for_turn``, ``must_give_way`` and ``yield_to_members`` raise JobEndedError.
     """
 
     def __init__(
@@ -73,16 +74,19 @@ class Admission:
         self._may_have_to_give_way = False
         self._waited_out = "", ""
         """The round and the phase in which this node has stayed out for as long as it had to."""
-        self._witnessed_round_id = ""
+        self._witnessed_round_id = self._yielded_round_id = ""
         self._was_extended = False
         self._judged_record: Record | None = None
         self._members: tuple[Member, ...] = ()
         self._judging_since = self._changed_at = self._regrouping_until = 0.0
+        self._last_call_limit = math.inf
         self._living: frozenset[str] = frozenset()
 
-    def begin_regrouping(self) -> None:
-        """Note that this node joins again while its workers run."""
-        self._regrouping_until = time.monotonic() + RETURN_TIMEOUT_S + self._rendezvous.slack
+    def begin_regrouping(self, timeout: float) -> None:
+        """Note that this node joins again while its workers run, and that it stops them after ``timeout`` seconds."""
+        now = time.monotonic()
+        self._last_call_limit = now + max(timeout / 2, timeout - self._doubt_timeout())
+        self._regrouping_until = min(now + RETURN_TIMEOUT_S + self._rendezvous.slack, self._last_call_limit)
 
     def awaits_members(self, joined: int) -> bool:
         if time.monotonic() >= self._regrouping_until:
@@ -113,6 +117,8 @@ class Admission:
             check_health(self._options.health_command, self._options.health_timeout)
         self._may_have_to_give_way = True
         self._judged_record = None
+        if not is_standby:
+            self._last_call_limit = math.inf
         with suppress(RendezvousConnectionError):
             patience = self._doubt_timeout() if is_standby else 0.0
             retry_during_outage(lambda: self._wait_outside(is_standby), patience, self._rendezvous.where)
@@ -132,8 +138,32 @@ class Admission:
             return False
         self._may_have_to_give_way = True
         # A node whose exchange was interrupted is a member without knowing it.
+        return not self._owns_place(record)
+
+    def yield_to_members(self) -> bool:
+        """Leave the round that has just formed if a member lacks its place there, and return whether this node did."""
+        if not self._may_have_to_give_way:
+            return False
+        try:
+            record = self._read_running_job()
+            if not planning.is_undecided(record) or record.round_id in (self.round_id, self._yielded_round_id):
+                return False
+            members = self._job.read_roster(record.round_id).members
+            living = set(map(process_of, self._rendezvous.living_nodes()))
+        except RendezvousConnectionError:
+            return False
+        owners, process = _find_place_owners(record, members), process_of(self._rendezvous.node_id)
+        if not admission.displaces_member(record, owners, living, process, self._rendezvous.bounds[1]):
+            return False
+        self._yielded_round_id = record.round_id
+        self._rendezvous.leave()
+        self._wait_for_change(record, self._doubt_timeout(), members)
+        self.wait_for_turn(is_standby=True)
+        return True
+
+    def _owns_place(self, record: Record) -> bool:
         owners = _find_place_owners(record, self._job.read_roster(record.round_id).members)
-        return process_of(self._rendezvous.node_id) not in owners
+        return process_of(self._rendezvous.node_id) in owners
 
     def _read_running_job(self) -> Record:
         record = self._job.read_record()
@@ -200,6 +230,7 @@ class Admission:
                 record, len(self._members), self.round_id, self._rendezvous.node_id
             ),
             absent=sum(process_of(member.rendezvous_id) not in processes for member in returning),
+            is_out_of_time=now >= self._last_call_limit,
         )
 
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:
@@ -212,7 +243,7 @@ class Admission:
             return self._wait_for_change(record, self._doubt_timeout(), self._job.read_roster(record.round_id).members)
         # The members count only on a standby that they can see, so one without a lease has to get a new one at once.
         if is_standby and planning.is_undecided(record) and self._rendezvous.node_id in self._rendezvous.living_nodes():
-            return self._wait_for_change(record, self._doubt_timeout())
+            return None if self._owns_place(record) else self._wait_for_change(record, self._doubt_timeout())
         return None
 
     def _wait_for_change(self, record: Record, timeout: float, members: Sequence[Member] = ()) -> Record | None:

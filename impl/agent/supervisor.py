@@ -207,6 +207,8 @@ class Supervisor:
                     raise
                 deadline = None
                 continue
+            if self._admission.yield_to_members():
+                continue
             deadline = deadline or time.monotonic() + self._rendezvous.timeout
             deadline = max(deadline, self._rendezvous.standby_until + self._rendezvous.timeout)
             self._tickets.append(secrets.token_hex(6))
@@ -522,11 +524,10 @@ class Supervisor:
     def _regroup(self) -> bool:
         """Join again while the workers run. Return whether all nodes are back, so that the round goes on."""
         self._stop_monitoring()
-        self._admission.begin_regrouping()
+        timeout = max(RETRY_PAUSE_S, min(GRACE_S, self._rendezvous.timeout, self._lifetime.remaining))
+        self._admission.begin_regrouping(timeout)
         with suppress(DistError, RendezvousError):
-            info = self._handler.rejoin(
-                max(RETRY_PAUSE_S, min(GRACE_S, self._rendezvous.timeout, self._lifetime.remaining))
-            )
+            info = self._handler.rejoin(timeout)
             result = self._exchange(self._open_exchange(info), info, workers_running=True)
             if isinstance(result, Assignment) and result.action == planning.RESUME:
                 self._monitor_round(result)

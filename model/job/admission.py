@@ -45,6 +45,8 @@ class Arrivals(NamedTuple):
     """Whether the record has counted the owner. If not, the owner must not stand in for a member that is on its way."""
     absent: int = 0
     """How many members that are to return have neither their old lease nor a new one."""
+    is_out_of_time: bool = False
+    """Whether the owner regroups, and would have to stop its workers if it waited any longer."""
 
 
 def is_between_rounds(record: Record) -> bool:
@@ -68,6 +70,8 @@ def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
     """Wait for every member that lives, and for no node that was lost after the record had counted it."""
     if not is_between_rounds(record):
         return LastCall.AS_CONFIGURED
+    if record.phase == REGROUPING and arrivals.is_out_of_time:
+        return LastCall.END
     if arrivals.stopping or (arrivals.absent and not arrivals.is_settled):
         return LastCall.EXTEND
     unexpected = 0 if arrivals.is_owner_expected else 1
@@ -104,3 +108,8 @@ def has_job_ended(record: Record, known_job_id: str, predecessor: str) -> bool:
 def are_places_needed(owners: Set[str], living: Set[str], max_nodes: int) -> bool:
     """Do the nodes for which the places are reserved still seem to be there? No other node can stand in for them."""
     return len(owners & living) >= max_nodes
+
+
+def displaces_member(record: Record, owners: Set[str], living: Set[str], process: str, max_nodes: int) -> bool:
+    """Has this process got the place of a member, because a round broke before its members could reserve places?"""
+    return planning.is_undecided(record) and process not in owners and are_places_needed(owners, living, max_nodes)

@@ -6,6 +6,7 @@ from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.admission import (
     Arrivals,
     LastCall,
+    displaces_member,
     has_job_ended,
     is_expected,
     judge_last_call,
@@ -29,6 +30,8 @@ ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell
         (INTERRUPTED, {"joined": 4, "living": 4, "is_settled": False, "is_owner_expected": False}, LastCall.END),
         (REGROUPING, {}, LastCall.AS_CONFIGURED),
         (REGROUPING, {"joined": 3, "living": 3}, LastCall.END),
+        (REGROUPING, {"living": 3, "stopping": 1, "is_out_of_time": True}, LastCall.END),
+        (INTERRUPTED, {"living": 3, "stopping": 1, "is_out_of_time": True}, LastCall.EXTEND),
         (NOT_STARTED, {"joined": 3, "living": 3}, LastCall.AS_CONFIGURED),
         (RUNNING, {"living": 3, "stopping": 1}, LastCall.AS_CONFIGURED),
     ],
@@ -52,6 +55,15 @@ def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
     assert not must_give_way(regrouping, "second", "member")
     assert must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
     assert not must_give_way(regrouping._replace(phase=INTERRUPTED, admitted=None), "first", "standby")
+
+
+def test_a_newcomer_displaces_a_member_only_if_all_members_of_a_full_round_live():
+    running, members = Record(phase=RUNNING), {"A", "B"}
+    assert displaces_member(running, members, {"A", "B", "S"}, "S", max_nodes=2)
+    assert not displaces_member(running, members, {"A", "B", "S"}, "B", max_nodes=2)
+    assert not displaces_member(running, members, {"A", "S"}, "S", max_nodes=2)
+    assert not displaces_member(running, members, {"A", "B", "S"}, "S", max_nodes=3)
+    assert not displaces_member(Record(phase=INTERRUPTED), members, {"A", "B", "S"}, "S", max_nodes=2)
 
 
 def test_only_the_end_of_its_own_job_ends_the_wait_of_a_node():

@@ -255,3 +255,31 @@ def test_a_member_that_stops_slowly_after_a_failed_regrouping_is_waited_for():
         cluster.start_node("D")
         seconds_until_training(cluster, "ABCD", 8 + 8)
         assert round_sizes(cluster) == [2, 4]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("min_nodes", [1, 2])
+@pytest.mark.parametrize("seed", range(8))
+def test_a_round_that_breaks_while_it_starts_keeps_its_places_for_its_members(min_nodes, seed):
+    with SimulatedCluster(JobSpec(C10D, min_nodes, 2, 1, {"last_call_timeout": "1"}, seed=seed)) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(FaultKind.LOSE_REPLY, "A", at_request=1, within="replace_ports"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+        assert cluster.wait_until(lambda: len(cluster.struck) == 2, 5)
+        cluster.start_node("S")
+        seconds_until_training(cluster, "AB", 5)
+        assert round_sizes(cluster) == [2, 2]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("last_call", ["1", "30"])
+def test_a_newcomer_that_is_paused_on_its_way_to_the_bench_stops_no_workers(backend, last_call):
+    conf = {"last_call_timeout": last_call, "node_unit": "2", "outage_timeout": "15"}
+    for request in range(1, 20, 3):
+        with SimulatedCluster(JobSpec(backend, 2, 4, conf=conf)) as cluster:
+            start(cluster, "AB")
+            cluster.inject(Fault(FaultKind.PAUSE, "S", 50, at_request=request, within="_wait_for_change"))
+            cluster.start_node("S")
+            cluster.advance(70)
+            assert round_sizes(cluster) == [2], cluster.timeline()
