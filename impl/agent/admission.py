@@ -96,6 +96,12 @@ class Admission:
         except RendezvousConnectionError:
             return True
 
+    def awaits_waiting_nodes(self, joined: int) -> bool:
+        try:
+            return admission.awaits_waiting_nodes(self._job.read_record(), joined)
+        except RendezvousConnectionError:
+            return True
+
     def judge_last_call(self, joined: int) -> LastCall:
         """A last call that was extended stays so while the store does not answer."""
         if self.awaits_members(joined):

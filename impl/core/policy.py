@@ -63,6 +63,9 @@ class JoinPolicy(Protocol):
     def awaits_members(self, joined: int) -> bool:
         """Must a round of so many nodes stay open for members that are coming back after an outage?"""
 
+    def awaits_waiting_nodes(self, joined: int) -> bool:
+        """Must a round of so many nodes stay open for nodes that the store names as waiting?"""
+
     def wait_for_turn(self, *, is_standby: bool) -> None:
         """Block while this node would take a place that is reserved for another."""
 

@@ -69,6 +69,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self._former_incarnation = 0
         self._last_call_incarnation: int | None = None
         self._last_call_ends = math.inf
+        self._extended_round: tuple[int, int] | None = None
+        self._extension_ends = 0.0
 
     def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
         """Evict expired nodes and send a heartbeat, for the ``LeaseKeeper``."""
@@ -103,15 +105,28 @@ class Driver(ProtocolDriver[Rules, Worker]):
         if worker.seen is not None and self.client.incarnation != self._former_incarnation:
             self._wait_for_former_members(worker, worker.seen.document, until)
         if worker.seen is not None and worker.pc == "complete":
-            self._wait_for_returning_members(worker.seen.document, until)
+            self._wait_for_expected_nodes(worker.seen.document, until)
         return super()._send_next_request(worker, until)
 
-    def _wait_for_returning_members(self, document: Document, until: float) -> None:
+    def _wait_for_expected_nodes(self, document: Document, until: float) -> None:
         """The state does not name the members that were evicted in an outage, but the agent knows of them."""
-        while self.policy is not None and self.policy.awaits_members(len(document.participants)):
+        joined = len(document.participants)
+        while self.policy is not None and (
+            self.policy.awaits_members(joined)
+            or (self._has_slow_waiting_node(document) and self.policy.awaits_waiting_nodes(joined))
+        ):
             self.client.wait_for_other_document(document, min(until, time.monotonic() + LAST_CALL_POLL_S))
             if time.monotonic() >= until or self.client.recent_view().document != document:
                 return
+
+    def _has_slow_waiting_node(self, document: Document) -> bool:
+        """Does a living node still wait to enter? It has one heartbeat timeout for that after the last call."""
+        if not document.waiting:
+            return False
+        if self._extended_round != (this_round := (self.client.incarnation, document.round)):
+            self._extended_round, self._extension_ends = this_round, time.monotonic() + self.rules.keep_alive_ttl
+        is_in_time = time.monotonic() < self._extension_ends
+        return is_in_time and not set(document.waiting) <= set(self.client.recent_view().lost)
 
     def _wait_for_former_members(self, worker: Worker, document: Document, until: float) -> None:
         """After a loss of the state, complete no smaller round than the last one before the last call is over.

@@ -92,6 +92,11 @@ def awaits_members(record: Record, joined: int) -> bool:
     return record.phase == REGROUPING and joined < record.expected
 
 
+def awaits_waiting_nodes(record: Record, joined: int) -> bool:
+    """Has the record counted nodes that still wait? A round without them would be stopped for them at once."""
+    return record.phase == INTERRUPTED and joined < record.expected
+
+
 def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:
     """Must a node withdraw from a round in the making, because the members and those they admit need all places?"""
     return record.round_id != own_round_id and planning.is_place_reserved(record, rendezvous_id)

@@ -283,3 +283,15 @@ def test_a_newcomer_that_is_paused_on_its_way_to_the_bench_stops_no_workers(back
             cluster.start_node("S")
             cluster.advance(70)
             assert round_sizes(cluster) == [2], cluster.timeline()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_newcomer_that_is_paused_while_it_waits_causes_one_restart(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 3, conf={"last_call_timeout": "1"})) as cluster:
+        start(cluster, "AB", A=NodeSpec(stop_s=2))
+        cluster.start_node("S")
+        assert cluster.wait_until(lambda: any(not worker.is_running for worker in cluster.workers()), 5)
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 8))
+        cluster.advance(20)
+        assert round_sizes(cluster) in ([2, 3], [2, 2, 3]), cluster.timeline()
