@@ -71,8 +71,7 @@ class JobEnding:
         """The members of a job first record its success, and then close its run."""
         if record.phase != SUCCEEDED:
             return False
-        members = self._job.read_roster(record.round_id).members
-        return not self._rendezvous.living_nodes().isdisjoint(member.rendezvous_id for member in members)
+        return self._job.read_roster(record.round_id).has_member_among(self._rendezvous.living_nodes())
 
     def check_program(self) -> None:
         """Raise RendezvousStateError if the running job would refuse this node, before its workers restart for it."""

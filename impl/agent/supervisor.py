@@ -10,7 +10,6 @@ import logging
 import os
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -38,9 +37,10 @@ from rallypoint.impl.agent.ports import PortKeeper
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.agent.takeover import Takeover
 from rallypoint.impl.agent.trace import JobTrace
+from rallypoint.impl.agent.waiting import join_with_survivors, wait_until_round_is_over
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.open_files import reserve_open_files
-from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
+from rallypoint.impl.core.outage import retry_during_outage
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.job import FAILED, planning
@@ -53,8 +53,6 @@ from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, WITHDRAWN, Me
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
 
-COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them times out and withdraws.
-BENCH_POLL_INTERVAL_S = 0.1
 RETRY_PAUSE_S = 0.2
 MAX_RETRY_PAUSE_S = 2.0
 ENDED_BEFORE_START = "the round ended before this node could start its workers"
@@ -230,27 +228,11 @@ class Supervisor:
         return was_in_doubt
 
     def _wait_on_bench(self) -> None:
-        """Stay a member of the rendezvous, without workers, until that rendezvous is over."""
-
-        def is_over() -> bool:
-            if self._rendezvous.is_closed():
-                return True
-            if not self._handler.membership_status().stale:
-                return False
-            # Members that have finished may leave. That does not end the round while others are there.
-            if (record := self._job.read_record()).phase != FINISHING:
-                return True
-            members = self._job.read_roster(record.round_id).members
-            return self._rendezvous.living_nodes().isdisjoint(member.rendezvous_id for member in members)
-
         story.tell(f"waiting as a standby, because a round takes nodes in steps of {self._rules.node_unit} (node_unit)")
         self._close_round()
         self._admission.round_id, self._down_since = "", None
-        outage = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where)
         with self._takeover.watching_members():
-            while not outage.ask(is_over, False):
-                self._admission.watchdog.feed()
-                time.sleep(BENCH_POLL_INTERVAL_S)
+            wait_until_round_is_over(self._handler, self._job, self._admission.watchdog)
         self._admission.wait_for_turn(is_standby=True)
 
     def step(self, workers: str) -> str:
@@ -317,31 +299,9 @@ class Supervisor:
                 self._job.mark_stopped(self._member_ticket)
 
     def _next_rendezvous(self) -> RendezvousInfo:
-        """Join. Of several nodes that are lost together, some still seem alive when their round is given up."""
-        options = self._handler.options
-        patience = max(GRACE_S, self._spec.stop_timeout + GRACE_S / 2) + options.last_call_timeout
-        if options.health_command:
-            patience += options.health_timeout
-        is_urgent = planning.counts_on_next_round(self._rules, self._known, self._spec.max_restarts)
-        if is_urgent and patience < self._rendezvous.timeout:
-            too_few = threading.Event()
-            timer = threading.Timer(patience - COUNT_AHEAD_S, self._note_if_too_few, [too_few])
-            timer.start()
-            try:
-                with suppress(RendezvousTimeoutError, RendezvousConnectionError):
-                    return self._handler.next_rendezvous(patience)
-            finally:
-                timer.cancel()
-            if too_few.is_set():
-                members = story.list_nodes(self._job.read_roster(self._known.round_id).members)
-                problem = f"rendezvous timed out after {patience:g} s: not all of {members} have come back"
-                raise RendezvousTimeoutError(f"{problem}; {story.TOO_FEW_NODES}")
+        if planning.counts_on_next_round(self._rules, self._known, self._spec.max_restarts):
+            return join_with_survivors(self._handler, self._job, self._known.round_id, self._spec.stop_timeout)
         return self._handler.next_rendezvous()
-
-    def _note_if_too_few(self, too_few: threading.Event) -> None:
-        with suppress(RendezvousError):
-            if len(self._rendezvous.living_nodes()) < self._rules.min_nodes:
-                too_few.set()
 
     def _start_round(self, info: RendezvousInfo) -> Round | None:
         assert info.bootstrap_store_info is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from rallypoint.model.job.identity import Launch
@@ -47,3 +48,7 @@ class Roster(NamedTuple):
     largest_size: int = 0
     total_down_s: float = 0.0
     losses: tuple[Loss, ...] = ()
+
+    def has_member_among(self, rendezvous_ids: Collection[str]) -> bool:
+        """Return whether one of these leases or heartbeats is that of a member."""
+        return any(member.rendezvous_id in rendezvous_ids for member in self.members)
