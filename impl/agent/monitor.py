@@ -27,6 +27,7 @@ GRACE_S = 60.0  # Healthy workers keep running for this long without a node that
 STORE_GRACE_S = 10.0  # A node that is ready to exit waits this long for an unreachable store.
 PROBE_TIMEOUT_S = 0.2  # Beyond one poll, a node whose socket is gone has this long to show that it lives.
 FINISHING_PROBE_TIMEOUT_S = 5.0
+FINISHING_PROBES = 2  # They are spread over the grace period, so that no short outage meets them all.
 SIGNAL_SETTLE_S = 0.5  # Whoever has killed a worker may be about to kill its agent, which then must not have answered.
 EVIDENCE_WAIT_S = 2.0  # Workers that wait for a failed or hanging peer get this long to fail, too.
 PROBE_POLL_INTERVAL_S = 0.01
@@ -81,7 +82,7 @@ class RoundMonitor:
         self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port)
         self.neighbour_lost_at: float | None = None
         """When the socket of the neighbour went away, if this node has evicted it."""
-        self._has_lost_contact = False
+        self._failed_probes = 0
         self._idle_until = 0.0
         self._false_alarms = 0
         self._changed_at = time.monotonic()
@@ -251,7 +252,8 @@ class RoundMonitor:
         is_suspected, is_news = seen.record.phase == SUSPECTED, "missing" not in self._since
         suspected_for = self._duration("suspected", is_suspected)
         missing_for = self._duration("missing", bool(call.missing))
-        if seen.record.phase == FINISHING and missing_for > GRACE_S and not self._has_lost_contact:
+        is_probe_due = missing_for > GRACE_S * (self._failed_probes + 1) / FINISHING_PROBES
+        if seen.record.phase == FINISHING and is_probe_due and self._failed_probes < FINISHING_PROBES:
             self._probe_missing(call)
             return model.Action(model.WAIT)
         grace_over = missing_for > GRACE_S
@@ -278,9 +280,10 @@ class RoundMonitor:
         """Renew the grace period if all missing nodes answer: a round with finished nodes cannot regroup."""
         for rank in call.missing:
             if rank != self.node.rank and not (answered := self.probe(rank, FINISHING_PROBE_TIMEOUT_S)):
-                self._has_lost_contact = answered is False
+                if answered is False:
+                    self._failed_probes += 1
                 return
-        self._since["missing"] = time.monotonic()
+        self._since["missing"], self._failed_probes = time.monotonic(), 0
 
     def _evict_neighbour(self) -> None:
         """Let the neighbour's heartbeat expire now, unless it answers through the store.

@@ -216,3 +216,16 @@ def test_a_node_that_was_blocked_does_not_give_up_on_the_store_for_one_lost_repl
         cluster.advance(20)
         assert "for 10 s at most" in log_of(cluster, "H")
         assert "the store is lost" not in log_of(cluster, "H")
+
+
+@pytest.mark.parametrize("pause_s", [32, 62, 92])
+def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
+    with punctual_cluster(JobSpec(ETCD3, 2, 2, 3)) as cluster:
+        start(cluster, "AB", B=NodeSpec(finish_s=200))
+        cluster.finish_training()
+        cluster.advance(3)
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 14))
+        cluster.advance(pause_s)
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 12))
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 500)
+        assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2])
