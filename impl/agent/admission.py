@@ -86,19 +86,20 @@ class Admission:
         """Note that this node joins again while its workers run, and that it stops them after ``timeout`` seconds."""
         now = time.monotonic()
         self._last_call_limit = now + max(timeout / 2, timeout - self._doubt_timeout())
-        self._regrouping_until = min(now + RETURN_TIMEOUT_S + self._rendezvous.slack, self._last_call_limit)
+        self._regrouping_until = now + RETURN_TIMEOUT_S + self._rendezvous.slack
 
     def awaits_members(self, joined: int) -> bool:
         if time.monotonic() >= self._regrouping_until:
             return False
         try:
-            return admission.awaits_members(self._job.read_record(), joined)
+            record = self._job.read_record()
+            return admission.awaits_members(record, joined) and not self._is_out_of_time(record, joined)
         except RendezvousConnectionError:
             return True
 
     def awaits_waiting_nodes(self, joined: int) -> bool:
         try:
-            return admission.awaits_waiting_nodes(self._job.read_record(), joined)
+            return admission.awaits_waiting_nodes(self._job.read_record(), joined, self._options.node_unit)
         except RendezvousConnectionError:
             return True
 
@@ -166,6 +167,15 @@ class Admission:
         self._wait_for_change(record, self._doubt_timeout(), members)
         self.wait_for_turn(is_standby=True)
         return True
+
+    def _is_out_of_time(self, record: Record, joined: int) -> bool:
+        """A regrouping gives up only on newcomers. Without a member, it would stop the workers in any case."""
+        if time.monotonic() < self._last_call_limit:
+            return False
+        members = self._job.read_roster(record.round_id).members
+        if (nodes := self._rendezvous.joined_nodes()) is None:
+            return joined >= len(members)
+        return {process_of(member.rendezvous_id) for member in members} <= set(map(process_of, nodes))
 
     def _owns_place(self, record: Record) -> bool:
         owners = _find_place_owners(record, self._job.read_roster(record.round_id).members)
@@ -236,7 +246,7 @@ class Admission:
                 record, len(self._members), self.round_id, self._rendezvous.node_id
             ),
             absent=sum(process_of(member.rendezvous_id) not in processes for member in returning),
-            is_out_of_time=now >= self._last_call_limit,
+            is_out_of_time=self._is_out_of_time(record, joined),
         )
 
     def _stay_out(self, record: Record, is_standby: bool) -> Record | None:

@@ -113,18 +113,19 @@ class Driver(ProtocolDriver[Rules, Worker]):
         joined = len(document.participants)
         while self.policy is not None and (
             self.policy.awaits_members(joined)
-            or (self._has_slow_waiting_node(document) and self.policy.awaits_waiting_nodes(joined))
+            or (self._has_slow_waiting_node(document, until) and self.policy.awaits_waiting_nodes(joined))
         ):
             self.client.wait_for_other_document(document, min(until, time.monotonic() + LAST_CALL_POLL_S))
             if time.monotonic() >= until or self.client.recent_view().document != document:
                 return
 
-    def _has_slow_waiting_node(self, document: Document) -> bool:
-        """Does a living node still wait to enter? It has one heartbeat timeout for that after the last call."""
+    def _has_slow_waiting_node(self, document: Document, until: float) -> bool:
+        """Does a living node still wait to enter? It gets one heartbeat timeout, or half the time that is left."""
         if not document.waiting:
             return False
         if self._extended_round != (this_round := (self.client.incarnation, document.round)):
-            self._extended_round, self._extension_ends = this_round, time.monotonic() + self.rules.keep_alive_ttl
+            self._extended_round, now = this_round, time.monotonic()
+            self._extension_ends = now + min(self.rules.keep_alive_ttl, (until - now) / 2)
         is_in_time = time.monotonic() < self._extension_ends
         return is_in_time and not set(document.waiting) <= set(self.client.recent_view().lost)
 

@@ -46,7 +46,7 @@ class Arrivals(NamedTuple):
     absent: int = 0
     """How many members that are to return have neither their old lease nor a new one."""
     is_out_of_time: bool = False
-    """Whether the owner regroups, and would have to stop its workers if it waited any longer."""
+    """Whether all members have regrouped, and would have to stop their workers if they waited any longer."""
 
 
 def is_between_rounds(record: Record) -> bool:
@@ -92,9 +92,9 @@ def awaits_members(record: Record, joined: int) -> bool:
     return record.phase == REGROUPING and joined < record.expected
 
 
-def awaits_waiting_nodes(record: Record, joined: int) -> bool:
-    """Has the record counted nodes that still wait? A round without them would be stopped for them at once."""
-    return record.phase == INTERRUPTED and joined < record.expected
+def awaits_waiting_nodes(record: Record, joined: int, node_unit: int) -> bool:
+    """Do the counted nodes that still wait complete a unit? A round without them would be stopped for them at once."""
+    return record.phase == INTERRUPTED and joined // node_unit < record.expected // node_unit
 
 
 def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:

@@ -6,6 +6,7 @@ from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.admission import (
     Arrivals,
     LastCall,
+    awaits_waiting_nodes,
     displaces_member,
     has_job_ended,
     is_expected,
@@ -55,6 +56,14 @@ def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
     assert not must_give_way(regrouping, "second", "member")
     assert must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
     assert not must_give_way(regrouping._replace(phase=INTERRUPTED, admitted=None), "first", "standby")
+
+
+def test_a_round_stays_open_only_for_waiting_nodes_by_which_it_would_grow():
+    interrupted = Record(phase=INTERRUPTED, expected=3)
+    assert awaits_waiting_nodes(interrupted, joined=2, node_unit=1)
+    assert not awaits_waiting_nodes(interrupted, joined=3, node_unit=1)
+    assert not awaits_waiting_nodes(interrupted, joined=2, node_unit=2)
+    assert not awaits_waiting_nodes(interrupted._replace(phase=REGROUPING), joined=2, node_unit=1)
 
 
 def test_a_newcomer_displaces_a_member_only_if_all_members_of_a_full_round_live():

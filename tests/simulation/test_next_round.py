@@ -295,3 +295,24 @@ def test_a_newcomer_that_is_paused_while_it_waits_causes_one_restart(backend):
         cluster.inject(Fault(FaultKind.PAUSE, "S", 8))
         cluster.advance(20)
         assert round_sizes(cluster) in ([2, 3], [2, 2, 3]), cluster.timeline()
+
+
+@pytest.mark.ci
+def test_the_wait_for_a_dead_newcomer_ends_before_a_short_join_timeout():
+    with SimulatedCluster(JobSpec(C10D, 2, 3, conf={"last_call_timeout": "1", "join_timeout": "8"})) as cluster:
+        start(cluster, "AB", A=NodeSpec(stop_s=2))
+        cluster.start_node("S")
+        assert cluster.wait_until(lambda: any(not worker.is_running for worker in cluster.workers()), 5)
+        cluster.inject(Fault(FaultKind.KILL, "S"))
+        cluster.advance(25)
+        assert sorted(cluster.training_nodes()) == ["A", "B"]
+
+
+@pytest.mark.ci
+def test_a_regrouping_waits_for_a_member_until_its_last_moment():
+    with SimulatedCluster(JobSpec(ETCD3, 1, 2, conf={"last_call_timeout": "1", "join_timeout": "16"})) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 14 + 14.3))
+        cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=14))
+        cluster.advance(50)
+        assert round_sizes(cluster) == [2]
