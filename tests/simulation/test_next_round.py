@@ -310,9 +310,10 @@ def test_the_wait_for_a_dead_newcomer_ends_before_a_short_join_timeout():
 
 @pytest.mark.ci
 def test_a_regrouping_waits_for_a_member_until_its_last_moment():
-    with SimulatedCluster(JobSpec(ETCD3, 1, 2, conf={"last_call_timeout": "1", "join_timeout": "16"})) as cluster:
+    conf = {"last_call_timeout": "1", "join_timeout": "16", "outage_timeout": "100"}
+    with SimulatedCluster(JobSpec(ETCD3, 1, 2, 1, conf)) as cluster:
         start(cluster, "AB")
         cluster.inject(Fault(FaultKind.CUT_STORE, "B", 14 + 14.3))
         cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=14))
         cluster.advance(50)
-        assert round_sizes(cluster) == [2]
+        assert (round_sizes(cluster), cluster.exit_codes()) == ([2], {})
