@@ -326,13 +326,14 @@ Coordinator == store.coordinator
 \* The nodes that have never had workers and run another command than the job.
 Foreign(offers) == {o.node : o \in {p \in offers : p.round = 0 /\ RunsOtherCommand(p.node)}}
 
-\* The offers that get a place in a new round: survivors first, and a node that is to be replaced last.
+\* The offers that get a place in a new round: first survivors, then members of earlier rounds, then new nodes.
+\* A node that is to be replaced comes last.
 Chosen ==
     LET offers == Coordinator.offers
         r == Coordinator.record
         Precedence(o) ==
-            (IF r.replace_suspect /\ r.suspect = o.node THEN 2 * N ELSE 0)
-            + (IF o \in Survivors(offers) THEN o.last_rank ELSE N + o.node)
+            (IF r.replace_suspect /\ r.suspect = o.node THEN 3 * N ELSE 0)
+            + (IF o \in Survivors(offers) THEN o.last_rank ELSE IF o.round > 0 THEN N + o.node ELSE 2 * N + o.node)
     IN  {o \in offers : Cardinality({p \in offers : Precedence(p) < Precedence(o)}) < RoundSize(Cardinality(offers))}
 
 \* Their group ranks follow their places, without gaps.  NewMembers lists them by rank.

@@ -55,13 +55,17 @@ def natural_key(name: str) -> list[tuple[int, str]]:
 
 
 def choose_nodes(offers: Sequence[Offer], count: int, last_round_id: str, replaced: str) -> tuple[Offer, ...]:
-    """Return ``count`` of the offers. Members come first, by rank, and a node to be ``replaced`` comes last."""
+    """Return ``count`` of the offers. Members come first, by rank, and a node to be ``replaced`` comes last.
 
-    def precedence(offer: Offer) -> tuple[bool, bool, int, bool, list[tuple[int, str]]]:
-        is_member = offer.last_rank is not None and offer.known.round_id == last_round_id
+    Members of earlier rounds precede new nodes, because the last round may have broken before any workers started.
+    """
+
+    def precedence(offer: Offer) -> tuple[bool, bool, bool, int, bool, list[tuple[int, str]]]:
+        is_new = offer.last_rank is None
+        is_member = not is_new and offer.known.round_id == last_round_id
         rank = offer.last_rank if is_member else offer.node_rank
         is_replaced = offer.member.node == replaced
-        return is_replaced, not is_member, rank or 0, not offer.hosts_store, natural_key(offer.member.label)
+        return is_replaced, not is_member, is_new, rank or 0, not offer.hosts_store, natural_key(offer.member.label)
 
     return tuple(offers) if count == len(offers) else tuple(sorted(offers, key=precedence)[:count])
 

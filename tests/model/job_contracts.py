@@ -270,11 +270,11 @@ def a_finished_node_needs_no_store_unless_it_knows_of_a_failure(workers: int, ph
 
 
 def members_get_their_places_before_newcomers(count: int, replaces: bool) -> None:
-    """Node c had rank 0 and node b rank 1. A node that is to be replaced comes last."""
-    last = Record(round_id="last")
-    offers = [offer("a"), offer("b", known=last, last_rank=1), offer("c", known=last, last_rank=0), offer("d")]
+    """Node c had rank 0, node b rank 1, and node d a rank before that. A node that is to be replaced comes last."""
+    last, former = Record(round_id="last"), offer("d", known=Record(round_id="earlier"), last_rank=0)
+    offers = [offer("a"), offer("b", known=last, last_rank=1), offer("c", known=last, last_rank=0), former]
     chosen = ranks.choose_nodes(offers, count, "last", "c" if replaces else "")
-    assert [it.member.node for it in chosen] == list("badc" if replaces else "cbad")[:count]
+    assert [it.member.node for it in chosen] == list("bdac" if replaces else "cbda")[:count]
 
 
 def all_nodes_need_one_unit(units: list[int]) -> None:
