@@ -49,6 +49,7 @@ def run(*arguments: str) -> tuple[int, str]:
     return done.return_value, done.output
 
 
+@pytest.mark.ci
 def test_every_name_of_every_clause_leads_somewhere() -> None:
     code, shown = run()
     assert code == 0, [line for line in shown.splitlines() if "not found" in line]

@@ -124,6 +124,7 @@ def test_a_real_npu_that_cannot_be_used_is_one_line(
         cann.find_cann(1)
 
 
+@pytest.mark.ci
 def test_what_was_built_before_is_not_taken_for_the_systems(cann: Cann) -> None:
     """Where the libraries are on the linker's path already, as for everything that runs on the emulation."""
     if not cann.emulated:
