@@ -172,8 +172,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
         keys = [key for version in versions for key in self._list_round(version, deadline)]
         _, document, current_keys = self._read_round(deadline)
         keys += current_keys
-        if not self._last_final_version and document and document.version and document.status != docs.FINAL:
-            keys += self._list_round(document.version - 1, deadline)  # This node has come between two rounds.
+        if document and document.version and document.status != docs.FINAL and document.version - 1 not in versions:
+            keys += self._list_round(document.version - 1, deadline)  # This node has not seen the last round.
         names = (key.rpartition("/")[2].partition("_") for key in keys)
         return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
 

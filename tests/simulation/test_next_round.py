@@ -317,3 +317,18 @@ def test_a_regrouping_waits_for_a_member_until_its_last_moment():
         cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=14))
         cluster.advance(50)
         assert (round_sizes(cluster), cluster.exit_codes()) == ([2], {})
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_standby_that_has_missed_a_short_round_leaves_a_stopping_member_its_place(backend, seed):
+    with SimulatedCluster(JobSpec(backend, 2, 2, 3, {"last_call_timeout": "1"}, True, seed)) as cluster:
+        start(cluster, "AB", standbys="ST", B=NodeSpec(stop_s=5))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "AB", 5 + 2)
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        assert cluster.wait_until(lambda: {"S", "T"} & set(cluster.training_nodes()), 5 + 2)
+        members = cluster.training_nodes()
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "S" if "S" in members else "T"))
+        seconds_until_training(cluster, members, 5 + 2)
