@@ -170,13 +170,14 @@ class LeaderClient(StateClient):
                 self._copied_at = -math.inf if lease.holder else now
             self._lead()
         else:
-            self._heard, self._silent = {}, frozenset()
+            self._heard, self._silent = {}, heartbeats.reported_losses(self._digest, self._lease)
         self._ticked_at = self.looked = now
         expiries = (beat.at + self._ttl for name, beat in self._heard.items() if name not in self._silent)
         self._tick_due = min(now + self._tick, max(now + self._tick / 4, min(expiries, default=math.inf)))
 
     def _take_lease(self, text: bytes) -> bool:
-        lease = LeaderLease(self.node, self._lease.renewals + 1, self._digest)
+        silent = tuple(sorted(self._silent & self._heard.keys()))
+        lease = LeaderLease(self.node, self._lease.renewals + 1, self._digest, silent)
         self._lease = _lease_of(self._keys.compare_set(self._lease_key, text, encode(lease)))
         self._lease_since = time.monotonic()
         return self._lease == lease

@@ -33,6 +33,8 @@ class LeaderLease(NamedTuple):
     """Changes with every tick of the leader."""
     digest: int = 0
     """A checksum of the shared state as the leader knows it."""
+    silent: tuple[str, ...] = ()
+    """The nodes that the leader has found lost and has not removed. It removes none while it stays out of a round."""
 
 
 class Heard(NamedTuple):
@@ -73,6 +75,11 @@ def is_copy_due(ticks_since_copy: float, *, follows: bool) -> bool:
 def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> bool:
     """Return whether a follower whose shared state has this digest must read it, because the leader's has changed."""
     return lease.digest not in (digest, before.digest)
+
+
+def reported_losses(digest: int, lease: LeaderLease) -> frozenset[str]:
+    """Return the nodes that are lost for a follower whose shared state has this digest. A later state may differ."""
+    return frozenset(lease.silent if lease.digest == digest else ())
 
 
 def read_pause(nodes: int, read_duration: float, ttl: float) -> float:

@@ -49,6 +49,11 @@ def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
     assert heartbeats.has_missed_change(7, LeaderLease(digest=before), LeaderLease(digest=now)) == missed
 
 
+@pytest.mark.parametrize(("digest", "lost"), [(7, {"b"}), (8, set())])
+def test_a_follower_believes_the_losses_that_the_leader_has_found_in_the_same_state(digest, lost):
+    assert heartbeats.reported_losses(digest, LeaderLease("a", 1, 7, ("b",))) == lost
+
+
 @pytest.mark.parametrize(("nodes", "duration", "pause"), [(2, 0.001, 0.004), (1000, 0.01, 1), (2, 5, TTL / 3)])
 def test_reads_are_paced_by_the_size_of_the_run_and_the_speed_of_the_store(nodes, duration, pause):
     assert heartbeats.read_pause(nodes, duration, TTL) == pytest.approx(pause)
