@@ -4,6 +4,7 @@ import pytest
 from scripted_jobs import C10D, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.logs import DOWN_TIME
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
 HEARTBEAT_TIMEOUT_S = 10
@@ -332,3 +333,45 @@ def test_a_standby_that_has_missed_a_short_round_leaves_a_stopping_member_its_pl
         members = cluster.training_nodes()
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "S" if "S" in members else "T"))
         seconds_until_training(cluster, members, 5 + 2)
+
+
+@pytest.mark.ci
+def test_a_node_that_has_failed_to_leave_is_lost_in_time_whoever_reads_the_heartbeats():
+    with SimulatedCluster(JobSpec(C10D, 2, 2, 3, {"last_call_timeout": "1"}, True)) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        seconds_until_training(cluster, "AB")
+        for name in "STUV":
+            cluster.start_node(name)
+            cluster.advance(1)
+        cluster.inject(Fault(FaultKind.DELAY_REPLY, "A", seconds=2, at_request=1, within="leave"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(4)
+        for name in "BS":  # They are too late for the leader's lease, so it goes to a standby that stays out.
+            cluster.inject(Fault(FaultKind.PAUSE, name, seconds=3))
+        seconds_until_training(cluster, "BS", HEARTBEAT_TIMEOUT_S + 1)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_node_that_gives_up_its_place_does_so_although_a_reply_is_lost(backend):
+    with SimulatedCluster(JobSpec(backend, 2, 2, 3, {"last_call_timeout": "1"})) as cluster:
+        start(cluster, "AB", standbys="S")
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+        seconds_until_training(cluster, "AB", 2)
+        cluster.inject(Fault(FaultKind.LOSE_REPLY, "B", at_request=1, within="leave"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+        seconds_until_training(cluster, "AS", 3)
+
+
+@pytest.mark.ci
+def test_a_member_that_dies_after_its_round_has_ended_adds_no_heartbeat_timeout_to_the_down_time():
+    with SimulatedCluster(JobSpec(C10D, 3, 3, 1, {"last_call_timeout": "1"})) as cluster:
+        start(cluster, "ABC")
+        cluster.inject(Fault(FaultKind.KILL, "C"))
+        cluster.advance(1)
+        cluster.inject(Fault(FaultKind.KILL, "B"))
+        for name in "ST":
+            cluster.start_node(name)
+        down_s = 1 + seconds_until_training(cluster, "AST")
+        assert float(DOWN_TIME.findall(log_of(cluster, "A"))[-1]) == pytest.approx(down_s, abs=0.5)
