@@ -228,7 +228,8 @@ class JobMachine(RuleBasedStateMachine):
     @rule(kind=st.sampled_from(LOSSES), node=NUMBERS, afterwards=AFTERWARDS, comes_back=st.booleans())
     def lose_node(self, kind: FaultKind, node: int, afterwards: Step, comes_back: bool) -> None:
         fault = self._fault(kind, node)
-        if comes_back and node % 4 == 1 and self.cluster.is_simulated and self._has_restart_left():
+        may_kill = self.cluster.is_simulated and FaultKind.KILL in self._possible_faults()
+        if comes_back and node % 4 == 1 and may_kill and self._has_restart_left():
             fault = self._kill_twice(fault)
         self.perform(fault, Wait(0.1) if comes_back and afterwards == Settle() else afterwards)
         if comes_back:
