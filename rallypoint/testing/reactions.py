@@ -255,8 +255,19 @@ def job_ends_promptly(history: History) -> Iterator[str]:
         if has_newcomers or history.round_size(len(names)) > len(group.nodes):
             continue
         names -= {worker.node for worker in _stale_workers(history, group, began_at)}
+        if _has_unnoticed_loss(history, began_at):  # The store stays up for a node that may still need it.
+            names = {name for name in names if not history.hosts_store(name)}
         if deadline < until and (remaining := names & set(history.healthy_nodes(deadline))):
             yield f"{min(remaining)} still runs {deadline - began_at:.1f} s after the job began to end"
+
+
+def _has_unnoticed_loss(history: History, time: float) -> bool:
+    """Has a node died between two rounds, where nobody probes it, so that its heartbeat is still valid?"""
+    return any(
+        incident.fault.kind in FATAL_FAULTS
+        and not any(group.connected_at <= incident.time <= group.ended_at for group in history.groups)
+        for incident in history.faults_between(time - history.heartbeat_timeout_s, time)
+    )
 
 
 def _stale_workers(history: History, group: Group, time: float) -> Iterator[Worker]:
