@@ -200,7 +200,7 @@ def coordinate(
             losses = _find_losses(job, before, offers) if is_same_job else ()
             plan = charge_returning_nodes(rules, record, plan, losses, time.time())
             roster = _next_roster(job, record, before if is_same_job else Roster(), plan, applications)
-            unnoticed_s = heartbeat_timeout if _may_have_ended_unnoticed(job, record, before) else 0.0
+            unnoticed_s = 0.0 if record.cause == WORKER_FAILURE else heartbeat_timeout
             roster = _with_down_time(roster, applications, unnoticed_s)._replace(losses=losses)
         if plan.action in (START, RESUME):
             job.write_roster(plan.record.round_id, roster)
@@ -264,15 +264,6 @@ def _next_roster(
         max(before.largest_size, len(members)),
         before.total_down_s,
     )
-
-
-def _may_have_ended_unnoticed(job: JobStore, record: Record, before: Roster) -> bool:
-    """A round has not if a worker failed, or if all nodes whose loss has ended it were seen to go at once."""
-    tickets = [member.ticket for rank, member in enumerate(before.members) if rank in record.missing]
-    was_noticed = bool(tickets) and all(
-        job.is_marked_dead(ticket) or job.read_report(ticket) == LEFT for ticket in tickets
-    )
-    return record.cause != WORKER_FAILURE and not was_noticed
 
 
 def _with_down_time(roster: Roster, applications: Sequence[Application], unnoticed_s: float) -> Roster:
