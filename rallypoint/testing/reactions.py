@@ -20,6 +20,8 @@ from rallypoint.testing.timing import DOUBT_TIMEOUT_S, PROMPT_RECOVERY_S, afterm
 FAILURES = "RALLYPOINT_FAILURE_COUNT"
 PROMPT_EXIT_S = 2.5
 """From the end of a job's last worker to the exit of its last node."""
+STORE_LINGER_S = 5.0
+"""How much longer the host of a store waits for a node that seems to live."""
 TRACEBACK_WAIT_S = 1.5
 EVIDENCE_WAIT_S = 2.0
 START_UP_S = 1.0
@@ -255,16 +257,17 @@ def job_ends_promptly(history: History) -> Iterator[str]:
         if has_newcomers or history.round_size(len(names)) > len(group.nodes):
             continue
         names -= {worker.node for worker in _stale_workers(history, group, began_at)}
-        if _has_unnoticed_loss(history, began_at):  # The store stays up for a node that may still need it.
-            names = {name for name in names if not history.hosts_store(name)}
-        if deadline < until and (remaining := names & set(history.healthy_nodes(deadline))):
-            yield f"{min(remaining)} still runs {deadline - began_at:.1f} s after the job began to end"
+        linger_s = STORE_LINGER_S if _has_unnoticed_loss(history, began_at) else 0
+        for name in sorted(names):
+            due = deadline + (linger_s if history.hosts_store(name) else 0)
+            if due < until and name in history.healthy_nodes(due):
+                yield f"{name} still runs {due - began_at:.1f} s after the job began to end"
 
 
 def _has_unnoticed_loss(history: History, time: float) -> bool:
     """Has a node died between two rounds, where nobody probes it, so that its heartbeat is still valid?"""
     return any(
-        incident.fault.kind in FATAL_FAULTS
+        incident.fault.kind in FATAL_FAULTS - {FaultKind.TERMINATE}
         and not any(group.connected_at <= incident.time <= group.ended_at for group in history.groups)
         for incident in history.faults_between(time - history.heartbeat_timeout_s, time)
     )
