@@ -170,7 +170,7 @@ class LeaderClient(StateClient):
                 self._copied_at = -math.inf if lease.holder else now
             self._lead()
         else:
-            self._heard, self._silent = {}, heartbeats.reported_losses(self._digest, self._lease)
+            self._heard, self._silent = {}, heartbeats.reported_losses(self.node, self._digest, self._lease)
         self._ticked_at = self.looked = now
         expiries = (beat.at + self._ttl for name, beat in self._heard.items() if name not in self._silent)
         self._tick_due = min(now + self._tick, max(now + self._tick / 4, min(expiries, default=math.inf)))

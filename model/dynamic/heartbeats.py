@@ -77,9 +77,12 @@ def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> b
     return lease.digest not in (digest, before.digest)
 
 
-def reported_losses(digest: int, lease: LeaderLease) -> frozenset[str]:
-    """Return the nodes that are lost for a follower whose shared state has this digest. A later state may differ."""
-    return frozenset(lease.silent if lease.digest == digest else ())
+def reported_losses(node: str, digest: int, lease: LeaderLease) -> frozenset[str]:
+    """Return the nodes that are lost for a follower whose shared state has this digest.
+
+    A report that names the follower itself is out of date, and the other nodes in it may be back, too.
+    """
+    return frozenset(lease.silent if lease.digest == digest and node not in lease.silent else ())
 
 
 def read_pause(nodes: int, read_duration: float, ttl: float) -> float:

@@ -49,9 +49,9 @@ def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
     assert heartbeats.has_missed_change(7, LeaderLease(digest=before), LeaderLease(digest=now)) == missed
 
 
-@pytest.mark.parametrize(("digest", "lost"), [(7, {"b"}), (8, set())])
-def test_a_follower_believes_the_losses_that_the_leader_has_found_in_the_same_state(digest, lost):
-    assert heartbeats.reported_losses(digest, LeaderLease("a", 1, 7, ("b",))) == lost
+@pytest.mark.parametrize(("node", "digest", "lost"), [("d", 7, {"b", "c"}), ("d", 8, set()), ("c", 7, set())])
+def test_a_follower_believes_the_losses_that_the_leader_has_found_in_the_same_state(node, digest, lost):
+    assert heartbeats.reported_losses(node, digest, LeaderLease("a", 1, 7, ("b", "c"))) == lost
 
 
 @pytest.mark.parametrize(("nodes", "duration", "pause"), [(2, 0.001, 0.004), (1000, 0.01, 1), (2, 5, TTL / 3)])

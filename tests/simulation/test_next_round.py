@@ -1,10 +1,19 @@
 """The next round waits for every member that lives and acts, and for nobody else."""
 
 import pytest
-from scripted_jobs import C10D, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
+from scripted_jobs import (
+    C10D,
+    ETCD3,
+    ETCD_V2,
+    EVERY_BACKEND,
+    log_of,
+    punctual_cluster,
+    round_sizes,
+    seconds_until_training,
+    start,
+)
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.logs import DOWN_TIME
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
 HEARTBEAT_TIMEOUT_S = 10
@@ -365,13 +374,15 @@ def test_a_node_that_gives_up_its_place_does_so_although_a_reply_is_lost(backend
 
 
 @pytest.mark.ci
-def test_a_member_that_dies_after_its_round_has_ended_adds_no_heartbeat_timeout_to_the_down_time():
-    with SimulatedCluster(JobSpec(C10D, 3, 3, 1, {"last_call_timeout": "1"})) as cluster:
-        start(cluster, "ABC")
-        cluster.inject(Fault(FaultKind.KILL, "C"))
-        cluster.advance(1)
-        cluster.inject(Fault(FaultKind.KILL, "B"))
-        for name in "ST":
-            cluster.start_node(name)
-        down_s = 1 + seconds_until_training(cluster, "AST")
-        assert float(DOWN_TIME.findall(log_of(cluster, "A"))[-1]) == pytest.approx(down_s, abs=0.5)
+@pytest.mark.parametrize("seed", range(4))
+def test_members_that_are_cut_off_together_keep_their_round_although_a_standby_reads_the_heartbeats(seed):
+    with punctual_cluster(JobSpec(C10D, 3, 3, 3, {"last_call_timeout": "1"}, True, seed)) as cluster:
+        start(cluster, "ABC", standbys="S")
+        cluster.inject(Fault(FaultKind.DELAY_REPLY, "A", seconds=4.5, at_request=1, within="_tick_if_due"))
+        for name in "BC":  # All members are too late for the leader's lease.
+            cluster.inject(Fault(FaultKind.PAUSE, name, seconds=4.5))
+        cluster.advance(11)
+        for name in "BC":
+            cluster.inject(Fault(FaultKind.CUT_STORE, name, seconds=9))
+        cluster.advance(25)
+        assert round_sizes(cluster) == [3]
