@@ -14,6 +14,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 
 import torch.distributed as dist
@@ -147,7 +148,13 @@ class EtcdStore(Store):
         wanted = _as_key_list(keys)
         with self._translated_errors("check", *wanted):
             deadline = self._deadline()
-            return all(self._kv.read(self._names(key), deadline).value is not None for key in wanted)
+            return all(value is not None for value in self._read_values(wanted, lambda: deadline))
+
+    def read_many(self, keys: Iterable[Text]) -> list[bytes | None]:
+        """The values that the keys have now, with None for each that is absent."""
+        wanted = _as_key_list(keys)
+        with self._translated_errors("read", *wanted):
+            return list(self._read_values(wanted, self._deadline))
 
     def delete_key(self, key: Text) -> bool:
         """Delete the key. True if it was there."""
@@ -238,7 +245,12 @@ class EtcdStore(Store):
     def _wait_for_values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
         wanted, wait = _as_key_list(keys), _Wait(seconds, self._kv.http)
         with self._translated_errors(what, *wanted):
-            return [self._await(key, wait) for key in wanted]
+            known = self._kv.read_at_once([_bytes(key) for key in wanted], wait.deadline()) or ()
+            return [self._await(key, wait) if value is None else value for key, value in zip_longest(wanted, known)]
+
+    def _read_values(self, keys: list[Text], deadline: Callable[[], float]) -> Iterable[bytes | None]:
+        values = self._kv.read_at_once([_bytes(key) for key in keys], deadline())
+        return values or (self._kv.read(self._names(key), deadline()).value for key in keys)
 
     def _await(self, key: Text, wait: _Wait) -> bytes:
         names, should_abort = self._names(key), False

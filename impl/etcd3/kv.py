@@ -15,6 +15,7 @@ import os
 import secrets
 import time
 from base64 import b64encode
+from collections.abc import Sequence
 from typing import Protocol
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
@@ -22,6 +23,8 @@ from rallypoint.impl.etcd3.client import prefix_range
 from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refusal_error
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
 from rallypoint.impl.transport.etcd_keyspace import KeySpace, Slot, retry_with_backoff
+
+MIN_KEYS_FOR_RANGE = 5  # A range also returns the keys in between, which is not worth it for a few.
 
 
 class Lifetime(Protocol):
@@ -54,6 +57,16 @@ class KeyValue3(KeySpace[Etcd3Http]):
         answer, _ = self._retry_until_answered("/kv/range", {"key": as_base64(names[0])}, deadline)
         value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
         return Slot(names, names[0], value, modified, answer.revision)
+
+    def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
+        """Read the range of many keys in one directory. A full etcd can refuse a transaction, even one of reads."""
+        if len(keys) < MIN_KEYS_FOR_RANGE or len({key.rpartition(b"/")[0] for key in keys}) > 1:
+            return None
+        first, last = (self.names(key)[0] for key in (min(keys), max(keys)))
+        fields = {"key": as_base64(first), "range_end": as_base64(last + "\0")}
+        answer, _ = self._retry_until_answered("/kv/range", fields, deadline)
+        values = {found.key[len(f"{self.root}/k/".encode()) :]: found.value for found in answer.found}
+        return [values.get(key) for key in keys]
 
     def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
         """Write whatever is there, once: after a lost reply not over what others wrote on top of it."""

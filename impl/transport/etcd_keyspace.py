@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -55,6 +55,10 @@ class KeySpace(ABC, Generic[_Http]):
 
     @abstractmethod
     def read(self, names: tuple[str, ...], deadline: float) -> Slot: ...
+
+    def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
+        """Read all these keys with one request. Return None if they have to be read one by one."""
+        return None
 
     @abstractmethod
     def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:

@@ -344,3 +344,22 @@ def test_a_pause_after_a_refused_write_ends_by_the_deadline(
         space.update(names, overtaken, deadline)
     assert len(pauses) > 5
     assert sum(pauses) <= 60
+
+
+@pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
+@pytest.mark.parametrize(
+    "keys", [[b"d/%d" % number for number in range(8, 14)], [b"a", b"a\0", b"b", b"\xc3", b"\xff"]]
+)
+def test_many_keys_are_read_as_each_of_them_would_be(api, keys, server, prefix):
+    access = Access((("127.0.0.1", server.get_port()),))
+    store = EtcdStore(EtcdHttp(access) if api == "v2" else Etcd3Http(access), prefix, timedelta(seconds=0.1))
+    *present, last = keys
+    values = [b"", *present[1:]]
+    store.multi_set([*present, "d/2", "aa"], [*values, "not asked for", "not asked for"])
+    assert store.read_many(keys) == [*values, None]
+    assert not store.check(keys)
+    with pytest.raises(StoreTimeoutError):
+        store.multi_get(keys)
+    store.set(last, "last")
+    assert store.check(keys)
+    assert store.multi_get([*keys, last]) == [*values, b"last", b"last"]
