@@ -9,11 +9,11 @@ from collections.abc import Iterator, Mapping
 from itertools import pairwise
 
 from rallypoint.testing.cluster import FaultKind, LogLine
-from rallypoint.testing.history import FATAL_FAULTS, ROUND, Group, History
+from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, ROUND, Group, History
 from rallypoint.testing.invariants import Invariant
 from rallypoint.testing.reactions import FAILURES, Reaction, in_retrospect, is_undisturbed, reactions
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.timing import WORKER_FAULTS, aftermath_s
+from rallypoint.testing.timing import DOUBT_TIMEOUT_S, WORKER_FAULTS, aftermath_s
 
 FATES = {
     FaultKind.KILL: "lost {} (connection reset)",
@@ -98,10 +98,13 @@ def log_explains_restarts(history: History, cluster: SimulatedCluster) -> Iterat
 
 def _is_down_time_right(history: History, reaction: Reaction, line: str) -> bool:
     """Nobody knows when a silent machine has stopped. Workers that hang or stop for a signal count as running."""
-    incident, _, _, _, after = reaction
+    incident, before, _, _, after = reaction
     assert after is not None
     longest_s = after.started_at - incident.time
     shortest_s = longest_s if incident.fault.kind is FaultKind.FAIL_WORKER else 0
+    has_newcomer = any(0 <= incident.time - node.started_at < REGISTRATION_S for node in history.nodes.values())
+    if has_newcomer and history.has_bench(before):  # The members see the failure only when they have joined again.
+        shortest_s -= DOUBT_TIMEOUT_S
     error_s = DOWN_TIME_ERROR_S + (history.heartbeat_timeout_s / 2 if incident.fault.kind is FaultKind.POWER_OFF else 0)
     logged_s = float(match[1]) if (match := DOWN_TIME.search(line)) else 0.0
     return shortest_s - error_s <= logged_s <= longest_s + error_s
