@@ -10,7 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from hypothesis import event, note, settings
+from hypothesis import Phase, event, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -19,7 +19,7 @@ from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import JobRun, Violation
-from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
+from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.sites import request_sites
 
@@ -120,10 +120,17 @@ class JobMachine(RuleBasedStateMachine):
     run: JobRun
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        """Many short jobs find more than a few long ones, unless the user has chosen a number of steps."""
+        """Many short jobs find more than a few long ones, unless the user has chosen a number of steps.
+
+        The phase ``explain`` is left out, because it traces every line of a failing job and takes minutes.
+        """
         super().__init_subclass__(**keywords)
-        if cls.TestCase.settings.stateful_step_count == HYPOTHESIS_STEPS:
-            cls.TestCase.settings = settings(cls.TestCase.settings, stateful_step_count=STEPS_PER_JOB + 1)
+        if not set(cls.faults) <= set(FaultKind):
+            raise ValueError(f"{cls.__name__}.faults must be a collection of FaultKind, not {cls.faults!r}")
+        given = cls.TestCase.settings
+        steps = STEPS_PER_JOB + 1 if given.stateful_step_count == HYPOTHESIS_STEPS else given.stateful_step_count
+        phases = [phase for phase in given.phases if phase is not Phase.explain]
+        cls.TestCase.settings = settings(given, stateful_step_count=steps, phases=phases)
 
     def __init__(self) -> None:
         super().__init__()
@@ -186,15 +193,19 @@ class JobMachine(RuleBasedStateMachine):
                     self.perform(Wait(self._rest_s))
 
     def report(self, violation: Violation) -> None:
-        """Save the schedule and fail. hypothesis runs the smallest failing example last, so that one stays."""
-        file = self.schedule_folder / f"{type(self).__name__}-{violation.invariant}.json"
+        """Save the schedule and fail."""
+        self._save(violation.schedule, violation.invariant)
+        raise violation
+
+    def _save(self, schedule: Schedule, name: str) -> None:
+        """hypothesis runs the smallest failing example last, so that one stays."""
+        file = self.schedule_folder / f"{type(self).__name__}-{name}.json"
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(f"{violation.schedule.dumps()}\n")
+        file.write_text(f"{schedule.dumps()}\n")
         note(self.cluster.timeline())
         options = {"--launcher": shlex.join(self.launcher), "--endpoint": self.endpoint, "--device": self.device}
         given = [f"{option}={value}" for option, value in options.items() if value]
         note(f"To repeat this job: rallypoint replay {shlex.join([str(file), *given])}")
-        raise violation
 
     @initialize(data=st.data())
     def start_job(self, data: st.DataObject) -> None:
@@ -354,7 +365,7 @@ class JobMachine(RuleBasedStateMachine):
         if not hasattr(self, "run"):
             return
         if isinstance(sys.exc_info()[1], AssertionError) and not self.has_failed:  # That is the user's own invariant.
-            note(self.cluster.timeline())
+            self._save(self.run.schedule, "assertion")
         with self.cluster:
             try:
                 if sys.exc_info()[1] is None and not self.has_failed:

@@ -206,8 +206,10 @@ def test_a_schedule_is_shrunk_to_the_steps_that_matter(wrong_ranks):
     assert shrink_simulated(simulate(noisy, wrong_ranks), wrong_ranks).schedule.steps == STEPS[:2]
 
 
-def test_a_subclass_adds_its_own_invariant():
+def test_a_subclass_adds_its_own_invariant(tmp_path):
     class Mine(JobMachine):
+        schedule_folder = tmp_path
+
         @invariant()
         def nobody_trains(self):
             assert not self.cluster.training_nodes(), "somebody trains"
@@ -215,6 +217,14 @@ def test_a_subclass_adds_its_own_invariant():
     with pytest.raises(AssertionError, match="somebody trains") as failure:
         run_state_machine_as_test(Mine, settings=settings(phases=[Phase.generate], report_multiple_bugs=False))
     assert "workers train" in "".join(failure.value.__notes__)
+    assert load_schedule((tmp_path / "Mine-assertion.json").read_text()).steps
+    assert Phase.explain not in Mine.TestCase.settings.phases
+
+
+@pytest.mark.parametrize("faults", [("kil",), FaultKind.KILL])
+def test_a_mistyped_list_of_faults_is_refused_because_it_would_inject_none(faults):
+    with pytest.raises(ValueError, match="must be a collection of FaultKind"):
+        type("Mine", (JobMachine,), {"faults": faults})
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.testing.cluster import ClusterError, Fault, FaultKind, JobSpec
+from rallypoint.testing.cluster import ClusterError, Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
 
@@ -108,3 +108,22 @@ def test_threads_switch_between_two_blocking_calls():
 
     with SimulatedCluster(JobSpec(BACKENDS[0], 1, 1)) as cluster:
         assert cluster.call(lambda: count_without_a_lock(cluster)) < 4000
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda cluster: cluster.inject(Fault(FaultKind.KILL, "Z")), "Fault.node must name a node .* not 'Z'"),
+        (lambda cluster: cluster.inject(Fault(FaultKind.CUT_PEER, "A", 1)), "Fault.peer must name a node"),
+        (lambda cluster: cluster.inject(Fault("kill", "A")), "needs a FaultKind"),
+        (lambda cluster: cluster.inject(Fault(FaultKind.PAUSE, "A", -3)), "at least 0 s"),
+        (lambda cluster: cluster.start_node("B", NodeSpec(host="Z")), "NodeSpec.host must name a node"),
+        (lambda cluster: cluster.advance(-1), "cannot go back"),
+    ],
+)
+def test_a_mistake_in_a_script_is_named_and_leaves_the_job_intact(mistake, message):
+    with SimulatedCluster(JobSpec(BACKENDS[0], 1, 1)) as cluster:
+        cluster.start_node("A")
+        with pytest.raises(ClusterError, match=message):
+            mistake(cluster)
+        assert cluster.wait_until(cluster.training_nodes, 5)

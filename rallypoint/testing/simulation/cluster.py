@@ -135,6 +135,8 @@ class SimulatedCluster(Cluster):
         """``options`` replace arguments of this node's ``LaunchConfig``. Its ``rdzv_configs`` add to the job's."""
         if name in self.agents:
             raise ClusterError(f"there has been a node {name!r} already")
+        if spec.host:
+            self._require_node(spec.host, "NodeSpec.host")
         address = self.agents[spec.host].address if spec.host else self._add_machine()
         if address in self._powered_off:
             self.network.remove_cut(self._powered_off.pop(address))
@@ -169,8 +171,14 @@ class SimulatedCluster(Cluster):
         return results[0]
 
     def inject(self, fault: Fault) -> None:
+        if not isinstance(fault.kind, FaultKind) or fault.seconds < 0:
+            raise ClusterError(f"a fault needs a FaultKind and a duration of at least 0 s, unlike {fault}")
         if fault.kind not in self.supported_faults:
             raise ClusterError(f"{self.job.backend} has no fault {fault.kind.value!r}")
+        if not (fault.at_request or fault.kind.is_of_store):
+            self._require_node(fault.node, "Fault.node")
+        if fault.kind is FaultKind.CUT_PEER:
+            self._require_node(fault.peer, "Fault.peer")
         if fault.at_request:
             self._traps.append(_Trap(fault, fault.at_request))
         else:
@@ -185,6 +193,8 @@ class SimulatedCluster(Cluster):
         self._training.finish()
 
     def advance(self, seconds: float) -> None:
+        if seconds < 0:
+            raise ClusterError(f"the clock cannot go back by {-seconds:g} s")
         self.world.run(seconds)
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
@@ -217,6 +227,10 @@ class SimulatedCluster(Cluster):
 
     def close(self) -> None:
         self.world.close()
+
+    def _require_node(self, name: str, field: str) -> None:
+        if name not in self.agents:
+            raise ClusterError(f"{field} must name a node that has been started, not {name!r}")
 
     def _note_group(self) -> None:
         self.key_counts.append((self.now, len(self.store_keys())))
