@@ -208,7 +208,7 @@ def _may_give_up_on_address(history: History) -> bool:
 
 def _has_missed_end(history: History, name: str) -> bool:
     """The store has ended with its host, while this node may not have been able to read it."""
-    hosts = (node for other, node in history.nodes.items() if history.hosts_store(other) and other != name)
+    hosts = [node for other, node in history.nodes.items() if history.hosts_store(other) and other != name]
     if not (any(node.has_exited_by_itself for node in hosts) or (history.has_ended and history.store_losses())):
         return False
     if _has_finished_last_round(history, name):
@@ -216,8 +216,12 @@ def _has_missed_end(history: History, name: str) -> bool:
     is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - REGISTRATION_S
     own = (worker for worker in history.cluster.workers() if worker.node == name)
     is_still_stopping = any((worker.ended_at or math.inf) > history.finishing_since for worker in own)
-    faults = history.faults_between(history.calm_at - history.heartbeat_timeout_s, math.inf)
-    return is_new or bool(faults) or (is_still_stopping and name not in history.rounds[-1].nodes)
+    recently = history.calm_at - history.heartbeat_timeout_s
+    # The loss of the store lasts until its host is started again.
+    was_disturbed = bool(history.faults_between(recently, math.inf)) or any(
+        node.started_at > recently for node in hosts[1:]
+    )
+    return is_new or was_disturbed or (is_still_stopping and name not in history.rounds[-1].nodes)
 
 
 def nodes_that_must_exit(history: History) -> list[str]:
