@@ -11,7 +11,6 @@ import socket
 import time
 import weakref
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from torch.distributed.distributed_c10d import Store
@@ -25,7 +24,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import LAST_CALL_POLL_S, ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
-from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable
+from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import MAX_POLL_INTERVAL_S, StateClient, StoreLocation, job_key, round_key
@@ -93,11 +92,11 @@ class Driver(ProtocolDriver[Rules, Worker]):
             return
         deadline = time.monotonic() + LEAVE_TIMEOUT_S
         worker = machine.deadline(self.rules, machine.fresh(self.client.node))
-        with contextlib.suppress(Unavailable, RendezvousError):
-            while worker.pc not in machine.ENDED and time.monotonic() < deadline:
-                request = machine.want(self.rules, worker)
-                reply = retry_while_unavailable(partial(self.client.perform, request, deadline), deadline)
-                worker = worker if reply is None else machine.step(self.rules, worker, reply)
+        for _ in range(2):  # A connection that was reset works again at once, and a store that is gone delays no exit.
+            with contextlib.suppress(Unavailable, RendezvousError):
+                while worker.pc not in machine.ENDED and time.monotonic() < deadline:
+                    reply = self.client.perform(machine.want(self.rules, worker), deadline)
+                    worker = worker if reply is None else machine.step(self.rules, worker, reply)
         self.client.has_withdrawn = True
 
     def _send_next_request(self, worker: Worker, until: float) -> Any:
