@@ -11,10 +11,9 @@ import logging
 import os
 import signal
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -25,7 +24,6 @@ from torch.distributed.elastic.metrics.api import put_metric
 from torch.distributed.elastic.multiprocessing import api as multiprocessing_api
 from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
-from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -45,6 +43,7 @@ from rallypoint.impl.agent.health import UnhealthyNodeError
 from rallypoint.impl.agent.hooks import HookedFunction, startup_path
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.log_folders import LogFolders
+from rallypoint.impl.agent.patches import replaced, starting_from, why_no_spares
 from rallypoint.impl.agent.processes import WorkerProcesses
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.spares import Command, Spares
@@ -83,8 +82,6 @@ PRIVATE_METHODS = {
 """The private methods that are called or overridden here, and with how many arguments."""
 PRIVATE_NAMES = (*PRIVATE_METHODS, "_remaining_restarts", "_exit_barrier_timeout", "_in_exit_barrier")
 """Any other private name is looked up as a string, with a fallback for a PyTorch that lacks it."""
-
-_spares_lock = threading.Lock()  # Agents in several threads would undo each other's replacement of ``_popen``.
 
 
 class _AgentSelector(LocalElasticAgent):
@@ -202,7 +199,7 @@ class RallypointAgent(_AgentSelector):
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
         """PyTorch's own method runs, with its events, metrics and log, but it is the supervisor that joins."""
         self._release_workers()
-        with _replaced(worker_group.spec, "rdzv_handler", _HandlerThatJoinsBy(self._join, self._handler)):
+        with replaced(worker_group.spec, "rdzv_handler", _HandlerThatJoinsBy(self._join, self._handler)):
             super()._rendezvous(worker_group)
 
     def _join(self) -> RendezvousInfo:
@@ -244,11 +241,11 @@ class RallypointAgent(_AgentSelector):
             processes.limit_lifetime(self._round.lifetime)
             if self._signals.is_active:  # PyTorch installs this handler whenever it starts workers.
                 handler = self._signals.handle
-                replacements.enter_context(_replaced(multiprocessing_api, "_terminate_process_handler", handler))
+                replacements.enter_context(replaced(multiprocessing_api, "_terminate_process_handler", handler))
             if callable(spec.entrypoint):
-                replacements.enter_context(_replaced(spec, "entrypoint", HookedFunction(spec.entrypoint)))
+                replacements.enter_context(replaced(spec, "entrypoint", HookedFunction(spec.entrypoint)))
             if self._spares.is_enabled:
-                replacements.enter_context(_starting_from(self._spares))
+                replacements.enter_context(starting_from(self._spares))
             pids: dict[int, int] = super()._start_workers(worker_group)
             self._signals.take_over()
             error_files = {rank: env.get("TORCHELASTIC_ERROR_FILE", "") for rank, env in self._environments.items()}
@@ -273,7 +270,7 @@ class RallypointAgent(_AgentSelector):
     def _spare_commands(self, spec: WorkerSpec) -> list[Command]:
         if not self._handler.options.preload:
             return []
-        if problem := _why_no_spares(spec):
+        if problem := why_no_spares(spec):
             story.tell(f"the workers start cold in spite of preload: {problem}", logging.WARNING)
             return []
         commands = []
@@ -320,7 +317,7 @@ class RallypointAgent(_AgentSelector):
         if self._workers.has_failed:
             return FAILED
         # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
-        with _replaced(getattr(self, "_pcontext", None), "close", lambda *_, **__: None):
+        with replaced(getattr(self, "_pcontext", None), "close", lambda *_, **__: None):
             self._poll_pytorch()
         state = self._result.state
         if state == WorkerState.FAILED:
@@ -480,52 +477,3 @@ def _has_method(name: str, argument_count: int) -> bool:
     except (AttributeError, TypeError):
         return False
     return True
-
-
-@contextmanager
-def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
-    """Replace an attribute for the time of a block. Do nothing if there is no such attribute."""
-    if not hasattr(owner, name):
-        yield
-        return
-    was_own, original = name in vars(owner), getattr(owner, name)
-    try:
-        setattr(owner, name, value)
-        yield
-    finally:
-        if was_own:
-            setattr(owner, name, original)
-        else:
-            with suppress(AttributeError):
-                delattr(owner, name)
-
-
-def _why_no_spares(spec: WorkerSpec) -> str:
-    arguments = [str(word) for word in spec.args]
-    program = next((word for word in arguments if word != "-u"), "-")
-    if spec.entrypoint != sys.executable or (program.startswith("-") and program != "-m"):
-        return "they are no script or module that torchrun's own Python runs"
-    if getattr(spec, "numa_options", None) is not None:
-        return "they are bound to NUMA nodes"
-    if not hasattr(SubprocessHandler, "_popen"):
-        return "this version of PyTorch starts its workers in an unknown way"
-    return ""
-
-
-@contextmanager
-def _starting_from(spares: Spares) -> Iterator[None]:
-    """Let PyTorch get the workers that this thread starts from the spares."""
-    thread = threading.get_ident()
-
-    def start(handler: Any, words: Sequence[str], environment: dict[str, str]) -> Any:
-        if threading.get_ident() == thread and {"local_rank_id", "_stdout", "_stderr"} <= vars(handler).keys():
-            files = {1: handler._stdout, 2: handler._stderr}
-            outputs = [file.fileno() if file else inherited for inherited, file in files.items()]
-            if process := spares.take(handler.local_rank_id, words, environment, outputs):
-                return process
-        return start_cold(handler, words, environment)
-
-    with _spares_lock:
-        start_cold: Any = SubprocessHandler._popen
-        with _replaced(SubprocessHandler, "_popen", start):
-            yield

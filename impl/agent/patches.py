@@ -1,0 +1,65 @@
+"""Replaces parts of PyTorch for the time of a block, above all the way in which it starts a worker's process."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
+
+from rallypoint.impl.agent.spares import Spares
+
+_spares_lock = threading.Lock()  # Agents in several threads would undo each other's replacement of ``_popen``.
+
+
+@contextmanager
+def replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    """Replace an attribute for the time of a block. Do nothing if there is no such attribute."""
+    if not hasattr(owner, name):
+        yield
+        return
+    was_own, original = name in vars(owner), getattr(owner, name)
+    try:
+        setattr(owner, name, value)
+        yield
+    finally:
+        if was_own:
+            setattr(owner, name, original)
+        else:
+            with suppress(AttributeError):
+                delattr(owner, name)
+
+
+def why_no_spares(spec: Any) -> str:
+    """Return why the workers of this ``WorkerSpec`` cannot be started from spares, or "" if they can."""
+    arguments = [str(word) for word in spec.args]
+    program = next((word for word in arguments if word != "-u"), "-")
+    if spec.entrypoint != sys.executable or (program.startswith("-") and program != "-m"):
+        return "they are no script or module that torchrun's own Python runs"
+    if getattr(spec, "numa_options", None) is not None:
+        return "they are bound to NUMA nodes"
+    if not hasattr(SubprocessHandler, "_popen"):
+        return "this version of PyTorch starts its workers in an unknown way"
+    return ""
+
+
+@contextmanager
+def starting_from(spares: Spares) -> Iterator[None]:
+    """Let PyTorch get the workers that this thread starts from the spares."""
+    thread = threading.get_ident()
+
+    def start(handler: Any, words: Sequence[str], environment: dict[str, str]) -> Any:
+        if threading.get_ident() == thread and {"local_rank_id", "_stdout", "_stderr"} <= vars(handler).keys():
+            files = {1: handler._stdout, 2: handler._stderr}
+            outputs = [file.fileno() if file else inherited for inherited, file in files.items()]
+            if process := spares.take(handler.local_rank_id, words, environment, outputs):
+                return process
+        return start_cold(handler, words, environment)
+
+    with _spares_lock:
+        start_cold: Any = SubprocessHandler._popen
+        with replaced(SubprocessHandler, "_popen", start):
+            yield
