@@ -18,7 +18,7 @@ import binascii
 import os
 import time
 from base64 import b64decode, b64encode, urlsafe_b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, sleep_within
 from rallypoint.impl.etcd.exactly_once import (
@@ -29,7 +29,7 @@ from rallypoint.impl.etcd.exactly_once import (
     write_once,
 )
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal
-from rallypoint.impl.transport.etcd_keyspace import KeySpace, Slot
+from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_DIRECTORY, NOT_A_FILE, NOT_FOUND
 
@@ -124,6 +124,16 @@ class KeyValue(KeySpace[EtcdHttp]):
             key = _key_of(node.key[len(self.root) + 1 :])
             if key is not None:
                 yield key, node
+
+
+class AgentKeyValue(KeyValue):
+    """A key space that holds only the small values of our agents, so that reading all of it is cheap."""
+
+    def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
+        if len(keys) < MIN_KEYS_AT_ONCE:
+            return None
+        nodes = dict(self._all(deadline))
+        return [_value_of(nodes[key]) if key in nodes else None for key in keys]
 
 
 def _names(key: bytes) -> tuple[str, ...]:

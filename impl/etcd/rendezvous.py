@@ -31,6 +31,7 @@ from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezv
 from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
+from rallypoint.impl.etcd.kv import AgentKeyValue
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
@@ -164,7 +165,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
         return is_queued and isinstance(machine.want(self.rules, worker), requests.Await)
 
     def job_store(self) -> EtcdStore:
-        return EtcdStore(self._http, f"{self._directory}/job", timedelta(seconds=POLL_TIMEOUT_S))
+        name = f"{self._directory}/job"
+        return EtcdStore(AgentKeyValue(self._http, name), name, timedelta(seconds=POLL_TIMEOUT_S))
 
     def living_nodes(self) -> frozenset[str]:
         deadline = self._deadline_after(POLL_TIMEOUT_S)
@@ -241,7 +243,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
         return request.key if isinstance(request, requests.Put) and worker.id in request.key else None
 
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
-        store = EtcdStore(self._http, f"{machine.version_directory(self.rules, int(rdzv_version))}/kv")
+        name = f"{machine.version_directory(self.rules, int(rdzv_version))}/kv"
+        store = EtcdStore(self._http if self.policy is None else AgentKeyValue(self._http, name), name)
         if self.policy is not None:  # Our agent holds the store for as long as its round lasts.
             store.unpin()
         return store

@@ -22,9 +22,7 @@ from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_w
 from rallypoint.impl.etcd3.client import prefix_range
 from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refusal_error
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable
-from rallypoint.impl.transport.etcd_keyspace import KeySpace, Slot, retry_with_backoff
-
-MIN_KEYS_FOR_RANGE = 5  # A range also returns the keys in between, which is not worth it for a few.
+from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot, retry_with_backoff
 
 
 class Lifetime(Protocol):
@@ -60,7 +58,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
 
     def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
         """Read the range of many keys in one directory. A full etcd can refuse a transaction, even one of reads."""
-        if len(keys) < MIN_KEYS_FOR_RANGE or len({key.rpartition(b"/")[0] for key in keys}) > 1:
+        if len(keys) < MIN_KEYS_AT_ONCE or len({key.rpartition(b"/")[0] for key in keys}) > 1:
             return None
         first, last = (self.names(key)[0] for key in (min(keys), max(keys)))
         fields = {"key": as_base64(first), "range_end": as_base64(last + "\0")}

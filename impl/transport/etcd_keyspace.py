@@ -12,6 +12,8 @@ from typing import Generic, TypeVar
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
 from rallypoint.impl.transport.etcd_http import EtcdUnavailable, checked_key, joined_key
 
+MIN_KEYS_AT_ONCE = 5  # Such a read also returns other keys, which is not worth it for a few.
+
 _T = TypeVar("_T")
 _Http = TypeVar("_Http")
 

@@ -24,7 +24,7 @@ from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as Upstrea
 
 import rallypoint.impl.etcd_store
 from rallypoint.impl.etcd.exactly_once import OutOfTimeError
-from rallypoint.impl.etcd.kv import KeyValue
+from rallypoint.impl.etcd.kv import AgentKeyValue, KeyValue
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
@@ -346,13 +346,14 @@ def test_a_pause_after_a_refused_write_ends_by_the_deadline(
     assert sum(pauses) <= 60
 
 
-@pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
+@pytest.mark.parametrize("api", ["v2", "v2 of agents", pytest.param("v3", marks=pytest.mark.v3)])
 @pytest.mark.parametrize(
     "keys", [[b"d/%d" % number for number in range(8, 14)], [b"a", b"a\0", b"b", b"\xc3", b"\xff"]]
 )
 def test_many_keys_are_read_as_each_of_them_would_be(api, keys, server, prefix):
     access = Access((("127.0.0.1", server.get_port()),))
-    store = EtcdStore(EtcdHttp(access) if api == "v2" else Etcd3Http(access), prefix, timedelta(seconds=0.1))
+    clients = {"v2": EtcdHttp(access), "v2 of agents": AgentKeyValue(EtcdHttp(access), prefix), "v3": Etcd3Http(access)}
+    store = EtcdStore(clients[api], prefix, timedelta(seconds=0.1))
     *present, last = keys
     values = [b"", *present[1:]]
     store.multi_set([*present, "d/2", "aa"], [*values, "not asked for", "not asked for"])

@@ -52,13 +52,14 @@ def test_a_job_starts_restarts_and_ends_on_a_slow_store(backend, overload, conf)
 
 
 @pytest.mark.ci
-def test_a_large_job_restarts_on_a_slow_etcd_without_reading_the_keys_of_its_nodes_one_by_one():
+@pytest.mark.parametrize(("backend", "limit_s"), [(ETCD3, 130), (ETCD, 140)])
+def test_a_large_job_restarts_on_a_slow_etcd_without_reading_the_keys_of_its_nodes_one_by_one(backend, limit_s):
     names = [f"N{number}" for number in range(24)]
-    with SimulatedCluster(JobSpec(ETCD3, 24, 24, max_restarts=1)) as cluster:
+    with SimulatedCluster(JobSpec(backend, 24, 24, max_restarts=1)) as cluster:
         start(cluster, names)
         cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=3000))
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "N20"))
-        seconds_until_training(cluster, names, 130)
+        seconds_until_training(cluster, names, limit_s)
 
 
 @pytest.mark.ci
