@@ -15,16 +15,20 @@ from rallypoint.model.job.rules import Rules
 logger = logging.getLogger(__name__)
 
 
-def open_trace_file() -> Callable[[bytes], object] | None:
+def encode_event(event: Event) -> bytes:
+    return type(event).__name__.encode() + b" " + encode(event) + b"\n"
+
+
+def open_trace_file() -> Callable[[Event], None] | None:
     """Return a function that appends to a new file, or None if tracing is off. That function raises OSError."""
     if not (directory := os.environ.get(TRACE_VARIABLE)):
         return None
     path = os.path.join(directory, "jobs", f"agent-{secrets.token_hex(6)}.trace")
 
-    def append(line: bytes) -> None:
+    def append(event: Event) -> None:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         with open(path, "ab", buffering=0) as file:
-            file.write(line)
+            file.write(encode_event(event))
 
     return append
 
@@ -43,7 +47,7 @@ class JobTrace:
             return
         self._last = event
         try:
-            self._append(type(event).__name__.encode() + b" " + encode(event) + b"\n")
+            self._append(event)
         except OSError as error:
             logger.warning("the job's trace ends here: %s", error)
             self._append = None

@@ -179,7 +179,7 @@ class JobMachine(RuleBasedStateMachine):
             conf["outage_timeout"] = outage_timeout
         if data.draw(weighted({False: 3, True: 1})):
             conf["hang_timeout"] = "5"
-        if self.backend == "rallypoint-etcd3" and data.draw(weighted({False: 99, True: 1})):
+        if self.backend == "rallypoint-etcd3" and data.draw(weighted({False: 39, True: 1})):
             conf["closed_ttl"] = str(SHORT_CLOSED_TTL_S)
         return {**conf, **self.conf}
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 from itertools import combinations, pairwise
 
+from rallypoint.model.job.record import Record
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.costs import COST_POLICIES
 from rallypoint.testing.history import (
@@ -20,8 +21,10 @@ from rallypoint.testing.history import (
 )
 from rallypoint.testing.invariants import STORE_GRACE_S, Invariant, overdue_recovery
 from rallypoint.testing.logs import LOG_POLICIES
-from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES
+from rallypoint.testing.reactions import FAILURES, REACTION_POLICIES, in_retrospect
+from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.timing import TIMING_POLICIES
+from rallypoint.tla.tools.trace_job import count_versions
 
 PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND})
 UNREACHABLE_ADDRESS_S = 20
@@ -208,8 +211,9 @@ def _may_give_up_on_address(history: History) -> bool:
 
 def _has_missed_end(history: History, name: str) -> bool:
     """The store has ended with its host, while this node may not have been able to read it."""
-    hosts = [node for other, node in history.nodes.items() if history.hosts_store(other) and other != name]
-    if not (any(node.has_exited_by_itself for node in hosts) or (history.has_ended and history.store_losses())):
+    hosts = [(other, node) for other, node in history.nodes.items() if history.hosts_store(other)]
+    has_host_exited = any(node.has_exited_by_itself for other, node in hosts if other != name)
+    if not (has_host_exited or (history.has_ended and history.store_losses())):
         return False
     if _has_finished_last_round(history, name):
         return False
@@ -219,7 +223,7 @@ def _has_missed_end(history: History, name: str) -> bool:
     recently = history.calm_at - history.heartbeat_timeout_s
     # The loss of the store lasts until its host is started again.
     was_disturbed = bool(history.faults_between(recently, math.inf)) or any(
-        node.started_at > recently for node in hosts[1:]
+        node.started_at > recently for other, node in hosts[1:] if other != name
     )
     return is_new or was_disturbed or (is_still_stopping and name not in history.rounds[-1].nodes)
 
@@ -293,6 +297,14 @@ def workers_end_with_their_agent(history: History) -> Iterator[str]:
             yield f"the worker with rank {worker.rank} has outlived {worker.node}"
 
 
+def no_update_is_lost(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """No two writes of the job's record win the same comparison. It is ``HistoryIsLinear`` of ``JobTrace.tla``."""
+    times_sent, successors = count_versions(cluster.record_writes())
+    for record, count in successors.items():
+        if record != Record() and count > times_sent[record]:  # A store that was lost is empty again.
+            yield f"{count} different writes have replaced the record of round {record.round} ({record.phase})"
+
+
 def nothing_crashes(history: History) -> Iterator[str]:
     """No thread of an agent ends with an error that it did not expect. Only the simulation sees that."""
     yield from history.crashes
@@ -311,6 +323,7 @@ POLICIES: Mapping[str, Invariant] = {
     "HealthyNodesGoOn": healthy_nodes_go_on,
     "WorkersEndWithAgent": workers_end_with_their_agent,
     "JobEnds": job_ends,
+    "NoLostUpdate": in_retrospect(no_update_is_lost),
     **TIMING_POLICIES,
     **REACTION_POLICIES,
     "RanksStable": ranks_are_stable,

@@ -9,6 +9,7 @@ from hypothesis.stateful import invariant, run_state_machine_as_test
 from scripted_jobs import C10D, ETCD3
 
 from rallypoint.cli.main import main
+from rallypoint.model.job.events import Written
 from rallypoint.testing import JobMachine
 from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome
@@ -74,6 +75,10 @@ class Forger:
         self.set(third, RALLYPOINT_ROUND=3)
         self.cluster.workers = lambda: [*self.old, *self.new, *third]
 
+    def fork_record(self):
+        before, after = self.cluster.record_writes()[-1]
+        self.cluster.record_writes().append(Written(before, after._replace(suspect="another")))
+
     def log(self, *lines):
         self.cluster.logs = lambda: lines
 
@@ -104,6 +109,7 @@ FORGERIES = {
     "WorldBounds": lambda job: job.set(job.new, GROUP_WORLD_SIZE=3),
     "SuccessIsComplete": lambda job: job.change(job.new[2:], outcome=Outcome.FAILED),
     "JobRecovers": Forger.never_recover,
+    "NoLostUpdate": Forger.fork_record,
     "NoCrash": lambda job: job.history.crashes.append("a traceback"),
     "RoundAgrees": lambda job: job.set(job.new[:1], MASTER_PORT=1),
     "UnitsWhole": lambda job: job.change([job.cluster], job=replace(RESTARTED.job, conf={"node_unit": "4"})),

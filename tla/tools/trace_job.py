@@ -117,16 +117,25 @@ def validate_jobs(jobs: Sequence[Sequence[AgentTrace]], timeout_s: float = 600.0
     return Validation(VIOLATED if problems else HOLDS, checked, outside, problems)
 
 
+def count_versions(events: Sequence[Event]) -> tuple[Counter[Record], Counter[Record]]:
+    """Count for each value of the record how often it was sent, and how many different values have replaced it.
+
+    A store also confirms a write whose value it holds already. So a value that was sent in place of several others
+    says nothing about which of them it has replaced.
+    """
+    sent = [event for event in events if isinstance(event, Sent)]
+    origins = Counter(event.after for event in set(sent))
+    written = {event for event in events if isinstance(event, Written) and origins[event.after] <= 1}
+    return Counter(event.after for event in sent), Counter(event.before for event in written)
+
+
 def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, object] | None]]:
     """Yield where each event stands and the event as ``JobTrace`` takes it, or None if that cannot judge it."""
     events = [event for trace in traces for _, event in trace.events]
-    times_sent = Counter(event.after for event in events if isinstance(event, Sent))
+    times_sent, successors = count_versions(events)
     sent_rounds = {record.round_id for record in times_sent}
-    successors: dict[Record, set[Record]] = defaultdict(set)
     planned: dict[tuple[str, str], set[tuple[int, ...]]] = defaultdict(set)
     for event in events:
-        if isinstance(event, Written):
-            successors[event.before].add(event.after)
         if isinstance(event, Planned) and event.plan.action == planning.START:
             for offer, ranks in zip(event.plan.nodes, event.plan.ranks, strict=False):
                 if event.plan.record.round_id in sent_rounds:
@@ -139,7 +148,7 @@ def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, ob
             elif isinstance(event, Planned):
                 yield place, _plan(trace.opened, event)
             elif isinstance(event, Written) and event.before != Record():  # A store that was lost is empty again.
-                others = set(range(len(successors[event.before])))
+                others = set(range(successors[event.before]))
                 yield place, {"kind": "write", "successors": others, "times_sent": times_sent[event.before]}
             elif isinstance(event, Started):
                 yield (

@@ -17,6 +17,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousError
 
+from rallypoint.model.job.events import Event
 from rallypoint.testing.cluster import (
     Cluster,
     ClusterError,
@@ -130,6 +131,10 @@ class SimulatedCluster(Cluster):
         """Trace the agents that start from now on, as RALLYPOINT_TRACE does. The result grows while the job runs."""
         self._training.traces = {}
         return self._training.traces
+
+    def record_writes(self) -> Sequence[Event]:
+        """Return the writes of the job's record that agents have sent, and those that the store has confirmed."""
+        return self._training.record_writes
 
     def start_node(self, name: str, spec: NodeSpec = _PLAIN_NODE, **options: Any) -> None:
         """``options`` replace arguments of this node's ``LaunchConfig``. Its ``rdzv_configs`` add to the job's."""

@@ -11,6 +11,7 @@ import signal
 from collections.abc import Callable, Mapping
 
 from rallypoint.impl.agent.hooks import WorkerStatus
+from rallypoint.model.job.events import Event
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
 
@@ -41,6 +42,7 @@ class Training:
         self._on_group = on_group
         self.traces: dict[str, bytearray] | None = None
         """The trace of each agent, if the job is traced."""
+        self.record_writes: list[Event] = []
         self.oversleep_s = OVERSLEEP_S
         """By how much an idle agent may be late for a poll. That saves a quarter of the simulation's work."""
         self.workers: list[WorkerProcess] = []

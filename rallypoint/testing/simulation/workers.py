@@ -10,6 +10,8 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Signal
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rallypoint.impl.agent.hooks import WorkerStatus
+from rallypoint.impl.agent.trace import encode_event
+from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
 from rallypoint.testing.simulation.network import Descriptor, Socket, wait_for_input
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
@@ -27,11 +29,19 @@ def _raise_signal_exception(number: int, frame: object) -> None:
     raise SignalException(f"process {current_process().pid} has received signal {number}", signal.Signals(number))
 
 
-def open_trace_file() -> Callable[[bytes], object] | None:
+def open_trace_file() -> Callable[[Event], None]:
     """The function of this name in ``impl/agent/trace.py``. The trace stays in memory."""
     agent = _current_agent()
-    traces = agent.training.traces
-    return None if traces is None else traces.setdefault(agent.name, bytearray()).extend
+    training = agent.training
+    trace = None if training.traces is None else training.traces.setdefault(agent.name, bytearray())
+
+    def append(event: Event) -> None:
+        if trace is not None:
+            trace.extend(encode_event(event))
+        if (kind := KINDS[type(event).__name__]) in (Sent, Written):  # The simulated agent has its own classes.
+            training.record_writes.append(kind._make(event))
+
+    return append
 
 
 class WorkerContext:
