@@ -483,11 +483,16 @@ Stop(i, s, pc) ==
 \* Node i leaves the job with an error of its own.  If it hosts the store, it keeps that for the others.
 LeaveWithError(i, s) == Stop(i, Without(s, i), IF i \in Host THEN "hosting" ELSE "exited")
 
+\* The store once node i has given up its exchange, so that no coordinator counts on it any more.
+GivenUp(i) ==
+    [Delivered(i) EXCEPT !.coordinator.withdrawn = @ \cup ({i} \cap Names(Coordinator.offers)),
+                         !.stalled.withdrawn = @ \cup ({i} \cap Names(store.stalled.offers))]
+
 \* Node i joins the rendezvous with an offer.
-Offer(i) ==
+Offer(i, s) ==
     LET offer == [node |-> i, round |-> w[i].given.round, last_rank |-> w[i].given.ranks.group_rank,
-                  workers_running |-> w[i].pc = "member"]
-    IN  Become(i, [Without(Delivered(i), i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
+                  workers_running |-> w[i].pc = "member" \/ w[i].workers = "running"]
+    IN  Become(i, [Without(s, i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
                [w[i] EXCEPT !.pc = "joining"])
 
 \* Member i carries out what it has decided.  Waiting is no step.
@@ -498,7 +503,7 @@ Perform(i, action) ==
     IN  CASE action.kind = "write" -> Become(i, [store EXCEPT !.record = action.record], w[i])
           [] action.kind = "report" ->
                 Become(i, Reported(withEvidence, i, Record.round, report), [w[i] EXCEPT !.report = report])
-          [] action.kind = "regroup" -> Offer(i)
+          [] action.kind = "regroup" -> Offer(i, Delivered(i))
           [] action.kind = "restart" -> Stop(i, store, "idle")
           [] action.kind = "depart" -> Stop(i, gone, "departed")
           [] action.kind = "exit" -> Stop(i, gone, "exited")
@@ -508,7 +513,7 @@ Perform(i, action) ==
 (* The steps of a node between rounds. *)
 
 \* A node joins.  While the last round is in doubt, it stays out, so that the members can come back.
-Join(i) == w[i].pc = "idle" /\ Record.phase \notin Ended /\ ~Record.doubt /\ Offer(i) /\ Free
+Join(i) == w[i].pc = "idle" /\ Record.phase \notin Ended /\ ~Record.doubt /\ Offer(i, Delivered(i)) /\ Free
 
 \* Node i has been through a rendezvous and waits for its assignment, and it has received one with this action.
 Exchanges(i) == w[i].pc = "joining" /\ i \notin Names(store.joining) /\ Record.phase \notin Ended
@@ -536,9 +541,13 @@ Withdraw(i) ==
     /\ Exchanges(i) /\ Free
     /\ IF IsTold(i, "retry") THEN TRUE ELSE i \notin store.intact
     /\ LET round == IF store.mail[i].round > 0 THEN store.mail[i].round ELSE w[i].given.round
-           s == [Delivered(i) EXCEPT !.coordinator.withdrawn = @ \cup ({i} \cap Names(Coordinator.offers)),
-                                     !.stalled.withdrawn = @ \cup ({i} \cap Names(store.stalled.offers))]
-       IN  Stop(i, Reported(s, i, round, "withdrawn"), "idle")
+       IN  Stop(i, Reported(GivenUp(i), i, round, "withdrawn"), "idle")
+
+\* A member that regroups may keep its workers instead, and join once more, unless its round is over.
+RegroupAgain(i) ==
+    /\ Exchanges(i) /\ i \notin store.intact /\ Free
+    /\ w[i].workers = "running" /\ Record.phase \in {"regrouping", "running"} /\ Record.round = w[i].given.round
+    /\ Offer(i, GivenUp(i))
 
 \* The job has counted on nodes that turn out to be lost, too.  With no restart left, a member does not wait for others.
 GiveUpWaiting(i) ==
@@ -736,7 +745,7 @@ ReleasePort ==
 \* What node i does by itself, and what the rendezvous and a coordinator do by themselves, apart from the write.
 NodeStep(i) ==
     \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Refused(i) \/ Withdraw(i) \/ LearnOfEnd(i) \/ StopHosting(i)
-    \/ Decide(i) \/ StopWorkers(i) \/ GuardKillsWorkers(i)
+    \/ RegroupAgain(i) \/ Decide(i) \/ StopWorkers(i) \/ GuardKillsWorkers(i)
 CoordinatorStep == Meet \/ ReadRecord \/ Publish \/ AbandonPlan \/ ReleasePort
 
 \* Every step, including faults and timeouts.

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch.distributed import DistStoreError
@@ -27,6 +28,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 
 from rallypoint.impl.agent.record import JobStore, decode_stored
 from rallypoint.impl.agent.story import NO_HEARTBEAT, OTHER_COMMAND, describe_changes, describe_repeated_loss
+from rallypoint.impl.core.outage import retry_once
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.events import Planned
 from rallypoint.model.job.fencing import GivenPort
@@ -204,12 +206,18 @@ def coordinate(
             roster = _with_down_time(roster, applications, unnoticed_s)._replace(losses=losses)
         if plan.action in (START, RESUME):
             job.write_roster(plan.record.round_id, roster)
-        if plan.record == record or job.replace_record(plan.record):
+        if plan.record == record or _record_plan(job, plan):
             break
     if plan.action == START and record.round_id:
         _delete_round(job, record.round_id, before, roster)
     has_stopped = bool(before.members) and rules.frees_port(stopped, len(before.members))
     return _assignments(plan, roster, applications, record.round_id if has_stopped else "")
+
+
+def _record_plan(job: JobStore, plan: Plan) -> bool:
+    """After a lost reply, a second plan would find that the round has resumed, and would stop its workers."""
+    write = partial(job.replace_record, plan.record)
+    return retry_once(write) if plan.action == RESUME else write()
 
 
 def _find_losses(job: JobStore, before: Roster, offers: Sequence[Offer]) -> tuple[Loss, ...]:

@@ -13,6 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from torch.distributed import DistError, DistStoreError
@@ -40,7 +41,7 @@ from rallypoint.impl.agent.trace import JobTrace
 from rallypoint.impl.agent.waiting import join_with_survivors, wait_until_round_is_over
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.open_files import reserve_open_files
-from rallypoint.impl.core.outage import retry_during_outage
+from rallypoint.impl.core.outage import retry_during_outage, retry_once
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.job import FAILED, planning
@@ -250,7 +251,7 @@ class Supervisor:
             self._must_withdraw = self.monitor.is_cut_off
             if (lost_at := self.monitor.neighbour_lost_at) is not None and action == model.RESTART:
                 self._down_since = min(lost_at, self._down_since or lost_at)
-        if action == model.REGROUP and self._regroup():
+        if action == model.REGROUP and self._regroup(workers):
             return model.WAIT
         if action in (model.REGROUP, model.STAND_DOWN, model.RESTART):
             self._stands_down = action == model.STAND_DOWN
@@ -309,7 +310,7 @@ class Supervisor:
         address = Address(info.bootstrap_store_info.master_addr, info.bootstrap_store_info.master_port)
         exchange = self._open_exchange(info)
         self._lifetime.begin()
-        result = self._exchange(exchange, info, workers_running=False)
+        result = self._exchange(exchange, info)
         if isinstance(result, Ranks):
             if self._rules.node_unit > 1:
                 raise RendezvousStateError("node_unit needs rallypoint's agent on all nodes: upgrade the others")
@@ -390,11 +391,33 @@ class Supervisor:
     def _open_exchange(self, info: RendezvousInfo) -> RankExchange:
         return RankExchange(info, self._tickets[-1], self._rendezvous.is_round_over)
 
-    def _exchange(self, exchange: RankExchange, info: RendezvousInfo, *, workers_running: bool) -> Assignment | Ranks:
-        """Return this node's assignment, or its ranks if the round is mixed."""
+    def _exchange(self, exchange: RankExchange, info: RendezvousInfo, regroup_until: float = 0.0) -> Assignment | Ranks:
+        """Return this node's assignment, or its ranks if the round is mixed.
+
+        While the node regroups, a failed exchange costs its workers. So it repeats a step whose reply was lost.
+        """
         assert self._worker_store is not None
-        spec = self._spec
+        workers_running, perform = bool(regroup_until), partial(retry_once, until=regroup_until)
         self._host = self._worker_store.host()
+        self._liveness.drain_backlog()
+        perform(partial(exchange.publish_offer, self._application(workers_running=workers_running)))
+        ranks = perform(lambda: self._spec.exchange_as_pytorch(info))
+        if perform(exchange.is_mixed):
+            return ranks
+        if info.rank == 0:
+            assignments = perform(lambda: self._coordinate(exchange.collect_offers()))
+            own = assignments[0].ranks
+            if not workers_running and (own is None or own.group_rank != 0):
+                self._worker_store.close()  # The node that gets rank 0 may need the same port on the same host.
+            perform(lambda: exchange.publish_assignments(assignments))
+        return perform(exchange.wait_for_assignment)
+
+    def _coordinate(self, applications: Sequence[Application]) -> list[Assignment]:
+        living_nodes, timeout = self._rendezvous.living_nodes, self._rendezvous.heartbeat_timeout
+        return coordinate(self._rules, self._job, living_nodes, applications, timeout, self._admission.is_kept_out_by)
+
+    def _application(self, *, workers_running: bool) -> Application:
+        spec = self._spec
         offer = Offer(
             member=self._member(),
             role=spec.launch.role,
@@ -413,27 +436,7 @@ class Supervisor:
         now = time.monotonic()
         down_s = 0.0 if self._down_since is None else now - self._down_since
         joining_s = now - self._joining_since
-        self._liveness.drain_backlog()
-        exchange.publish_offer(
-            Application(offer, os.getpid(), self._host, self._liveness.port, down_s, joining_s, self._ports.in_use)
-        )
-        ranks = spec.exchange_as_pytorch(info)
-        if exchange.is_mixed():
-            return ranks
-        if info.rank == 0:
-            assignments = coordinate(
-                self._rules,
-                self._job,
-                self._rendezvous.living_nodes,
-                exchange.collect_offers(),
-                self._rendezvous.heartbeat_timeout,
-                self._admission.is_kept_out_by,
-            )
-            own = assignments[0].ranks
-            if not workers_running and (own is None or own.group_rank != 0):
-                self._worker_store.close()  # The node that gets rank 0 may need the same port on the same host.
-            exchange.publish_assignments(assignments)
-        return exchange.wait_for_assignment()
+        return Application(offer, os.getpid(), self._host, self._liveness.port, down_s, joining_s, self._ports.in_use)
 
     def _member(self) -> Member:
         return Member(
@@ -481,20 +484,32 @@ class Supervisor:
             self._job.update_record(lambda record: self._rules.address_unreachable(record, others))
             raise RendezvousStateError(problem)
 
-    def _regroup(self) -> bool:
+    def _regroup(self, workers: str) -> bool:
         """Join again while the workers run. Return whether all nodes are back, so that the round goes on."""
         self._stop_monitoring()
         timeout = max(RETRY_PAUSE_S, min(GRACE_S, self._rendezvous.timeout, self._lifetime.remaining))
+        deadline, result = time.monotonic() + timeout, None
         self._admission.begin_regrouping(timeout)
         with suppress(DistError, RendezvousError):
-            info = self._handler.rejoin(timeout)
-            result = self._exchange(self._open_exchange(info), info, workers_running=True)
+            while result is None:
+                info = self._handler.rejoin(max(RETRY_PAUSE_S, deadline - time.monotonic()))
+                try:
+                    result = self._exchange(self._open_exchange(info), info, regroup_until=deadline)
+                except (DistError, RendezvousConnectionError):
+                    if workers != RUNNING or not self._may_regroup_again(deadline):
+                        raise
             if isinstance(result, Assignment) and result.action == planning.RESUME:
                 self._monitor_round(result)
                 story.tell(f"round {result.record.round} goes on: all its nodes are back")
                 return True
         self._must_withdraw = True
         return False
+
+    def _may_regroup_again(self, deadline: float) -> bool:
+        if time.monotonic() >= deadline or self._spec.evidence().failure is not None:
+            return False
+        record = retry_during_outage(self._job.read_record, deadline - time.monotonic(), self._rendezvous.where)
+        return planning.may_regroup_again(record, self._known.round_id)
 
     def _withdraw(self, deadline: float) -> None:
         """Tell those who may count on this node's workers that there are none. The workers must have stopped."""

@@ -6,9 +6,10 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TypeVar
 
+from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
@@ -69,10 +70,13 @@ def retry_during_outage(request: Callable[[], _T], timeout: float, where: str) -
             time.sleep(RETRY_PAUSE_S)
 
 
-def retry_once(request: Callable[[], _T]) -> _T:
-    """Repeat a request whose reply may have been lost, to a store that is not worth waiting for."""
-    with suppress(RendezvousConnectionError):
+def retry_once(request: Callable[[], _T], until: float = math.inf) -> _T:
+    """Repeat a request whose reply may have been lost, but not after the monotonic time ``until``."""
+    try:
         return request()
+    except (RendezvousConnectionError, DistNetworkError):
+        if time.monotonic() >= until:
+            raise
     return request()
 
 

@@ -10,8 +10,8 @@ from rallypoint.model.job.system import Config
 from rallypoint.model.relation import Step
 
 NODE_ACTIONS = {
-    "Join", "StartWorkers", "Resume", "Refused", "Withdraw", "LearnOfEnd", "Decide", "StopWorkers", "GuardKillsWorkers",
-    "StopHosting",
+    "Join", "StartWorkers", "Resume", "Refused", "Withdraw", "RegroupAgain", "LearnOfEnd", "Decide", "StopWorkers",
+    "GuardKillsWorkers", "StopHosting",
 }  # fmt: skip
 """What a node does by itself. The steps of each node form one fairness class, whose number is its slot."""
 

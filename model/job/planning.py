@@ -147,6 +147,11 @@ def is_everyone_here(record: Record, joined: int, living: int) -> bool:
     return record.phase in (INTERRUPTED, REGROUPING) and joined >= max(record.expected, living)
 
 
+def may_regroup_again(record: Record, round_id: str) -> bool:
+    """May a member of this round keep its workers and join once more, if its regrouping has broken off?"""
+    return record.phase in (REGROUPING, RUNNING) and record.round_id == round_id
+
+
 def counts_on_next_round(rules: Rules, record: Record, max_restarts: int) -> bool:
     """Has the job gone on only because enough nodes seemed to remain? Then it may not wait for replacements."""
     had_enough = record.phase == INTERRUPTED and record.expected >= rules.min_nodes

@@ -199,7 +199,7 @@ def _joined(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker
         worker_count(name),
         known=Record(FIRST_ROUND_ID if given.round else "", str(given.round), given.round),
         last_rank=given.ranks.group_rank,
-        workers_running=worker.pc == "member",
+        workers_running=worker.pc == "member" or worker.workers == RUNNING,
         launch=_launch(config, name),
         node_unit=config.rules.node_unit,
     )
@@ -336,6 +336,9 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
         yield Move("Refused", *_failed(config, store, worker))
     if action == planning.RETRY or name not in store.intact:
         store = store._replace(coordinator=store.coordinator.without(name), stalled=store.stalled.without(name))
+        may_regroup = planning.may_regroup_again(store.record, str(worker.given.round))
+        if may_regroup and worker.workers == RUNNING and name not in store.intact:
+            yield Move("RegroupAgain", *_joined(config, store, worker))
         if round_number := mail.round or worker.given.round:
             store = _reported(store, name, round_number, WITHDRAWN)
         yield Move("Withdraw", *_stopped(store, worker, "idle"))

@@ -1,7 +1,7 @@
 """A node is held up at each of its requests in turn, while the job goes on without it. It starts no stale workers."""
 
 import pytest
-from scripted_jobs import C10D, ETCD_V2
+from scripted_jobs import C10D, ETCD3, ETCD_V2
 
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -24,6 +24,25 @@ def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
         return *map(Start, "HAB"), Settle(), hold, Fault(FaultKind.FAIL_WORKER, "B"), Wait(1), Settle()
 
     assert violations(JobSpec(backend, 2, 3, 1, {"last_call_timeout": "1", "ports": "29500-29503"}), steps) == {}
+
+
+@pytest.mark.parametrize("node", "AB")
+@pytest.mark.parametrize(
+    ("backend", "kind", "seconds"),
+    [
+        (C10D, FaultKind.LOSE_REPLY, 0),
+        (C10D, FaultKind.CUT_STORE, 7),
+        (ETCD3, FaultKind.LOSE_REPLY, 0),
+        (ETCD3, FaultKind.PAUSE, 12),
+    ],
+)
+def test_members_that_regroup_keep_their_workers(backend, kind, seconds, node):
+    def steps(number):
+        hold = Fault(kind, node, seconds, at_request=number, within="_regroup")
+        return *map(Start, "ABC"), Settle(), hold, Fault(FaultKind.KILL, "C"), Wait(25)
+
+    conf = {"last_call_timeout": "1", "node_unit": "2", "ports": "29500-29503", "outage_timeout": "40"}
+    assert violations(JobSpec(backend, 2, 4, 3, conf), steps) == {}
 
 
 @pytest.mark.parametrize(
