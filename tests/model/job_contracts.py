@@ -198,6 +198,11 @@ def the_next_round_waits_for_whom_it_expects(phase: int, joined: int, expected: 
     assert planning.is_undecided(record) == (phase < 4)
 
 
+def a_member_regroups_again_only_in_its_own_running_round(phase: int, is_own: bool) -> None:
+    may_regroup = planning.may_regroup_again(Record("job", "round", 1, PHASES[phase]), "round" if is_own else "other")
+    assert may_regroup == (is_own and PHASES[phase] in (RUNNING, REGROUPING))
+
+
 def without_a_restart_the_job_counts_on_enough_nodes(is_over: bool, is_change: bool, expected: int, left: int) -> None:
     """That is so only after a change of membership which seemed to leave min nodes."""
     cause = records.MEMBERSHIP_CHANGE if is_change else records.WORKER_FAILURE
@@ -296,6 +301,11 @@ CONTRACTS = (
     Contract(members_get_their_places_before_newcomers, ("choose_nodes",), {"count": _four, "replaces": _flag}, False),
     Contract(
         all_nodes_need_one_unit, ("find_unit_conflict",), {"units": st.lists(st.integers(1, 2), min_size=1, max_size=3)}
+    ),
+    Contract(
+        a_member_regroups_again_only_in_its_own_running_round,
+        ("may_regroup_again",),
+        {"phase": _phase, "is_own": _flag},
     ),
     Contract(
         without_a_restart_the_job_counts_on_enough_nodes,
@@ -430,6 +440,7 @@ PLANTS = (
         "members_get_their_places_before_newcomers",
     ),
     Plant(planning, "find_unit_conflict", "finds none", instead(lambda offers: None), "all_nodes_need_one_unit"),
+    Plant(planning, "may_regroup_again", "always", _ALWAYS, "a_member_regroups_again_only_in_its_own_running_round"),
     Plant(planning, "counts_on_next_round", "always", _ALWAYS, "without_a_restart_the_job_counts_on_enough_nodes"),
     Plant(identity, "find_differing_words", "never", _NEVER, "only_the_launch_time_is_no_difference"),
     Plant(identity, "runs_other_command", "never", _NEVER, "a_newcomer_runs_the_program_of_its_role"),
