@@ -506,10 +506,14 @@ class Supervisor:
         return False
 
     def _may_regroup_again(self, deadline: float) -> bool:
-        if time.monotonic() >= deadline or self._spec.evidence().failure is not None:
-            return False
-        record = retry_during_outage(self._job.read_record, deadline - time.monotonic(), self._rendezvous.where)
-        return planning.may_regroup_again(record, self._known.round_id)
+        """Wait for an unreachable store only while the workers are healthy."""
+
+        def ask() -> bool:
+            is_healthy = self._spec.evidence().failure is None
+            return is_healthy and planning.may_regroup_again(self._job.read_record(), self._known.round_id)
+
+        timeout = deadline - time.monotonic()
+        return timeout > 0 and retry_during_outage(ask, timeout, self._rendezvous.where)
 
     def _withdraw(self, deadline: float) -> None:
         """Tell those who may count on this node's workers that there are none. The workers must have stopped."""

@@ -1,7 +1,7 @@
 """A node is held up at each of its requests in turn, while the job goes on without it. It starts no stale workers."""
 
 import pytest
-from scripted_jobs import C10D, ETCD3, ETCD_V2
+from scripted_jobs import C10D, ETCD3, ETCD_V2, log_of, punctual_cluster, start
 
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -31,7 +31,7 @@ def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
     ("backend", "kind", "seconds"),
     [
         (C10D, FaultKind.LOSE_REPLY, 0),
-        (C10D, FaultKind.CUT_STORE, 7),
+        (C10D, FaultKind.CUT_STORE, 12),
         (ETCD3, FaultKind.LOSE_REPLY, 0),
         (ETCD3, FaultKind.PAUSE, 12),
     ],
@@ -43,6 +43,16 @@ def test_members_that_regroup_keep_their_workers(backend, kind, seconds, node):
 
     conf = {"last_call_timeout": "1", "node_unit": "2", "ports": "29500-29503", "outage_timeout": "40"}
     assert violations(JobSpec(backend, 2, 4, 3, conf), steps) == {}
+
+
+def test_a_member_that_regroups_does_not_wait_for_a_lost_store_with_failed_workers():
+    with punctual_cluster(JobSpec(C10D, 2, 4, 3, {"last_call_timeout": "1", "node_unit": "2"})) as cluster:
+        start(cluster, "AB", standbys="C")
+        cluster.inject(Fault(FaultKind.KILL, "A", at_request=7, within="_exchange"))
+        cluster.inject(Fault(FaultKind.KILL, "C"))
+        assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 20)
+        cluster.advance(1)
+        assert "for 900 s at most" in log_of(cluster, "B"), "B must wait for the next round by now"
 
 
 @pytest.mark.parametrize(

@@ -233,6 +233,18 @@ def test_a_mistyped_list_of_faults_is_refused_because_it_would_inject_none(fault
         type("Mine", (JobMachine,), {"faults": faults})
 
 
+def test_a_node_is_not_killed_again_and_again_unless_kill_is_among_the_faults():
+    class Gentle(JobMachine):
+        faults = (FaultKind.TERMINATE,)
+
+    machine = Gentle()
+    with SimulatedCluster(RESTARTED.job) as machine.cluster:
+        machine.run = machine.create_run()
+        machine.perform(*STEPS[:3])
+        machine.lose_node(FaultKind.TERMINATE, 1, Settle(), comes_back=True)
+    assert [incident.fault for incident in machine.run.history.incidents] == [Fault(FaultKind.TERMINATE, "B")]
+
+
 @pytest.mark.parametrize(
     "text",
     [
