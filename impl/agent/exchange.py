@@ -201,7 +201,7 @@ def coordinate(
             is_same_job = plan.record.job_id == record.job_id
             losses = _find_losses(job, before, offers) if is_same_job else ()
             plan = charge_returning_nodes(rules, record, plan, losses, time.time())
-            roster = _next_roster(job, record, before if is_same_job else Roster(), plan, applications)
+            roster = _next_roster(job, record, before if is_same_job else Roster(), plan, applications, living)
             unnoticed_s = 0.0 if record.cause == WORKER_FAILURE else heartbeat_timeout
             roster = _with_down_time(roster, applications, unnoticed_s)._replace(losses=losses)
         if plan.action in (START, RESUME):
@@ -250,7 +250,12 @@ def _with_distinct_labels(applications: Sequence[Application]) -> list[Applicati
 
 
 def _next_roster(
-    job: JobStore, record: Record, before: Roster, plan: Plan, applications: Sequence[Application]
+    job: JobStore,
+    record: Record,
+    before: Roster,
+    plan: Plan,
+    applications: Sequence[Application],
+    living: frozenset[str],
 ) -> Roster:
     members = tuple(offer.member for offer in plan.nodes)
     present = {application.offer.member.node for application in applications}
@@ -260,7 +265,7 @@ def _next_roster(
         nodes=len(members),
         previous_nodes=len(before.members),
         restarts=plan.record.restarts,
-        changes=describe_changes(job, record, before, members, present),
+        changes=describe_changes(job, record, before, members, present, living),
     )
     if before.members and plan.record.restarts > record.restarts:
         charge = f"that uses up a restart, because the same host keeps being lost (restart {plan.record.restarts})"

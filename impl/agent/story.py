@@ -14,6 +14,7 @@ from types import TracebackType
 
 from rallypoint.impl.agent.launch_line import is_under_torchrun
 from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.core.identity import process_of
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.losses import LOSS_WINDOW_S, LOSSES_BEFORE_FAILURE
@@ -109,11 +110,17 @@ def list_nodes(members: Sequence[Member]) -> str:
 
 
 def describe_changes(
-    job: JobStore, record: Record, roster: Roster, members: Sequence[Member], present: Collection[str] = ()
+    job: JobStore,
+    record: Record,
+    roster: Roster,
+    members: Sequence[Member],
+    present: Collection[str] = (),
+    living: Collection[str] = (),
 ) -> tuple[str, ...]:
     """Say why the round of ``record`` and ``roster`` is followed by one with these ``members``.
 
     ``present`` names all nodes that have joined, also those for which the round has no place.
+    ``living`` holds the rendezvous ids that have a heartbeat.
     """
     before, now = {member.node for member in roster.members}, {member.node for member in members}
     changes = [
@@ -121,7 +128,8 @@ def describe_changes(
         for member in roster.members
         if record.cause == WORKER_FAILURE and member.node == record.suspect
     ]
-    changes += _describe_absent(job, record, [member for member in roster.members if member.node not in now], present)
+    absent = [member for member in roster.members if member.node not in now]
+    changes += _describe_absent(job, record, absent, present, living)
     if joined := [member for member in members if member.node not in before]:
         changes.append(f"{list_nodes(joined)} joined")
     return tuple(changes)
@@ -163,8 +171,9 @@ def _root_cause(record: Record, suspect: Member | None) -> Failure:
 
 
 def _describe_absent(
-    job: JobStore, record: Record, absent: Sequence[Member], present: Collection[str] = ()
+    job: JobStore, record: Record, absent: Sequence[Member], present: Collection[str] = (), living: Collection[str] = ()
 ) -> list[str]:
+    processes = set(map(process_of, living))
     by_fate: dict[str, list[Member]] = {}
     for member in absent:
         if record.replace_suspect and member.node == record.suspect:
@@ -173,7 +182,11 @@ def _describe_absent(
             fate = "{} became a standby"
         elif job.read_report(member.ticket) in (LEFT, FINISHED):
             fate = "{} left"
+        elif job.is_marked_dead(member.ticket):
+            fate = "lost {} (connection reset)"
+        elif process_of(member.rendezvous_id) in processes:
+            fate = "lost {} (not back in time)"
         else:
-            fate = "lost {} " + ("(connection reset)" if job.is_marked_dead(member.ticket) else NO_HEARTBEAT)
+            fate = "lost {} " + NO_HEARTBEAT
         by_fate.setdefault(fate, []).append(member)
     return [fate.format(list_nodes(members)) for fate, members in by_fate.items()]

@@ -12,7 +12,12 @@ from scripted_jobs import (
     seconds_until_training,
     start,
 )
+from torch.distributed import HashStore
 
+from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.agent.story import describe_changes
+from rallypoint.model.job.record import Member, Record
+from rallypoint.model.job.roster import Roster
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
@@ -386,3 +391,10 @@ def test_members_that_are_cut_off_together_keep_their_round_although_a_standby_r
             cluster.inject(Fault(FaultKind.CUT_STORE, name, seconds=9))
         cluster.advance(25)
         assert round_sizes(cluster) == [3]
+
+
+def test_a_member_that_has_a_heartbeat_and_misses_the_round_is_not_called_silent():
+    """A silent member would also add one heartbeat timeout to the down time."""
+    members = [Member(name, name, name, label=name) for name in "ABC"]
+    changes = describe_changes(JobStore(HashStore()), Record(), Roster(tuple(members)), members[:1], living={"A", "B"})
+    assert changes == ("lost B (not back in time)", "lost C (no heartbeat)")
