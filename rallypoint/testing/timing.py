@@ -59,9 +59,16 @@ def restarts_have_a_reason(history: History) -> Iterator[str]:
         incidents = history.faults_between(group.started_at - aftermath_s(history), group.ended_at)
         losses = {incident.fault.node for incident in incidents if incident.fault.kind in FATAL_FAULTS}
         could_grow = history.round_size(len({*group.nodes, *outsiders, *losses})) > len(group.nodes)
-        if not could_grow and _must_be_ridden_out(history, group, incidents, len(outsiders)):
+        standbys = outsiders | (_unnoticed_losses(history, group.ended_at) - group.nodes.keys())
+        if not could_grow and _must_be_ridden_out(history, group, incidents, len(standbys)):
             faults = ", ".join(incident.fault.kind.value for incident in incidents) or "no fault"
             yield f"{group} was stopped at {group.ended_at:.1f} s, after {faults}"
+
+
+def _unnoticed_losses(history: History, time: float) -> set[str]:
+    """Return the nodes that have died so recently that they can still have a heartbeat."""
+    deaths = history.faults_of(FATAL_FAULTS - {FaultKind.TERMINATE})
+    return {death.fault.node for death in deaths if 0 <= time - death.time <= history.heartbeat_timeout_s}
 
 
 def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Incident], standbys: int) -> bool:
