@@ -346,14 +346,16 @@ def test_a_pause_after_a_refused_write_ends_by_the_deadline(
     assert sum(pauses) <= 60
 
 
-@pytest.mark.parametrize("api", ["v2", "v2 of agents", pytest.param("v3", marks=pytest.mark.v3)])
+@pytest.mark.parametrize(
+    ("api", "client"), [("v2", "v2"), ("v2", "v2 of agents"), pytest.param("v3", "v3", marks=pytest.mark.v3)]
+)
 @pytest.mark.parametrize(
     "keys", [[b"d/%d" % number for number in range(8, 14)], [b"a", b"a\0", b"b", b"\xc3", b"\xff"]]
 )
-def test_many_keys_are_read_as_each_of_them_would_be(api, keys, server, prefix):
+def test_many_keys_are_read_as_each_of_them_would_be(api, client, keys, server, prefix):
     access = Access((("127.0.0.1", server.get_port()),))
     clients = {"v2": EtcdHttp(access), "v2 of agents": AgentKeyValue(EtcdHttp(access), prefix), "v3": Etcd3Http(access)}
-    store = EtcdStore(clients[api], prefix, timedelta(seconds=0.1))
+    store = EtcdStore(clients[client], prefix, timedelta(seconds=0.1))
     *present, last = keys
     values = [b"", *present[1:]]
     store.multi_set([*present, "d/2", "aa"], [*values, "not asked for", "not asked for"])
