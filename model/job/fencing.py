@@ -5,18 +5,34 @@ and the next round may start. Nearly always a member says so itself, by joining 
 other nodes write a *doubt* into the record, and wait. A member keeps its workers only for a limited time after it has
 last read the record without a doubt. So if the doubt stays for that long, all workers of the round have stopped.
 
+A hint may end a round, but only proof lets the next one start. ``Sign`` lists both.
+
 A single stale worker can outlive its round for that same time. Its ``MASTER_PORT`` is not used again until then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import ACTIVE, FINISHED, LEFT, WITHDRAWN, Member, Record
 
 CLOCK_RATE_MARGIN = 1.01  # The clock of a node that waits may be 1 % faster than that of a member.
+
+
+class Sign(Enum):
+    """What a node can learn about the end of a member, other than from that member itself."""
+
+    REFUSED = "refused"
+    """A connection to its agent was refused. A firewall does that, too, and workers can outlive their agent."""
+    GUARD_WORD = "guard word"
+    """Its guard has said that the agent is dead, and that all its workers are killed."""
+    PORT_FREE = "port free"
+    """On its own machine, nobody holds its liveness port. So both the agent and the guard have ended."""
+    LIFETIME_OVER = "lifetime over"
+    """The round has been in doubt for longer than its workers can live without a renewal."""
 
 
 class GivenPort(NamedTuple):

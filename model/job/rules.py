@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from rallypoint.model.job import FAILED, check_bounds
 from rallypoint.model.job.evidence import Finding, find_root_cause
+from rallypoint.model.job.fencing import Sign
 from rallypoint.model.job.identity import Launch, runs_other_command, why_another_job
 from rallypoint.model.job.ranks import Offer, Ranks, assign_ranks, order_nodes
 from rallypoint.model.job.record import (
@@ -49,6 +50,10 @@ class Rules:
     def may_follow(self, stopped: Collection[int]) -> bool:
         """A new round starts only when a member of the last one is known to have stopped its workers."""
         return bool(stopped)
+
+    def proves_stop(self, sign: Sign) -> bool:
+        """Only proof makes the workers of a member count as stopped. A refused connection is a hint."""
+        return sign is not Sign.REFUSED
 
     def frees_port(self, stopped: Collection[int], size: int) -> bool:
         """The port of a round is free at once only when all its members are known to have stopped their workers."""
