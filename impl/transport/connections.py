@@ -21,6 +21,7 @@ from typing import NamedTuple, TypeAlias
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from rallypoint.impl.core.addresses import connect
+from rallypoint.impl.transport.credentials import Certificates
 
 MAX_IDLE_CONNECTIONS = 4  # connections that are kept for the next requests
 RECEIVE_BYTES = 1 << 16  # bytes
@@ -59,7 +60,7 @@ class ConnectionPool:
     All methods raise OSError (NotConnectedError if nothing was sent; SilentError; Http2Error; TimeoutError).
     """
 
-    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, host: str, port: int, tls: Certificates | ssl.SSLContext | None) -> None:
         self._address = (host, port)
         self._name = f"[{host}]" if ":" in host else host
         self._tls = tls

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from rallypoint.impl.transport.connections import Stream
+from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, Endpoints, EtcdUnavailable
 from rallypoint.model.errors import UnusableError
 
@@ -94,6 +95,7 @@ class Etcd3Http(Endpoints):
     def __init__(self, access: Access, *, attempt_timeout: float = ATTEMPT_TIMEOUT) -> None:
         super().__init__(access, attempt_timeout)
         self._token = ""
+        self._has_logged_in = False
 
     def check(self, key: str, deadline: float) -> None:
         """One read on each endpoint until one answers.
@@ -123,28 +125,39 @@ class Etcd3Http(Endpoints):
 
         Where users are changed all the time, a token can be too old as soon as it is there.
         """
-        if self.access.username and not self._token:
-            self.log_in(deadline)
-        answer = self._exchange(path, fields, deadline, goes_on=goes_on)
+        token = self._token or (self.log_in(deadline) if self.access.username else "")
+        answer = self._exchange(path, fields, deadline, token, goes_on=goes_on)
         if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
-            self.log_in(deadline)
-            answer = self._exchange(path, fields, deadline, goes_on=goes_on)
+            answer = self._exchange(path, fields, deadline, self.log_in(deadline), goes_on=goes_on)
         if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
             raise EtcdUnavailable(f"etcd at {self.endpoint} says: {answer.reason}", maybe_applied=False)
         return answer
 
-    def log_in(self, deadline: float) -> None:
-        """Get a token for the user. Raises UnusableError if etcd refuses the password."""
-        self._token = ""
-        user = {"name": self.access.username, "password": self.access.password}
-        answer = self._exchange("/auth/authenticate", user, deadline, goes_on=False)
-        if isinstance(answer, Answer):
-            self._token = answer.token
-        elif not isinstance(answer, Refusal) or answer.code != PRECONDITION:  # else users are off: everybody is let in
-            raise UnusableError("etcd refused the user", self.endpoint, "check user name and password")
+    def log_in(self, deadline: float) -> str:
+        """Get a token for the user, which is empty if etcd has no users. Raises as ``call``."""
 
-    def _exchange(self, path: str, fields: Fields, deadline: float, *, goes_on: bool) -> Answer | Stream | Refusal:
-        headers = HEADERS | ({"Authorization": self._token} if self._token else {})
+        def authenticate(password: str) -> str:
+            user = {"name": self.access.username, "password": password}
+            answer = self._exchange("/auth/authenticate", user, deadline, "", goes_on=False)
+            if isinstance(answer, Answer):
+                return answer.token
+            if isinstance(answer, Refusal) and answer.code == PRECONDITION:
+                return ""
+            raise PasswordRefusedError("etcd refused the user", self.endpoint, "check user name and password")
+
+        try:
+            token = self._password.use(authenticate)
+        except PasswordRefusedError as error:
+            if self._password.path is None or not self._has_logged_in:
+                raise
+            raise self._password_outdated(error.where) from error
+        self._token, self._has_logged_in = token, True
+        return token
+
+    def _exchange(
+        self, path: str, fields: Fields, deadline: float, token: str, *, goes_on: bool
+    ) -> Answer | Stream | Refusal:
+        headers = HEADERS | ({"Authorization": token} if token else {})
         body = json.dumps(fields).encode()
         end = time.monotonic() + self._bound(deadline, len(body))
         with self._exchanging() as (connections, where):

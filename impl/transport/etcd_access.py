@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import re
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from rallypoint.impl.transport.credentials import read_password
 from rallypoint.impl.transport.etcd3_http import NO_V3, Etcd3Http
 from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable, parse_endpoints
 from rallypoint.model.errors import UnusableError
@@ -41,12 +40,13 @@ def access_to(endpoint: str, protocol: str, config: Mapping[str, Any]) -> Access
         key=config.get("ssl_cert_key") or config.get("key"),
         username=config.get("username"),
         password=_password(config),
+        password_file=config.get("password_file"),
     )
 
 
 def is_v2_unprotected(http: EtcdHttp, key: str, deadline: float) -> bool:
     """Does the v2 API let in everybody, though v3 asks for a user? Each has users of its own; etcdctl makes v3's."""
-    nobody = replace(http.access, username=None, password=None)
+    nobody = replace(http.access, username=None, password=None, password_file=None)
     timeout = http.attempt_timeout
     with (
         contextlib.closing(Etcd3Http(nobody, attempt_timeout=timeout)) as http3,
@@ -81,17 +81,4 @@ def _password(config: Mapping[str, Any]) -> str | None:
         return given
     if given is not None:
         raise ValueError("give password or password_file, not both")
-    try:
-        content = Path(path).read_bytes()
-    except (OSError, ValueError) as error:
-        raise ValueError(f"password_file={path}: cannot be read ({error})") from error
-    marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell writes
-    try:
-        lines = re.split("\r?\n|\r", content.decode("utf-16" if marked else "utf-8-sig"))
-    except UnicodeDecodeError:  # whose text shows a part
-        raise ValueError(f"password_file={path}: cannot be read (it is not in UTF-8)") from None
-    passwords = [line for line in lines if line.strip()]  # with the blanks at its ends, which may belong to it
-    if len(passwords) != 1:
-        found = f"{len(passwords)} lines, where only the password may stand" if passwords else "this file is empty"
-        raise ValueError(f"password_file={path}: {found}")
-    return passwords[0]
+    return read_password(path)

@@ -18,9 +18,10 @@ import ssl
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv6Address
+from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -32,6 +33,7 @@ from rallypoint.impl.transport.connections import (
     NotConnectedError,
     Reply,
 )
+from rallypoint.impl.transport.credentials import Certificates, Password, PasswordRefusedError
 from rallypoint.impl.transport.latency import Latency
 from rallypoint.model.errors import Unavailable, UnusableError
 
@@ -57,7 +59,10 @@ class EtcdUnavailable(Unavailable):
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Where etcd is and how to get in. ``endpoints``: (host, port), tried in turn."""
+    """Where etcd is and how to get in.
+
+    ``endpoints``: (host, port), tried in turn. ``password_file``: where ``password`` is from, and a new one will be.
+    """
 
     endpoints: tuple[tuple[str, int], ...]
     protocol: str = "http"
@@ -66,6 +71,7 @@ class Access:
     key: str | None = None
     username: str | None = None
     password: str | None = field(default=None, repr=False)
+    password_file: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +114,9 @@ class Endpoints:
     ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
     Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a
     certificate cannot be read.
+
+    Credentials that have never worked are an UnusableError. Those that stop working are an EtcdUnavailable if their
+    files can be renewed, so that the caller waits for that as for the end of an outage.
     """
 
     def __init__(self, access: Access, attempt_timeout: float) -> None:
@@ -116,11 +125,13 @@ class Endpoints:
             raise ValueError("time-outs must be positive")
         self.access = access
         self.attempt_timeout = attempt_timeout
-        tls = create_tls_context(access)
+        tls = _certificates(access) if access.protocol == "https" else None
         self._connections = [ConnectionPool(host, port, tls) for host, port in access.endpoints]
         self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
         self.turn = 0
         self._latency = Latency()
+        self._password = Password(access.password, access.password_file)
+        self._has_connected = False
 
     def close(self) -> None:
         """Close all idle connections. The object stays usable."""
@@ -151,6 +162,10 @@ class Endpoints:
             raise EtcdUnavailable("the deadline has passed", maybe_applied=False)
         return min(remaining, self.attempt_timeout + size / MIN_BYTES_PER_SECOND)
 
+    def _password_outdated(self, where: str) -> EtcdUnavailable:
+        reason = f"etcd at {where} no longer accepts the password: put the new one into {self._password.path}"
+        return EtcdUnavailable(reason, maybe_applied=False)
+
     @contextlib.contextmanager
     def _exchanging(self, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
         """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
@@ -160,6 +175,7 @@ class Endpoints:
         began = time.monotonic()
         try:
             yield connections, where
+            self._has_connected = True
             if is_timed:
                 self._latency.note_reply(time.monotonic() - began)
         except (OSError, EtcdUnavailable, UnusableError) as error:
@@ -169,7 +185,10 @@ class Endpoints:
             if not isinstance(error, OSError):
                 raise
             connections.close()  # a proxy that has forgotten this one without a word has forgotten the idle ones, too
-            raise translate_network_error(error, where) from error
+            failure = translate_network_error(error, where)
+            if self._has_connected and isinstance(error, ssl.SSLError) and isinstance(failure, UnusableError):
+                failure = EtcdUnavailable(str(failure), maybe_applied=True)
+            raise failure from error
 
 
 class EtcdHttp(Endpoints):
@@ -188,10 +207,7 @@ class EtcdHttp(Endpoints):
         self.read_timeout = read_timeout
         self.index = 0  # the highest index that etcd has told
         self._cluster = ""
-        self._headers: dict[str, str] = {}
-        if access.username:
-            user = f"{access.username}:{access.password}".encode()
-            self._headers["Authorization"] = f"Basic {b64encode(user).decode()}"
+        self._readable_key: str | None = None
 
     @classmethod
     def of_client(cls, client: Any, *, attempt_timeout: float = ATTEMPT_TIMEOUT) -> EtcdHttp:
@@ -252,19 +268,41 @@ class EtcdHttp(Endpoints):
         Raises EtcdUnavailable or UnusableError.
         """
         fields = {"quorum": "true", **params} if method == "GET" else dict(params)
-        answer = self._attempt(method, key, fields, self._bound(deadline, len(fields.get("value", ""))))
+        answer = self._attempt(method, key, fields, deadline)
         assert answer is not None
         return answer
 
     def watch(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
         """The first event on ``key`` (or below) with at least this index; None: none in time, or the watch was cut."""
         fields = {"wait": "true", "waitIndex": str(index), "recursive": str(recursive).lower()}
-        return self._attempt("GET", key, fields, self._bound(deadline))
+        return self._attempt("GET", key, fields, deadline)
 
-    def _attempt(self, method: str, key: str, fields: dict[str, str], timeout: float) -> Answer | Refusal | None:
+    def _attempt(self, method: str, key: str, fields: dict[str, str], deadline: float) -> Answer | Refusal | None:
+        """A request is repeated only if it was not carried out for want of the right password."""
+        request = partial(self._send_request, method, key, fields, deadline)
+        try:
+            return self._password.use(request)
+        except PasswordRefusedError:
+            if self._password.path is None or self._readable_key is None:
+                raise
+        # The v2 API has one reply for a wrong password and for a missing right, against which waiting does not help.
+        # A read of a key that was accessible before tells them apart.
+        try:
+            self._password.use(partial(self._send_request, "GET", self._readable_key, {}, deadline))
+        except PasswordRefusedError as error:
+            raise self._password_outdated(error.where) from error
+        return self._password.use(request)
+
+    def _send_request(
+        self, method: str, key: str, fields: dict[str, str], deadline: float, password: str
+    ) -> Answer | Refusal | None:
         """None: a watch had nothing to tell in time, or was cut off."""
-        end = time.monotonic() + timeout
-        path, headers, body, form = f"/v2/keys{quote(checked_key(key))}", self._headers, b"", urlencode(fields)
+        end = time.monotonic() + self._bound(deadline, len(fields.get("value", "")))
+        path, body, form = f"/v2/keys{quote(checked_key(key))}", b"", urlencode(fields)
+        headers = {}
+        if self.access.username:
+            user = f"{self.access.username}:{password}".encode()
+            headers["Authorization"] = f"Basic {b64encode(user).decode()}"
         if method == "PUT":
             headers, body = headers | FORM, form.encode()
         elif form:
@@ -281,6 +319,8 @@ class EtcdHttp(Endpoints):
                 raise EtcdUnavailable(f"the reply of {where} is cut off, or not one of etcd", maybe_applied=True)
         if answer is not None:
             self.index = max(self.index, answer.index)
+            if method == "GET" or self._readable_key is None:
+                self._readable_key = key
         return answer
 
     def _check_cluster(self, headers: Headers) -> None:
@@ -354,8 +394,17 @@ def check_files(access: Access) -> None:
 
 
 def create_tls_context(access: Access) -> ssl.SSLContext | None:
-    if access.protocol == "http":
-        return None
+    return None if access.protocol == "http" else _load_certificates(access)
+
+
+def _certificates(access: Access) -> Certificates:
+    # The process may change its directory later. Links are not resolved, because Kubernetes renews files by them.
+    authority, cert, key = (path and str(Path(path).absolute()) for path in (access.ca_cert, access.cert, access.key))
+    paths = filter(None, (authority or ssl.get_default_verify_paths().cafile, cert, key))
+    return Certificates(paths, partial(_load_certificates, replace(access, ca_cert=authority, cert=cert, key=key)))
+
+
+def _load_certificates(access: Access) -> ssl.SSLContext:
     check_files(access)
     try:
         tls = ssl.create_default_context(cafile=access.ca_cert)
@@ -424,7 +473,7 @@ def _read_refusal(reply: Reply, where: str) -> Refusal:
     if code in REFUSED:
         return Refusal(code, cause, index)
     if status in {401, 403} or code == 110:
-        raise UnusableError(
+        raise PasswordRefusedError(
             "etcd refused the user", where, "give a user name and password with the rights for this key"
         )
     if "page not found" in cause:

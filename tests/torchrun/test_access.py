@@ -7,22 +7,28 @@ import json
 import logging
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
 import trustme
+from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from whole_jobs import ON_ETCD
 
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd3.client import EtcdV3
+from rallypoint.impl.etcd_rendezvous_backend import create_backend
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
+from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, parse_reply
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_access import access_to
+from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable
 
 PASSWORD = " correct horse b\u00e4ttery \u99ac "  # as etcd takes it: blanks count, and letters are UTF-8
 WRONG = "incorrect-horse-battery"
@@ -108,17 +114,18 @@ def test_an_expired_server_certificate_is_said(backend: str, api: str, expired: 
 TREES = ("/torchelastic/", "/torch/")
 
 
+def ask_v2(server: EtcdServer, method: str, path: str, body: dict[str, Any] | None = None) -> None:
+    token = base64.b64encode(f"root:{PASSWORD}".encode()).decode()
+    headers = {"Authorization": f"Basic {token}", "Content-Type": "application/json"}
+    data = None if body is None else json.dumps(body).encode()
+    url = f"http://{server.get_endpoint()}/v2/auth/{path}"
+    with urlopen(Request(url, data, headers, method=method), timeout=10):
+        pass
+
+
 def guard_v2(server: EtcdServer) -> None:
     """Let in root and the user ``worker`` (only below what PyTorch uses), and no guests."""
-
-    def ask(method: str, path: str, body: dict[str, Any] | None = None) -> None:
-        token = base64.b64encode(f"root:{PASSWORD}".encode()).decode()
-        headers = {"Authorization": f"Basic {token}", "Content-Type": "application/json"}
-        data = None if body is None else json.dumps(body).encode()
-        url = f"http://{server.get_endpoint()}/v2/auth/{path}"
-        with urlopen(Request(url, data, headers, method=method), timeout=10):
-            pass
-
+    ask = partial(ask_v2, server)
     trees = [f"{tree}*" for tree in TREES]
     ask("PUT", "users/root", {"user": "root", "password": PASSWORD})
     ask("PUT", "roles/agents", {"role": "agents", "permissions": {"kv": {"read": trees, "write": trees}}})
@@ -182,6 +189,126 @@ def test_a_password_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: 
     file.unlink()
     with pytest.raises(ValueError, match=r"password_file=.*: cannot be read"):
         handler(backend, endpoint, prefix[6:], **options)
+
+
+def change_password(server: EtcdServer, api: str, password: str) -> None:
+    if api == "v2":
+        ask_v2(server, "PUT", "users/worker", {"user": "worker", "password": password})
+    else:
+        token = ask_v3(server, "authenticate", name="root", password=PASSWORD)["token"]
+        ask_v3(server, "user/changepw", token, name="worker", password=password)
+
+
+@pytest.fixture
+def password_file(tmp_path: Path) -> Path:
+    file = tmp_path / "password"
+    file.write_text(PASSWORD, encoding="utf-8")
+    return file
+
+
+def store_of_worker(server: EtcdServer, api: str, password_file: Path, prefix: str = "/torch/store") -> EtcdStore:
+    access = access_to(server.get_endpoint(), "http", {"username": "worker", "password_file": str(password_file)})
+    return EtcdStore((EtcdHttp if api == "v2" else Etcd3Http)(access), prefix, timedelta(seconds=60))
+
+
+ON_BOTH_APIS = pytest.mark.parametrize("version", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", ON_ETCD)
+def test_a_node_goes_on_with_a_new_password(
+    backend: str, api: str, guarded_etcd: EtcdServer, password_file: Path
+) -> None:
+    node = handler(backend, guarded_etcd.get_endpoint(), "job", username="worker", password_file=str(password_file))
+    node.next_rendezvous()
+    password_file.write_text("renewed")
+    change_password(guarded_etcd, api, "renewed")
+    assert node.num_nodes_waiting() == 0
+    assert node.next_rendezvous().store.add("steps", 1) == 1
+    assert node.shutdown()
+
+
+@pytest.mark.ci
+def test_the_backend_class_goes_on_with_a_new_password(guarded_etcd: EtcdServer, password_file: Path) -> None:
+    user = {"username": "worker", "password_file": str(password_file)}
+    backend, store = create_backend(RendezvousParameters("etcd-v2", guarded_etcd.get_endpoint(), "job", 1, 1, **user))
+    password_file.write_text("renewed")
+    change_password(guarded_etcd, "v2", "renewed")
+    assert backend.set_state(b"state")[::2] == (b"state", True)
+    assert store.add("steps", 1) == 1
+
+
+@pytest.mark.ci
+@ON_BOTH_APIS
+def test_a_password_counts_only_once_etcd_accepts_it(
+    version: str, guarded_etcd: EtcdServer, password_file: Path
+) -> None:
+    store = store_of_worker(guarded_etcd, version, password_file)
+    for step, content in enumerate(("", "rene", "renewed", None), 1):
+        if content is None:
+            password_file.unlink()
+        else:
+            password_file.write_text(content)
+        change_password(guarded_etcd, version, PASSWORD)  # This makes the token invalid.
+        assert store.add("steps", 1) == step
+
+
+@pytest.mark.ci
+@ON_BOTH_APIS
+def test_a_store_waits_for_a_password_that_etcd_has_got_first(
+    version: str, guarded_etcd: EtcdServer, password_file: Path
+) -> None:
+    store = store_of_worker(guarded_etcd, version, password_file)
+    store.set("steps", "0")
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(store.get, "done")
+        change_password(guarded_etcd, version, "renewed")
+        adder = pool.submit(store.add, "steps", 1)
+        for content in (PASSWORD, "", "rene"):
+            password_file.write_text(content, encoding="utf-8")
+            with pytest.raises(EtcdUnavailable, match=r"no longer accepts the password: put .* into /.*password$"):
+                store.client.check("/torch/store", time.monotonic() + 30)
+        password_file.write_text("renewed")
+        assert adder.result() == 1
+        store.set("done", "yes")
+        assert waiter.result() == b"yes"
+
+
+@pytest.mark.ci
+@ON_BOTH_APIS
+def test_nobody_waits_for_a_right_or_for_a_password_that_has_never_worked(
+    version: str, guarded_etcd: EtcdServer, password_file: Path
+) -> None:
+    store = store_of_worker(guarded_etcd, version, password_file)
+    assert store.add("steps", 1) == 1
+    with pytest.raises(DistNetworkError, match="refused the user"):
+        EtcdStore(store.client, "/forbidden", timedelta(seconds=60)).set("key", "value")
+    password_file.write_text(WRONG)
+    with pytest.raises(DistNetworkError, match="refused the user"):
+        store_of_worker(guarded_etcd, version, password_file).set("key", "value")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", ON_ETCD)
+def test_a_node_goes_on_with_a_new_authority_and_certificate(backend: str, api: str, tmp_path: Path) -> None:
+    def issue() -> None:
+        authority = trustme.CA()
+        certificate = authority.issue_cert("localhost", "127.0.0.1")
+        authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+        certificate.cert_chain_pems[0].write_to_path(tmp_path / "cert.pem")
+        certificate.private_key_pem.write_to_path(tmp_path / "key.pem")
+
+    issue()
+    options = tls_options(tmp_path)
+    tls = ServerTls(options["cert"], options["key"], options["cacert"], verify_clients=True)
+    with EtcdServer(tmp_path / "data", enable_v2=api == "v2", tls=tls) as server:
+        node = handler(backend, server.get_endpoint(), "job", **options)
+        node.next_rendezvous()
+        server.kill()
+        issue()
+        server.start()
+        assert node.next_rendezvous().store.add("steps", 1) == 1
+        assert node.shutdown()
 
 
 @pytest.mark.parametrize("backend", ON_ETCD)
