@@ -22,6 +22,7 @@ else:
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = {file.parent.name for file in (ROOT / "rallypoint").glob("*/__init__.py")}
+LINKED = ("model", "impl", "spec", "tla")
 HANDLERS = {"rallypoint", "rallypoint-c10d", "rallypoint-etcd", "rallypoint-etcd3", "rallypoint-etcd-v2"}
 
 
@@ -111,18 +112,56 @@ print(*(ask().verdict.value for ask in (probes.packages, probes.npu_driver, prob
     assert ran.stdout.split()[0] == "ok"
 
 
+def copy_sources(folder: Path, *, has_links: bool) -> Path:
+    """Without links, the copy is what a ZIP archive or a clone with core.symlinks=false gives."""
+    for name in ("rallypoint", *LINKED):
+        shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, folder)
+    if not has_links:
+        for name in LINKED:
+            (folder / "rallypoint" / name).unlink()
+            (folder / "rallypoint" / name).write_text(f"../{name}")
+    return folder
+
+
+def build(kind: str, source: Path, prelude: str = "pass") -> Path:
+    """Ask the build backend for a "wheel", an "sdist" or an "editable" wheel, as pip does."""
+    code = f"{prelude}; from setuptools import build_meta; build_meta.build_{kind}('dist')"
+    built = subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, text=True, check=False)
+    assert built.returncode == 0, built.stdout + built.stderr
+    (file,) = (source / "dist").iterdir()
+    return file
+
+
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     """The wheel as it would be published, built from a copy so that nothing is left in the source folder."""
-    source, out = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    for folder in ("rallypoint", "model", "impl", "spec", "tla"):
-        shutil.copytree(ROOT / folder, source / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    pip = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "--no-index", "--use-pep517"]
-    built = subprocess.run([*pip, "-w", out, source], capture_output=True, text=True, timeout=120, check=False)
-    assert built.returncode == 0, built.stdout + built.stderr
-    return zipfile.ZipFile(next(out.glob("*.whl")))
+    return zipfile.ZipFile(build("wheel", copy_sources(tmp_path_factory.mktemp("source"), has_links=True)))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("has_links", "by_sdist"), [(False, False), (False, True), (True, True)])
+def test_every_source_gives_the_same_wheel(
+    wheel: zipfile.ZipFile, tmp_path: Path, has_links: bool, by_sdist: bool
+) -> None:
+    source = copy_sources(tmp_path / "source", has_links=has_links)
+    if by_sdist:
+        subprocess.run(["tar", "-xf", build("sdist", source)], cwd=tmp_path, check=True)
+        (source,) = tmp_path.glob("rallypoint-*")
+    assert sorted(zipfile.ZipFile(build("wheel", source)).namelist()) == sorted(wheel.namelist())
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("can_link", [True, False])
+def test_an_editable_installation_needs_no_links(tmp_path: Path, can_link: bool) -> None:
+    source = copy_sources(tmp_path / "source", has_links=False)
+    no_links = "import pathlib, unittest.mock as mock; pathlib.Path.symlink_to = mock.Mock(side_effect=PermissionError)"
+    zipfile.ZipFile(build("editable", source, "pass" if can_link else no_links)).extractall(tmp_path / "site")
+    code = "import site; site.addsitedir('site'); import rallypoint.model.errors as errors; print(errors.__file__)"
+    found = subprocess.check_output([sys.executable, "-I", "-S", "-c", code], cwd=tmp_path, text=True)
+    assert Path(found.strip()).samefile(source / "model" / "errors.py")
+    assert [(source / "rallypoint" / name).is_symlink() for name in LINKED] == [can_link] * len(LINKED)
 
 
 @pytest.mark.ci
