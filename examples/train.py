@@ -17,21 +17,28 @@ GLOBAL_BATCH = 240
 CHECKPOINT_STEPS = 50
 
 
-def recency(path: Path) -> tuple[int, int, int]:
-    """Order checkpoints by how often the training had resumed, then by round, and only then by step.
-
-    So what a stale worker of an earlier round still writes never wins, even if a new launch counts its rounds anew.
-    """
+def recency(path: Path) -> tuple[int, int]:
+    """Order files by how often the training had resumed, and only then by step, so that a stale worker's never win."""
     words = path.stem.split("-")
     numbers = dict(zip(words[::2], map(int, words[1::2]), strict=True))
-    return numbers.get("resumed", 0), numbers["round"], numbers["step"]
+    return numbers.get("resumed", 0), numbers.get("step", 0)
+
+
+def register_start(folder: Path) -> int:
+    """Take a number above that of every earlier start, also of one that has not written a checkpoint yet.
+
+    RALLYPOINT_ROUND would not do, because a new launch counts its rounds from 1 again.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    earlier = [*folder.glob("resumed-*"), *folder.glob("step-*.pt")]
+    resumed = max((recency(path)[0] + 1 for path in earlier), default=0)
+    (folder / f"resumed-{resumed}").touch(exist_ok=False)
+    return resumed
 
 
 def save_checkpoint(folder: Path, state: dict) -> None:
-    """Write atomically, and under this round's number, so that a worker of an earlier round overwrites nothing."""
-    folder.mkdir(parents=True, exist_ok=True)
-    round_number = os.environ.get("RALLYPOINT_ROUND", "0")
-    path = folder / f"step-{state['step']:09d}-round-{round_number}-resumed-{state['resumed']}.pt"
+    """Write atomically, and under the number of this start, so that a stale worker overwrites nothing."""
+    path = folder / f"step-{state['step']:09d}-resumed-{state['resumed']}.pt"
     with path.with_suffix(".tmp").open("wb") as file:
         torch.save(state, file)
         file.flush()
@@ -66,11 +73,12 @@ def main() -> None:
     truth = torch.randn(16, 1)
     model = nn.Linear(16, 1).to(args.device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0.5)
-    done = resumed = 0
+    resumed = register_start(args.checkpoints) if rank == 0 else None
+    done = 0
     if state := load_checkpoint(args.checkpoints):
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
-        done, resumed = state["step"], state.get("resumed", 0) + 1
+        done = state["step"]
     parallel = nn.parallel.DistributedDataParallel(model)
 
     for step in range(done + 1, args.steps + 1):

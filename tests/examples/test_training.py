@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -171,6 +172,28 @@ def test_the_checkpoint_of_a_stale_worker_is_not_the_latest(tmp_path):
     train = runpy.run_path(str(EXAMPLES / "train.py"))
     for name in ("step-000000900-round-4.pt", "step-000000800-round-5-resumed-1.pt"):
         (tmp_path / name).touch()
-    train["save_checkpoint"](tmp_path, {"step": 700, "resumed": 2})
-    kept = sorted(tmp_path.iterdir(), key=train["recency"])
+    train["save_checkpoint"](tmp_path, {"step": 700, "resumed": train["register_start"](tmp_path)})
+    kept = sorted(tmp_path.glob("step-*"), key=train["recency"])
     assert [path.name.split("-")[1] for path in kept] == ["000000800", "000000700"]
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+@isolated(200)
+def test_a_new_launch_loses_nothing_to_a_stale_worker_of_a_later_round(has_checkpoint, tmp_path):
+    sys.path.insert(0, str(EXAMPLES))
+    import train
+
+    def run(round_number, steps):
+        os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+        os.environ["RALLYPOINT_ROUND"] = str(round_number)
+        sys.argv[1:] = f"--checkpoints={tmp_path}", f"--steps={steps}"
+        train.main()
+
+    if has_checkpoint:
+        run(4, steps=1)
+    with mock.patch.object(train, "save_checkpoint") as held_up:
+        run(5, steps=2)
+    run(1, steps=3)
+    os.environ["RALLYPOINT_ROUND"] = "5"
+    train.save_checkpoint(*held_up.call_args.args)
+    assert torch.load(max(tmp_path.glob("*.pt"), key=train.recency))["step"] == 3
