@@ -22,8 +22,9 @@ def _peers(state: State) -> list[tuple[Worker, Worker]]:
 
 
 def _is_calm(config: Config, state: State) -> bool:
-    faults = ("crashes", "expiries", "signals", "blocks", "lost_replies", "stalls", "bad_addresses")
-    return all(getattr(state.left, fault) == getattr(config.budget, fault) for fault in faults)
+    of_agents = ("crashes", "agent_kills", "signals", "blocks", "stalls")
+    of_network = ("expiries", "refusals", "lost_replies", "bad_addresses")
+    return all(getattr(state.left, fault) == getattr(config.budget, fault) for fault in of_agents + of_network)
 
 
 def _ranks(node: Worker, first: int) -> set[int]:
@@ -33,7 +34,7 @@ def _ranks(node: Worker, first: int) -> set[int]:
 def type_ok(config: Config, state: State) -> bool:
     """Every node is in a known state, and the store names only nodes and ports that exist."""
     names, store = {node.id for node in state.workers}, state.store
-    states = (*ALIVE, "blocked", "hosting", "departed", "exited", "not needed", "crashed")
+    states = (*ALIVE, "blocked", "killed", "hosting", "departed", "exited", "not needed", "crashed")
     named = {*_members(state), *store.living, *store.intact, *store.confirmed, *store.unpublished}
     has_all_ports = sorted((*store.free_ports, *store.busy_ports)) == list(range(1, config.ports + 1))
     return all(node.pc in states for node in state.workers) and named <= names and has_all_ports

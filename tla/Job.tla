@@ -25,10 +25,15 @@
 (* one is known to have stopped its workers.  If the coordinator knows of  *)
 (* none, it writes a doubt into the record, and the other nodes wait.      *)
 (*                                                                         *)
+(* Hints and proof.  A refused connection can come at any time, also from  *)
+(* a healthy member, so it may end a round but proves nothing.  Workers    *)
+(* outlive their agent until its guard process or the kernel kills them.   *)
+(* The guard can die, too, and an agent that acts then starts a new one.   *)
+(*                                                                         *)
 (* Time is not modelled, so every timeout may fire at any moment.  The     *)
-(* exceptions are LearnOfStop and ReleasePort.  They stand for waits that  *)
-(* outlast every worker of a node that is cut off, and so they are enabled *)
-(* only when those workers have stopped.                                   *)
+(* exceptions are LearnOfStop and ReleasePort, which stand for the end of  *)
+(* the workers' lifetime.  Whoever has to stop workers by then does it in  *)
+(* time.  If nobody is left to do that, the lifetime ends while they run.  *)
 (*                                                                         *)
 (* model/job has the same state graph as this module.                      *)
 (***************************************************************************)
@@ -58,6 +63,15 @@ CONSTANTS
     Stalls,         \* a coordinator is so slow that the next rendezvous can overtake it
     BadAddresses,   \* a node cannot reach the workers' store
     Probes          \* a member asks another one for a sign of life
+
+\* These budgets have a default.  A cfg file sets them as it sets a constant.
+AgentKills == 0     \* the process of an agent dies, and its workers go on
+GuardKills == 0     \* the process of a guard dies
+Refusals == 0       \* a connection to a member is refused, whether or not that member is dead
+Marks == 0          \* the end of a member is recorded at any time, and not to settle a doubt
+
+\* JobProof assumes that an agent is never blocked while its guard is dead.  TRUE lets that happen.
+UnguardedBlocks == FALSE
 
 VARIABLES
     store,      \* the job's keys, the rendezvous, and the state of the workers' process group
@@ -165,12 +179,13 @@ TypeOK ==
            culprit : Slots \cup {Nobody},       \* whose workers have failed by themselves, or hang; no node reads it
            hangs : BOOLEAN]
     /\ w \in [Slots ->
-          [pc : Alive \cup {"blocked", "hosting", "departed", "exited", "not needed", "crashed"},
+          [pc : Alive \cup {"blocked", "killed", "hosting", "departed", "exited", "not needed", "crashed"},
            given : AssignmentType,              \* the assignment with which it has last started workers
            workers : {"stopped", "running", "succeeded", "failed"},
            failure : FailureKinds,
            report : Reports,
-           leaving : BOOLEAN]]                  \* its agent has been told to exit
+           leaving : BOOLEAN,                   \* its agent has been told to exit
+           guarded : BOOLEAN]]                  \* its guard has not been killed, or has been replaced
     /\ \A budget \in DOMAIN left : left[budget] \in Nat
     /\ hist \in [record : RecordType, members : Seq(Slots), ranks : SUBSET (Slots \X Slots)]
 
@@ -183,7 +198,8 @@ NoRanks == [group_rank |-> 0, group_world_size |-> 0, first_rank |-> 0, world_si
 NoAssignment == [action |-> "", round |-> 0, restarts |-> 0, master |-> 0, port |-> 0, members |-> {}, ranks |-> NoRanks]
 NoCoordinator == [offers |-> {}, withdrawn |-> {}, has_read |-> FALSE, record |-> NoRecord,
                   finished |-> {}, absent |-> {}, stopped |-> {}]
-Fresh == [pc |-> "idle", given |-> NoAssignment, workers |-> "stopped", failure |-> "", report |-> "", leaving |-> FALSE]
+Fresh == [pc |-> "idle", given |-> NoAssignment, workers |-> "stopped", failure |-> "", report |-> "", leaving |-> FALSE,
+          guarded |-> TRUE]
 
 \* The store is empty, and no node has joined.
 Init ==
@@ -196,7 +212,8 @@ Init ==
     /\ left = [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, hangs |-> Hangs, crashes |-> Crashes,
                blocks |-> Blocks, signals |-> Signals, expiries |-> Expiries, outages |-> Outages,
                timeouts |-> Timeouts, lost_replies |-> LostReplies, stalls |-> Stalls,
-               bad_addresses |-> BadAddresses, probes |-> Probes]
+               bad_addresses |-> BadAddresses, probes |-> Probes, agent_kills |-> AgentKills,
+               guard_kills |-> GuardKills, refusals |-> Refusals, marks |-> Marks]
     /\ hist = [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
 
 \* The record, and the set of its round's members.
@@ -244,6 +261,15 @@ RoundSize(available) == Unit * Cardinality({n \in 1 .. Max : n * Unit <= availab
 
 \* A new round starts only when a member of the last one is known to have stopped its workers.
 MayFollow(stopped) == stopped # {}
+
+\* Only proof makes the workers of a member count as stopped.  A refused connection is a hint.
+ProvesStop(sign) == sign # "refused"
+
+\* An agent that finds its guard dead starts a new one, with the same deadline.
+ReplacesGuard == TRUE
+
+\* The kernel kills the workers when the process of their agent ends, so that they do not depend on the guard.
+KillsOrphans == TRUE
 
 \* The port of a round is free at once only when all its members are known to have stopped their workers.
 FreesPort(stopped) == Members \subseteq stopped
@@ -522,7 +548,8 @@ IsTold(i, action) == Exchanges(i) /\ i \notin store.unpublished /\ store.mail[i]
 \* A node starts its workers with the ranks of its assignment.
 StartWorkers(i) ==
     /\ IsTold(i, "start") /\ Free
-    /\ Become(i, Delivered(i), [Fresh EXCEPT !.pc = "member", !.given = store.mail[i], !.workers = "running"])
+    /\ Become(i, Delivered(i),
+              [Fresh EXCEPT !.pc = "member", !.given = store.mail[i], !.workers = "running", !.guarded = w[i].guarded])
 
 \* A node that has never had workers cannot reach rank 0, and takes that for a wrong configuration.
 AddressUnreachable(i) ==
@@ -612,13 +639,44 @@ WorkersHang(i) == Works(i) /\ IsWell /\ Pay("hangs") /\ Become(i, [store EXCEPT 
 WorkersTimeOut(i) == Works(i) /\ store.hangs /\ ~store.collapsed /\ Pay("failures") /\ Fail(i, store, "waited")
 WorkersFailWithPeer(i) == Works(i) /\ store.collapsed /\ Free /\ Fail(i, store, "peer")
 
-\* An agent is told to leave, dies with its workers, or stops acting while its workers go on.
+\* An agent is told to leave, or dies with its workers.
 Signal(i) == w[i].pc = "member" /\ ~w[i].leaving /\ Pay("signals") /\ Become(i, store, [w[i] EXCEPT !.leaving = TRUE])
 Crash(i) == w[i].pc \in Alive /\ i \notin Host /\ Pay("crashes") /\ Stop(i, store, "crashed")
-Block(i) == w[i].pc = "member" /\ i \notin Host /\ Pay("blocks") /\ Become(i, store, [w[i] EXCEPT !.pc = "blocked"])
 
-\* The guard process kills the workers of an agent that no longer renews their lifetime.
-GuardKillsWorkers(i) == w[i].pc = "blocked" /\ w[i].workers = "running" /\ Free /\ Stop(i, store, "blocked")
+-----------------------------------------------------------------------------
+(* The steps of the guard and of the kernel, and the faults that make them necessary. *)
+
+\* An agent stops acting while its workers go on.  If it replaces a dead guard at all, it has done so before.
+Block(i) ==
+    /\ w[i].pc = "member" /\ i \notin Host /\ Pay("blocks")
+    /\ IF w[i].guarded THEN TRUE ELSE UnguardedBlocks \/ ~ReplacesGuard
+    /\ Become(i, store, [w[i] EXCEPT !.pc = "blocked"])
+
+\* Only the agent dies.  It is "killed" while its liveness port is still held, and "crashed" after that.
+KillAgent(i) ==
+    /\ w[i].pc \in Alive \cup {"blocked"} /\ i \notin Host /\ Pay("agent_kills")
+    /\ Become(i, store, [w[i] EXCEPT !.pc = "killed"])
+
+\* The guard dies, also after its agent and before it has killed the workers.
+KillGuard(i) ==
+    /\ w[i].guarded /\ Pay("guard_kills")
+    /\ w[i].pc \in Alive \cup {"killed"} \cup (IF UnguardedBlocks THEN {"blocked"} ELSE {})
+    /\ Become(i, store, [w[i] EXCEPT !.guarded = FALSE])
+
+\* An agent that acts starts a new guard.
+ReplaceGuard(i) ==
+    w[i].pc \in Alive /\ ~w[i].guarded /\ ReplacesGuard /\ Free /\ Become(i, store, [w[i] EXCEPT !.guarded = TRUE])
+
+\* The guard kills the workers of an agent that is dead, or that no longer renews their lifetime.
+GuardKillsWorkers(i) ==
+    /\ w[i].guarded /\ Free
+    /\ IF w[i].pc = "killed" THEN Stop(i, store, "crashed")
+       ELSE w[i].pc = "blocked" /\ w[i].workers = "running" /\ Stop(i, store, "blocked")
+
+\* Both are dead.  The kernel closes the agent's files, which frees its liveness port and kills its workers.
+KernelCleansUp(i) ==
+    /\ w[i].pc = "killed" /\ ~w[i].guarded /\ Free
+    /\ IF KillsOrphans THEN Stop(i, store, "crashed") ELSE Become(i, store, [w[i] EXCEPT !.pc = "crashed"])
 
 -----------------------------------------------------------------------------
 (* The steps of the rendezvous, of the coordinators, and of passing time. *)
@@ -729,23 +787,45 @@ MayStart(i) == w[i].pc = "joining" /\ store.mail[i].action = "start"
 TakesPart(i, round) == (Runs(i) /\ w[i].given.round = round) \/ (MayStart(i) /\ store.mail[i].round = round)
 UsesPort(i, port) == (Runs(i) /\ w[i].given.port = port) \/ (MayStart(i) /\ store.mail[i].port = port)
 
-\* The doubt ends: member i says that its workers have stopped, its process is seen to end, or its lifetime is over.
+\* Somebody is left to stop the workers of node i before their lifetime ends: the agent, the guard or the kernel.
+IsWatched(i) == w[i].pc \in Alive \cup {"killed"} \/ (w[i].pc = "blocked" /\ w[i].guarded)
+
+\* The store s after a node has got this sign of the end of member i.
+Marked(s, i, sign) == IF ProvesStop(sign) THEN [s EXCEPT !.confirmed = @ \cup {i}] ELSE s
+
+\* The failure detector may lie: a firewall refuses connections, too.  The member is evicted, whatever its state.
+RefuseConnection(i) == i \in Members /\ Pay("refusals") /\ StoreBecomes(Marked(Without(store, i), i, "refused"))
+
+\* The word of a guard arrives, which it has sent after its kill.  The word can also get lost.
+HearGuard(i) ==
+    i \in Members /\ w[i].pc = "crashed" /\ w[i].guarded /\ Pay("marks") /\ StoreBecomes(Marked(store, i, "guard word"))
+
+\* A new agent on the machine of member i can bind its liveness port, which both the agent and the guard have held.
+FindPortFree(i) == i \in Members /\ w[i].pc = "crashed" /\ Pay("marks") /\ StoreBecomes(Marked(store, i, "port free"))
+
+\* A member says at its exit that its workers have stopped, or the mark for an earlier doubt arrives late.
+MarkStopped(i) ==
+    /\ i \in Members \ store.living /\ ~TakesPart(i, Record.round) /\ Pay("marks")
+    /\ StoreBecomes([store EXCEPT !.confirmed = @ \cup {i}])
+
+\* The doubt ends, at the latest with the lifetime.  That waits only for workers that somebody is left to stop.
 LearnOfStop(i) ==
-    /\ Record.doubt /\ i \in Members /\ ~TakesPart(i, Record.round) /\ Free
-    /\ StoreBecomes([store EXCEPT !.record.doubt = FALSE, !.confirmed = @ \cup {i}])
+    /\ Record.doubt /\ i \in Members /\ (IsWatched(i) => ~TakesPart(i, Record.round)) /\ Free
+    /\ StoreBecomes(Marked([store EXCEPT !.record.doubt = FALSE], i, "lifetime over"))
 
 \* No port is free, and the lifetime of all workers that were given one of them is over.
 ReleasePort ==
     /\ Coordinator.has_read /\ store.busy_ports = Ports /\ Free
     /\ \E port \in Ports :
-          (\A i \in Slots : ~UsesPort(i, port)) /\ StoreBecomes([store EXCEPT !.busy_ports = @ \ {port}])
+          /\ \A i \in Slots : IsWatched(i) => ~UsesPort(i, port)
+          /\ StoreBecomes([store EXCEPT !.busy_ports = @ \ {port}])
 
 -----------------------------------------------------------------------------
 
 \* What node i does by itself, and what the rendezvous and a coordinator do by themselves, apart from the write.
 NodeStep(i) ==
     \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Refused(i) \/ Withdraw(i) \/ LearnOfEnd(i) \/ StopHosting(i)
-    \/ RegroupAgain(i) \/ Decide(i) \/ StopWorkers(i) \/ GuardKillsWorkers(i)
+    \/ RegroupAgain(i) \/ Decide(i) \/ StopWorkers(i) \/ ReplaceGuard(i) \/ GuardKillsWorkers(i) \/ KernelCleansUp(i)
 CoordinatorStep == Meet \/ ReadRecord \/ Publish \/ AbandonPlan \/ ReleasePort
 
 \* Every step, including faults and timeouts.
@@ -755,7 +835,8 @@ Next ==
           \/ NodeStep(i) \/ Expire(i) \/ LearnOfStop(i)
           \/ TimeOut(i) \/ GiveUpWaiting(i) \/ OutlastOutage(i) \/ Probe(i) \/ AddressUnreachable(i)
           \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersHang(i) \/ WorkersTimeOut(i) \/ WorkersFailWithPeer(i)
-          \/ Signal(i) \/ Crash(i) \/ Block(i) \/ ExpireEarly(i)
+          \/ Signal(i) \/ Crash(i) \/ Block(i) \/ KillAgent(i) \/ KillGuard(i) \/ ExpireEarly(i)
+          \/ RefuseConnection(i) \/ HearGuard(i) \/ FindPortFree(i) \/ MarkStopped(i)
 
 \* The specification without fairness, for the invariants.
 Spec == Init /\ [][Next]_vars
@@ -781,6 +862,7 @@ RanksFrom(i, first) == w[i].given.ranks[first] .. (w[i].given.ranks[first] + Wor
 IsCalm ==
     /\ left.crashes = Crashes /\ left.expiries = Expiries /\ left.signals = Signals /\ left.blocks = Blocks
     /\ left.lost_replies = LostReplies /\ left.stalls = Stalls /\ left.bad_addresses = BadAddresses
+    /\ left.agent_kills = AgentKills /\ left.refusals = Refusals
 
 \* No two workers of a round have the same RANK, and no two of one role the same ROLE_RANK.
 WorkerRanksUnique ==

@@ -40,8 +40,8 @@ Types ==
                   intact : Any, coordinator : Coordinators, stalled : Coordinators, mail : [Slots -> Assignments],
                   unpublished : Any, collapsed : Any, culprit : Any, hangs : Any]
     /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, failure : Any, report : STRING,
-                        leaving : BOOLEAN]]
-    /\ left \in Any
+                        leaving : BOOLEAN, guarded : BOOLEAN]]
+    /\ left \in Any     \* so the proof holds for all budgets, also for those with a default
     /\ hist \in Any
 
 \* The assignments with which a node has started its workers, or is about to.
@@ -73,6 +73,9 @@ HeldByMembers ==
     \A i \in Slots : \A a \in Held(i) : a.round = Record.round =>
         i \in Members /\ a.port = store.port /\ \A k \in Slots : k \in Members => k \in a.members
 
+\* Somebody is always left to stop running workers.  So they run neither after their lifetime, nor after a crash.
+WorkersAreWatched == \A i \in Slots : Runs(i) => IsWatched(i)
+
 \* Whatever says that a node has stopped its workers is true, and stays true.
 ReportsAreTrue ==
     \A i \in Slots : store.reports[i] \in {"finished", "left", "withdrawn"} \/ i \in store.confirmed =>
@@ -97,7 +100,7 @@ PortsAreApart == \A i, j \in Slots : \A a \in Used(i), b \in Used(j) : a.port = 
 
 Invariant ==
     /\ Types /\ NobodyIsAhead /\ HeldAgree /\ HeldUnique /\ HeldFit /\ HeldCountAll
-    /\ IdleHasNoWorkers /\ HeldByMembers /\ ReportsAreTrue /\ OffersAreTrue /\ SnapshotsAreTrue
+    /\ IdleHasNoWorkers /\ HeldByMembers /\ WorkersAreWatched /\ ReportsAreTrue /\ OffersAreTrue /\ SnapshotsAreTrue
     /\ EarlierRoundsAreBroken /\ UsedPortsAreBusy /\ PortsAreApart
 
 -----------------------------------------------------------------------------
@@ -164,11 +167,12 @@ ReliesOn ==
      HeldCountAll |-> {NobodyIsAhead, PlanCountsRounds, NodesPlanned, PlannedCountAll},
      IdleHasNoWorkers |-> {NobodyIsAhead},
      HeldByMembers |-> {NobodyIsAhead, PlanCountsRounds},
-     ReportsAreTrue |-> {NobodyIsAhead, PlanCountsRounds},
+     WorkersAreWatched |-> {},
+     ReportsAreTrue |-> {NobodyIsAhead, WorkersAreWatched, PlanCountsRounds},
      OffersAreTrue |-> {NobodyIsAhead, IdleHasNoWorkers, PlanCountsRounds},
      SnapshotsAreTrue |-> {ReportsAreTrue, OffersAreTrue, PlanCountsRounds},
      EarlierRoundsAreBroken |-> {NobodyIsAhead, HeldByMembers, SnapshotsAreTrue, PlanCountsRounds, PlanIsFenced},
-     UsedPortsAreBusy |-> {IdleHasNoWorkers, HeldByMembers, SnapshotsAreTrue, PlanCountsRounds},
+     UsedPortsAreBusy |-> {IdleHasNoWorkers, HeldByMembers, WorkersAreWatched, SnapshotsAreTrue, PlanCountsRounds},
      PortsAreApart |-> {IdleHasNoWorkers, HeldByMembers, SnapshotsAreTrue, UsedPortsAreBusy},
      GroupOffered |-> {}, PlacesType |-> {GroupOffered}, FollowPlaces |-> {}, GroupRanksDense |-> {FollowPlaces'},
      NewMembersType |-> {GroupRanksDense}, InOrderOfRanks |-> {GroupRanksDense}, NobodyIsAdded |-> {GroupRanksDense},

@@ -7,6 +7,7 @@ EXTENDS Job
 
 Always(x) == TRUE
 Never(x) == FALSE
+No == FALSE
 NoReplacement(streak, call) == FALSE
 AsItIs(r) == r
 OrderByName(offers) == [i \in Names(offers) |-> i]

@@ -11,7 +11,7 @@ from rallypoint.model.relation import Step
 
 NODE_ACTIONS = {
     "Join", "StartWorkers", "Resume", "Refused", "Withdraw", "RegroupAgain", "LearnOfEnd", "Decide", "StopWorkers",
-    "GuardKillsWorkers", "StopHosting",
+    "ReplaceGuard", "GuardKillsWorkers", "KernelCleansUp", "StopHosting",
 }  # fmt: skip
 """What a node does by itself. The steps of each node form one fairness class, whose number is its slot."""
 

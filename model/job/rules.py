@@ -55,6 +55,14 @@ class Rules:
         """Only proof makes the workers of a member count as stopped. A refused connection is a hint."""
         return sign is not Sign.REFUSED
 
+    def replaces_guard(self) -> bool:
+        """An agent that finds its guard dead starts a new one, with the same deadline."""
+        return True
+
+    def kills_orphans(self) -> bool:
+        """The kernel kills the workers when the process of their agent ends, so they do not depend on the guard."""
+        return True
+
     def frees_port(self, stopped: Collection[int], size: int) -> bool:
         """The port of a round is free at once only when all its members are known to have stopped their workers."""
         return len(stopped) == size

@@ -33,6 +33,10 @@ class Budget:
     stalls: int = 0
     bad_addresses: int = 0
     probes: int = 0
+    agent_kills: int = 0
+    guard_kills: int = 0
+    refusals: int = 0
+    marks: int = 0
 
 
 class Assignment(NamedTuple):
@@ -113,7 +117,10 @@ class Worker(NamedTuple):
 
     id: str
     pc: str = "idle"
-    """One of ALIVE, or "blocked", "hosting", "departed", "exited", "not needed" (exit code 0) or "crashed"."""
+    """One of ALIVE, "blocked", "hosting", "departed", "exited", "not needed" (exit code 0), "killed" or "crashed".
+
+    A dead agent is "killed" while its liveness port is still held, and "crashed" after that.
+    """
     given: Assignment = Assignment()
     """The assignment with which it has last started workers."""
     workers: str = STOPPED
@@ -121,6 +128,8 @@ class Worker(NamedTuple):
     leaving: bool = False
     failure: str = ""
     """The kind of its workers' failure."""
+    guarded: bool = True
+    """Whether its guard has not been killed, or has been replaced."""
 
 
 @dataclass(frozen=True, slots=True)

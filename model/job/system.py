@@ -5,7 +5,8 @@ A node is named by its slot. It has ``1 + slot % 2`` workers, and slots 0 and 1 
 
 A member's look, its roll call and the write that follows are one step, as the write is a compare-and-set on what was
 seen. A plan takes three steps: the coordinator reads, writes by compare-and-set, and publishes. Time is not modelled.
-Where the live code waits until workers must have stopped, the model has a step that is enabled once they have.
+Where the live code waits for the end of the workers' lifetime, the model assumes that whoever has to stop them by then
+does it in time. If nobody is left to do that, the lifetime ends while they run.
 
 Not modelled: explicit node ranks, a lost store, a second job under the same id, repeated losses, and mixed rounds.
 """
@@ -18,7 +19,7 @@ from itertools import combinations
 
 from rallypoint.model.job import FAILED, SUCCEEDED, admission, node, planning
 from rallypoint.model.job.evidence import OWN, PEER, WAITED, Evidence, Failure
-from rallypoint.model.job.fencing import find_stopped_members
+from rallypoint.model.job.fencing import Sign, find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import ACTIVE, ENDED, PRESENT, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
@@ -56,6 +57,8 @@ class Config:
     """The nodes that run another command."""
     ports: int = 1
     """How many ports the workers' store may use."""
+    unguarded_blocks: bool = False
+    """Whether an agent can be blocked while its guard is dead. The proof assumes that it cannot."""
 
 
 def initial(config: Config) -> State:
@@ -73,8 +76,8 @@ def role_of(name: str) -> str:
 
 def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     """Yield all steps of one node on this store, whatever the budget."""
-    if worker.pc == "blocked" and worker.workers == RUNNING:
-        yield Move("GuardKillsWorkers", *_stopped(store, worker, "blocked"))
+    yield from _guard_moves(config, store, worker)
+    yield from _sign_moves(config, store, worker)
     if worker.pc == "hosting" and not _host_stays(config, store):
         left = store._replace(record=config.rules.store_host_leaves(store.record))
         yield Move("StopHosting", left, worker._replace(pc="exited"))
@@ -100,13 +103,13 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    """Return what this node keeps alive: its heartbeat, its part in the round of its workers, and their port."""
+    """Return what cannot expire while this node is as it is: its heartbeat, its workers' lifetime, and their port."""
     held = []
     if worker.pc in ALIVE or (worker.pc == "blocked" and config.rules.keeps_heartbeat(is_acting=False)):
         held.append(worker.id)
     if worker.pc == "joining":
         held.append(f"{worker.id} joins")
-    if worker.workers == RUNNING:
+    if worker.workers == RUNNING and _is_watched(worker):
         held += [f"{worker.id} runs round {worker.given.round}", f"port {worker.given.port}"]
     return tuple(held)
 
@@ -118,7 +121,7 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> Iterator[Ev
         yield Event(action, _without(store, name), cost, name)
     yield from _meetings(rules, store)
     yield from _coordinator_events(rules, store)
-    yield from _fencing_events(store, held)
+    yield from _fencing_events(rules, store, held)
 
 
 def remember(rules: Rules, history: History, before: Store, after: Store) -> History:
@@ -305,15 +308,63 @@ def _planned(rules: Rules, store: Store, seen: Snapshot) -> Iterator[Event]:
     yield Event("Plan", after._replace(mail=mail, unpublished=store.unpublished.union(told)), cost, plan.action)
 
 
-def _fencing_events(store: Store, held: frozenset[str]) -> Iterator[Event]:
-    """Yield the steps by which the others learn that workers have stopped: from evidence, or by waiting long enough."""
+def _is_watched(worker: Worker) -> bool:
+    """Is the agent, the guard or the kernel left to stop this node's workers before their lifetime ends?"""
+    return worker.pc in (*ALIVE, "killed") or (worker.pc == "blocked" and worker.guarded)
+
+
+def _guard_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield the deaths of an agent and of its guard, and what the survivor or the kernel does about them."""
+    is_acting, is_blocked, is_killed = worker.pc in ALIVE, worker.pc == "blocked", worker.pc == "killed"
+    if (is_acting or is_blocked) and int(worker.id) not in config.host:
+        yield Move("KillAgent", store, worker._replace(pc="killed"), "agent_kills")
+    if worker.guarded:
+        if is_acting or is_killed or (is_blocked and config.unguarded_blocks):
+            yield Move("KillGuard", store, worker._replace(guarded=False), "guard_kills")
+        if is_killed or (is_blocked and worker.workers == RUNNING):
+            yield Move("GuardKillsWorkers", *_stopped(store, worker, "crashed" if is_killed else "blocked"))
+    elif is_acting and config.rules.replaces_guard():
+        yield Move("ReplaceGuard", store, worker._replace(guarded=True))
+    elif is_killed and config.rules.kills_orphans():
+        yield Move("KernelCleansUp", *_stopped(store, worker, "crashed"))
+    elif is_killed:
+        yield Move("KernelCleansUp", store, worker._replace(pc="crashed"))
+
+
+def _marked(rules: Rules, store: Store, name: str, sign: Sign) -> Store:
+    return store._replace(confirmed=store.confirmed | {name}) if rules.proves_stop(sign) else store
+
+
+def _sign_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield the signs of this member's end that can arrive at any time. A refused connection may be a false one."""
+    name, rules = worker.id, config.rules
+    if all(member.node != name for member in store.members):
+        return
+    yield Move("RefuseConnection", _marked(rules, _without(store, name), name, Sign.REFUSED), worker, "refusals")
+    if worker.pc == "crashed":
+        if worker.guarded:
+            yield Move("HearGuard", _marked(rules, store, name, Sign.GUARD_WORD), worker, "marks")
+        yield Move("FindPortFree", _marked(rules, store, name, Sign.PORT_FREE), worker, "marks")
+    if name not in store.living and not _takes_part(store, worker):
+        yield Move("MarkStopped", store._replace(confirmed=store.confirmed | {name}), worker, "marks")
+
+
+def _takes_part(store: Store, worker: Worker) -> bool:
+    """Does this node run workers in the recorded round, or may it still start them?"""
+    mail = dict(store.mail).get(worker.id, Assignment())
+    may_start = worker.pc == "joining" and mail.action == planning.START and mail.round == store.record.round
+    return may_start or (worker.workers == RUNNING and worker.given.round == store.record.round)
+
+
+def _fencing_events(rules: Rules, store: Store, held: frozenset[str]) -> Iterator[Event]:
+    """Yield the steps that come at the latest when the lifetime of workers ends."""
     starting = {name: it for name, it in store.mail if it.action == planning.START and f"{name} joins" in held}
     for member in store.members if store.record.doubt else ():
         name, number = member.node, store.record.round
         will_run = name in starting and starting[name].round == number
         if not will_run and f"{name} runs round {number}" not in held:
-            settled = store._replace(record=store.record._replace(doubt=""), confirmed=store.confirmed | {name})
-            yield Event("LearnOfStop", settled, None, name)
+            settled = store._replace(record=store.record._replace(doubt=""))
+            yield Event("LearnOfStop", _marked(rules, settled, name, Sign.LIFETIME_OVER), None, name)
     for port in sorted(store.busy_ports) if store.coordinator.seen is not None and not store.free_ports else ():
         if f"port {port}" not in held and all(assignment.port != port for assignment in starting.values()):
             released = store._replace(free_ports=frozenset({port}), busy_ports=store.busy_ports - {port})
@@ -326,7 +377,7 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
     action = "" if name in store.unpublished else mail.action
     store = _delivered(store, name)
     if action == planning.START:
-        yield Move("StartWorkers", store, Worker(name, "member", mail, RUNNING))
+        yield Move("StartWorkers", store, Worker(name, "member", mail, RUNNING, guarded=worker.guarded))
         if config.rules.blames_address(has_had_workers=bool(worker.given.round), has_waited=True):
             record = config.rules.address_unreachable(store.record, len(store.living - {name}))
             yield Move("AddressUnreachable", *_failed(config, store._replace(record=record), worker), "bad_addresses")
@@ -366,7 +417,8 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
     name, record = worker.id, store.record
     if not worker.leaving:
         yield Move("Signal", store, worker._replace(leaving=True), "signals")
-    if int(name) not in config.host:
+    awaits_new_guard = not worker.guarded and config.rules.replaces_guard()
+    if int(name) not in config.host and (config.unguarded_blocks or not awaits_new_guard):
         yield Move("Block", store, worker._replace(pc="blocked"), "blocks")
     if worker.leaving and worker.workers == RUNNING:
         yield Move("StopWorkers", *_stopped(store, worker, "member"))

@@ -157,7 +157,8 @@ def _dynamic_spaces() -> list[manifest.Config]:
 
 def _job_spaces() -> list[manifest.Config]:
     names = ("failures", "network-gap", "signal", "barrier", "other-command", "too-few", "replacement", "crash")
-    return [_space(f"job-{name}") for name in (*names, "foreign-standby", "failing-node")]
+    fencing = ("dead-guard", "false-refusal", "dead-agent-and-guard")
+    return [_space(f"job-{name}") for name in (*names, "foreign-standby", "failing-node", *fencing)]
 
 
 ETCD_THOROUGH = frozenset(

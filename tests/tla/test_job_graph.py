@@ -1,5 +1,6 @@
 """The job: TLA+ and the model have the same labelled graph, and give the same verdicts."""
 
+import subprocess
 from dataclasses import replace
 
 import pytest
@@ -8,6 +9,7 @@ from rallypoint.cli.shared import spaces
 from rallypoint.model.job.variants import VARIANTS
 from rallypoint.spec.job import INVARIANTS, LIVENESS
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools import editor, tlc
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.tlc import state_graphs
@@ -37,7 +39,33 @@ def test_both_sides_have_the_same_graph(runs):
         if config.expected.verdict == "holds":
             assert not compare(graph, spaces.graph(config)), config.name
             actions |= {action for _, action, _ in graph.edges}
-    assert len(actions) == 37
+    assert len(actions) == 45
+
+
+def released(path: str) -> str:
+    command = ["git", "show", f"ee20036:{path}"]
+    shown = subprocess.run(command, cwd=SPEC_DIR, capture_output=True, text=True, check=False)
+    if shown.returncode:
+        pytest.skip("not checked: this clone does not have ee20036")
+    return shown.stdout
+
+
+def test_a_released_manifest_keeps_its_counts(tmp_path):
+    (tmp_path / "manifest.toml").write_text(released("tla/manifest_job.toml"))
+    config = next(it for it in load_manifest(tmp_path / "manifest.toml") if it.name == "job-one-port")
+    assert spaces.explore(config).sizes == {"states": 489, "edges": 672, "depth": 29}
+
+
+@pytest.mark.ci
+def test_a_released_cfg_file_needs_no_new_constant():
+    result = tlc.run(tlc.Job(SPEC_DIR, "MCJobCrash", released("tla/MCJobCrash.cfg"), coverage=False))
+    assert (result.verdict, result.states) == ("holds", 2204)
+
+
+def test_a_written_cfg_file_has_the_budgets_that_have_a_default():
+    config = next(it for it in CONFIGS if it.name == "job-unguarded-block")
+    lines = editor.files(config)["MCJobUnguardedBlock.cfg"].splitlines()
+    assert {"CONSTANT GuardKills = 1", "CONSTANT UnguardedBlocks = TRUE"} <= set(lines)
 
 
 @pytest.mark.ci

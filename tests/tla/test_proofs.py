@@ -105,6 +105,14 @@ MUTANTS = {
     "job follows a round that may still run": (
         "job", "MayFollow(stopped) == stopped # {}", "MayFollow(stopped) == TRUE", PROMISES, "PlanIsFenced"),
     "job frees a port that is in use": ("job", "~UsesPort(i, port)", "TRUE", "ReleasePort", "UsedPortsAreBusy"),
+    "job trusts a refused connection": ("job", 'sign # "refused"', "TRUE", "RefuseConnection", "ReportsAreTrue"),
+    "job replaces no guard": ("job", "ReplacesGuard == TRUE", "ReplacesGuard == FALSE", "Block", "WorkersAreWatched"),
+    "job leaves orphans": (
+        "job", "KillsOrphans == TRUE", "KillsOrphans == FALSE", "KernelCleansUp", "WorkersAreWatched"),
+    "job has a guard that speaks before it kills": (
+        "job", '"crashed" /\\ w[i].guarded', '"killed" /\\ w[i].guarded', "HearGuard", "ReportsAreTrue"),
+    "job loses the guard of a blocked agent": (
+        "job", "UnguardedBlocks == FALSE", "UnguardedBlocks == TRUE", "KillGuard", "WorkersAreWatched"),
 }  # fmt: skip
 
 
@@ -178,6 +186,8 @@ def steps_of_tlc(folder: Path, name: str, constants: dict, variables: list[str],
         shutil.copy(path, folder)
     (folder / "Walks.tla").write_text("\n".join(lines))
     given = " ".join(f"{one} = {values.show(value)}" for one, value in constants.items())
+    if name == "job":
+        given += " AgentKills = 1 GuardKills = 1 Refusals = 1 Marks = 1"
     lemmas = "StateLemmas" if load(name).defines("StateLemmas") else ""
     (folder / "Walks.cfg").write_text(f"INIT Init NEXT Walk INVARIANT Invariant Proved {lemmas} CONSTANT {given}")
     java = [find_java().path, "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", find_jar().path, "tlc2.TLC"]

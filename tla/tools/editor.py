@@ -14,7 +14,7 @@ from pathlib import Path
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, select
-from rallypoint.tla.tools.modules import declared, read_source, uncommented
+from rallypoint.tla.tools.modules import read_source, settable, uncommented
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
 _SECTION = re.compile(
@@ -52,7 +52,7 @@ def files(config: Config) -> Mapping[str, str]:
         return {f"{name}.tla": read_source(config.spec_dir / f"{name}.tla"), f"{name}.cfg": config.cfg()}
     source = config.source()
     formula = re.findall(rf"^{config.specification} == (.*)$", source, re.M)[-1]
-    constants = {name: value for name, value in config.constants.items() if name in declared(source)}
+    constants = {name: value for name, value in config.constants.items() if name in settable(source)}
     lines = [
         f"---- MODULE {name} ----",
         *textwrap.wrap(config.about, 100, initial_indent=r"\* ", subsequent_indent=r"\* "),

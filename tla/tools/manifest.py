@@ -35,7 +35,7 @@ from typing import Any, Literal, TypeAlias
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.modules import declared, sources, uncommented
+from rallypoint.tla.tools.modules import settable, sources, uncommented
 from rallypoint.tla.tools.output import DEADLOCK, TEMPORAL, TlcResult
 from rallypoint.tla.tools.tables import filled, read, typed, wrong
 from rallypoint.tla.tools.tlc import Job
@@ -277,7 +277,7 @@ def _unknown(config: Config, own: set[str], variants: Mapping[str, Any]) -> Iter
     source = config.source()
     if not source:  # TLC says so
         return
-    known = {*declared(source), "Rules"}
+    known = {*settable(source), "Rules"}
     for name in sorted(own - known):
         yield f"constant {name!r}, which {config.module} does not declare"
     for name, value in config.constants.items():

@@ -23,6 +23,12 @@ def declared(text: str) -> tuple[str, ...]:
     return tuple(re.findall(r"\w+", " ".join(re.findall(r"^CONSTANTS?\b([\w\s,]*?)^(?=\S)", text, re.M))))
 
 
+@cache
+def settable(text: str) -> tuple[str, ...]:
+    """Return the names to which a cfg file can give a value: the constants, and definitions that give a default."""
+    return (*declared(text), *re.findall(r"^(\w+) == (?:0|FALSE) *$", text, re.M))
+
+
 def read_source(file: Path) -> str:
     """Return the text of a module or of a cfg file. Raises UnusableError."""
     try:

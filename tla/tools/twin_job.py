@@ -16,11 +16,13 @@ from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.values import Value, canonical, function
 
 _SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports")
+_DEFAULTS = {"AgentKills": 0, "GuardKills": 0, "Refusals": 0, "Marks": 0, "UnguardedBlocks": False}
+"""A manifest may leave these out, because ``Job.tla`` defines them."""
 
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry."""
-    given = config.constants
+    given = {**_DEFAULTS, **config.constants}
     return Config(
         rules=without(*config.without)(given["Min"], given["Max"], given["Unit"]),
         workers=given["N"],
@@ -29,6 +31,7 @@ def model_config(config: manifest.Config) -> Config:
         host=tuple(given["Host"]),
         others=tuple(given["Others"]),
         ports=given["PortCount"],
+        unguarded_blocks=given["UnguardedBlocks"],
     )
 
 
@@ -82,7 +85,7 @@ def _coordinator(coordinator: Coordinator) -> dict[str, object]:
 
 @lru_cache(maxsize=1 << 14)
 def _node(node: Worker) -> Value:
-    plain = {name: getattr(node, name) for name in ("pc", "workers", "report", "leaving", "failure")}
+    plain = {name: getattr(node, name) for name in ("pc", "workers", "report", "leaving", "failure", "guarded")}
     return canonical({**plain, "given": _assignment(node.given)})
 
 
