@@ -350,6 +350,17 @@ def test_the_track_record_gives_the_steps_that_the_manifest_expects() -> None:
     assert {name: int(steps) for _, steps, name in rows} == {name: CONFIGS[name].expected.steps for _, _, name in rows}
 
 
+def test_the_table_of_assumptions_gives_true_verdicts_and_tests_that_exist() -> None:
+    page = (ROOT / "docs/verification/specification.md").read_text()
+    table = page.partition("### What the proofs assume")[2].partition("###")[0]
+    claims = re.findall(r"`([a-z-]+)`(?: and `([a-z-]+)`)? (?:is |are )?(holds|violated)", table)
+    verdicts = {name: verdict for *names, verdict in claims for name in names if name}
+    assert len(verdicts) >= 9
+    assert verdicts == {name: CONFIGS[name].expected.verdict for name in verdicts}
+    sources = "".join(file.read_text() for file in ROOT.glob("tests/**/test_*.py"))
+    assert [name for name in re.findall(r"`(test_\w+)`", table) if f"def {name}(" not in sources] == []
+
+
 def test_links_lead_somewhere() -> None:
     """Files, and headings in them."""
     for page in PAGES:
