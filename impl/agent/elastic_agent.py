@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
@@ -44,7 +44,7 @@ from rallypoint.impl.agent.hooks import HookedFunction, startup_path
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.log_folders import LogFolders
 from rallypoint.impl.agent.patches import replaced, starting_from, why_no_spares
-from rallypoint.impl.agent.processes import WorkerProcesses
+from rallypoint.impl.agent.processes import Guard, WorkerProcesses
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.spares import Command, Spares
 from rallypoint.impl.agent.supervisor import NodeSpec, Supervisor
@@ -118,7 +118,11 @@ class RallypointAgent(_AgentSelector):
         self._spares = Spares(self._handler.options.preload, self._spare_commands(spec))
         self._supervisor = Supervisor(self._handler, self._describe_node(spec))
         at_once = False
-        with story.without_traceback(RendezvousError, UnhealthyNodeError, SignalException), Signals() as self._signals:
+        with (
+            closing(Guard(*self._supervisor.last_word)) as self._guard,
+            story.without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
+            Signals() as self._signals,
+        ):
             try:
                 result: RunResult = super().run(role)
                 return result
@@ -234,7 +238,7 @@ class RallypointAgent(_AgentSelector):
         spec, hang_timeout = worker_group.spec, self._handler.options.hang_timeout
         self._signals.check()
         with self._signals.deferred(), ExitStack() as replacements:
-            processes = WorkerProcesses()
+            processes = WorkerProcesses(self._guard)
             hangs = HangDetector(hang_timeout, *self._round.address) if hang_timeout else None
             self._workers = LocalWorkers(processes, self._round.ranks.first_rank, hangs)
             self._result = RunResult(WorkerState.HEALTHY)
@@ -346,6 +350,9 @@ class RallypointAgent(_AgentSelector):
     def _stop(self, received: signal.Signals | None = None) -> None:
         """End all processes of the round, with the signal that this node or a leaving node has received."""
         if self._workers is None or self._workers.is_stopped:
+            return
+        if self._result.state == WorkerState.SUCCEEDED and self._action in (EXIT, DEPART):
+            self._workers.processes.release()  # What they have left behind may be uploading the result.
             return
         supervisor, signals = self._supervisor, self._signals
         forwarded = min(1, len(signals.received)) if received else 0

@@ -1,10 +1,12 @@
 """Notices at once that the process of another node has ended, because its kernel closes its sockets.
 
 Every member listens on one socket and holds a connection to the member with the next rank, and a standby holds one
-to some member. No byte is ever sent or read.
+to some member. The agent's guard holds the same socket. When the agent has died, the guard kills its workers, and then
+sends the node's name on each connection. An agent that leaves does so itself. That *last word* is proof.
 
-The signal is a hint: the node is also asked through the store before it is evicted (``monitor.py``). Where the
-connection cannot be made, or a whole machine goes silent, heartbeats decide.
+A connection that is only refused is a hint, because a firewall does the same. The node is then asked through the store
+before it is evicted (``monitor.py``), and its workers do not count as stopped. Where the connection cannot be made, or
+a whole machine goes silent, heartbeats decide.
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ import threading
 from collections.abc import Iterable
 from contextlib import suppress
 
+from rallypoint.impl.agent.guard import BACKLOG, tell_watchers
+from rallypoint.model.job.fencing import Sign
+
 CONNECT_TIMEOUT_S = 5.0
 RECONNECT_PAUSE_S = 0.02
-BACKLOG = 128
 
 
 class LivenessSocket:
@@ -24,45 +28,45 @@ class LivenessSocket:
 
     def __init__(self, ports: Iterable[int]) -> None:
         self.port = 0
-        self._listener: socket.socket | None = None
+        self.listener: socket.socket | None = None
         dual = socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if dual else socket.AF_INET
         for port in ports:
             with suppress(OSError):
-                self._listener = socket.create_server(("", port), family=family, backlog=BACKLOG, dualstack_ipv6=dual)
-                self._listener.setblocking(False)
-                self.port = self._listener.getsockname()[1]
+                self.listener = socket.create_server(("", port), family=family, backlog=BACKLOG, dualstack_ipv6=dual)
+                self.listener.setblocking(False)
+                self.port = self.listener.getsockname()[1]
                 break
 
-    def drain_backlog(self) -> None:
+    def drain_backlog(self, word: str = "") -> None:
         """Make room for the next round's watcher. Connections are never served: they stay in the kernel's backlog."""
-        if self._listener is not None:
-            with suppress(OSError):
-                for _ in range(BACKLOG + 1):
-                    self._listener.accept()[0].close()
+        if self.listener is not None:
+            tell_watchers(self.listener, word.encode())
 
     def close(self) -> None:
-        if self._listener is not None:
-            self._listener.close()
+        if self.listener is not None:
+            with suppress(OSError):
+                self.listener.shutdown(socket.SHUT_RDWR)  # The guard has a copy, so closing is not enough.
+            self.listener.close()
 
 
-def is_refused(host: str, port: int) -> bool:
-    """Return whether a connection to this address is refused."""
-    try:
-        socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
-    except (OSError, ValueError, OverflowError) as error:
-        return isinstance(error, ConnectionRefusedError)
-    return False
+def is_port_free(port: int) -> bool:
+    """Return whether nobody listens on this port of this machine. Unlike a refusal, no firewall can feign that."""
+    trial = LivenessSocket([port])
+    trial.close()
+    return trial.port == port
 
 
 class LivenessWatcher:
-    """Watches another node's ``LivenessSocket`` from a thread, until it is closed.
+    """Watches the ``LivenessSocket`` of the node called ``name`` from a thread, until it is closed.
 
     ``refused`` is set when a connection that stood has ended and a new one is refused. A refusal of the first
-    connection means nothing, because firewalls refuse, too.
+    connection means nothing, because firewalls refuse, too. It is also set by the last word, and ``sign`` says which.
     """
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, name: str) -> None:
+        self.sign = Sign.REFUSED
+        self._word = name.encode()
         self.refused = threading.Event()
         self._closed = threading.Event()
         self._connection: socket.socket | None = None
@@ -105,7 +109,9 @@ class LivenessWatcher:
             with self._connection, suppress(OSError):
                 host = self._connection.getpeername()[0]  # The name of a dead container may resolve no more.
                 self._connection.settimeout(None)
-                if not self._closed.is_set():
-                    self._connection.recv(1)
+                if not self._closed.is_set() and self._connection.recv(len(self._word)) == self._word:
+                    self.sign = Sign.GUARD_WORD
+                    self.refused.set()
+                    return
             self._closed.wait(pause)
             pause = min(2 * pause + RECONNECT_PAUSE_S, CONNECT_TIMEOUT_S)

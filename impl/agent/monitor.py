@@ -79,7 +79,7 @@ class RoundMonitor:
         self._roll_call_delay = self.poll_interval * min(rank**2, 2 + size / 20)
         self._outage = OutageTolerance(self._rendezvous.timeout, self._rendezvous.where)
         self._neighbour = assignment.neighbour
-        self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port)
+        self._watcher = LivenessWatcher(self._neighbour.host, self._neighbour.port, self._neighbour.member.node)
         self.neighbour_lost_at: float | None = None
         """When the socket of the neighbour went away, if this node has evicted it."""
         self._failed_probes = 0
@@ -296,7 +296,7 @@ class RoundMonitor:
 
         began, timeout = time.monotonic(), self.poll_interval + PROBE_TIMEOUT_S + self._rendezvous.slack
         if self.probe(self._neighbour.rank, timeout, have_workers_failed) is False:
-            self._job.mark_dead(self._neighbour.member.ticket)
+            self._job.mark_dead(self._neighbour.member.ticket, is_proved=self._rules.proves_stop(self._watcher.sign))
             self._rendezvous.expire(self._neighbour.member.rendezvous_id)
             self.neighbour_lost_at = began
         self._watcher.refused.clear()

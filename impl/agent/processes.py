@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import logging
 import math
@@ -9,6 +10,7 @@ import os
 import secrets
 import select
 import signal
+import socket
 import subprocess
 import sys
 import weakref
@@ -23,16 +25,109 @@ from rallypoint.impl.agent.hooks import WorkerHooks, WorkerStatus
 
 logger = logging.getLogger(__name__)
 
-_guard_inputs: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
+_agent_pipes: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
+"""The pipes whose end tells of the agent's death."""
 
 
-def _close_guard_inputs() -> None:
-    """A forked worker must not keep its guard's input open."""
-    for pipe in list(_guard_inputs):
+def _close_agent_pipes() -> None:
+    """A forked worker must not keep them open."""
+    for pipe in list(_agent_pipes):
         pipe.close()
 
 
-os.register_at_fork(after_in_child=_close_guard_inputs)
+os.register_at_fork(after_in_child=_close_agent_pipes)
+
+
+class Guard:
+    """The agent's end of its guard process (``guard.py``), which says ``word`` on ``listener`` if the agent dies."""
+
+    def __init__(self, listener: socket.socket | None = None, word: str = "") -> None:
+        self._listener = listener
+        self._word = word
+        self._orders: dict[str, bytes] = {}
+        self._output = b""
+        self._process = self._start()
+
+    def tell(self, command: str, *values: object) -> None:
+        """Give an order, and remember it for a guard that may have to replace this one."""
+        if command == "round":
+            self._orders.clear()
+        self._orders[command] = " ".join(map(str, (command, *values))).encode() + b"\n"
+        self._write(self._orders[command])
+
+    def has_expired(self, token: int) -> bool:
+        self._read()
+        return b"%d\n" % token in self._output
+
+    def replace_if_dead(self) -> None:
+        if self._process is not None and (exit_code := self._process.poll()) is not None:
+            logger.warning("the guard of the workers has ended with exit code %d, so a new one starts", exit_code)
+            self.close()
+            self._process = self._start()
+            self._write(b"".join(self._orders.values()))
+
+    def close(self) -> None:
+        self._read()
+        if (process := self._process) is not None:
+            self._process = None
+            process.kill()
+            with process:
+                pass
+
+    def _read(self) -> None:
+        if (process := self._process) is not None and process.stdout is not None:
+            with suppress(BlockingIOError):
+                self._output += os.read(process.stdout.fileno(), 4096)
+
+    def _write(self, lines: bytes) -> None:
+        if (process := self._process) is not None and process.stdin is not None:
+            with suppress(BrokenPipeError, ValueError):
+                process.stdin.write(lines)
+
+    def _start(self) -> subprocess.Popen[bytes] | None:
+        descriptor = -1 if self._listener is None else self._listener.fileno()
+        try:
+            process = subprocess.Popen(
+                [sys.executable, "-I", "-S", guard.__file__, str(os.getpid()), str(descriptor), self._word],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                pass_fds=[descriptor] if descriptor >= 0 else [],
+                start_new_session=True,
+            )
+        except OSError as error:
+            logger.warning("the workers will keep running if this agent is paused: %s", error)
+            return None
+        assert process.stdin is not None
+        assert process.stdout is not None
+        _agent_pipes.add(process.stdin)
+        os.set_blocking(process.stdout.fileno(), False)
+        return process
+
+
+class _KillOnAgentDeath:
+    """Has the kernel kill a worker, and its process group if it leads one, when this process ends.
+
+    A pipe signals the owner of one end when the other end is closed. Both ends stay in this process, so whichever the
+    kernel closes first sets off the other. Unlike PR_SET_PDEATHSIG, this also reaches the program of a wrapper script.
+    """
+
+    def __init__(self, pid: int) -> None:
+        owner = -pid if os.getpgid(pid) == pid else pid
+        reader, writer = os.pipe()
+        self._ends = os.fdopen(reader, "rb", buffering=0), os.fdopen(writer, "wb", buffering=0)
+        for end in self._ends:
+            _agent_pipes.add(end)
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETOWN, owner)
+            fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+    def cancel(self) -> None:
+        for end in self._ends:
+            fcntl.fcntl(end, fcntl.F_SETFL, 0)
+        for end in self._ends:
+            end.close()
 
 
 class WorkerProcesses:
@@ -42,7 +137,7 @@ class WorkerProcesses:
     another process has reaped the worker.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, round_guard: Guard) -> None:
         self.exit_codes: dict[int, int | None] = {}
         self._token = 2**61 + secrets.randbits(61)
         self._pids: dict[int, int] = {}
@@ -51,8 +146,12 @@ class WorkerProcesses:
         self._signalled_groups: set[int] = set()
         self._signalled_leftovers: set[int] = set()
         self._hooks = WorkerHooks()
-        self._guard = _start_guard(self._token)
-        self._family = ProcessFamily(self._token, self._guard.pid if self._guard else 0)
+        self._kernel_kills: list[_KillOnAgentDeath] = []
+        self._is_released = False
+        self._family = ProcessFamily(self._token, os.getpid())
+        self._guard = round_guard
+        self._guard.replace_if_dead()
+        self._guard.tell("round", self._token)
 
     @property
     def running(self) -> set[int]:
@@ -62,25 +161,23 @@ class WorkerProcesses:
     @property
     def has_expired(self) -> bool:
         """Whether the guard has killed the workers, because their lifetime was over."""
-        if self._guard is None or self._guard.stdout is None:
-            return False
-        poller = select.poll()
-        poller.register(self._guard.stdout, select.POLLIN)
-        return any(events & select.POLLIN for _, events in poller.poll(0))
+        return self._guard.has_expired(self._token)
 
     def environment(self, local_rank: int) -> dict[str, str]:
         return {GUARD_VARIABLE: str(self._token), **self._hooks.environment(local_rank)}
 
     def limit_lifetime(self, seconds: float | None) -> None:
         """Have the guard kill the workers in so many seconds, or never. It is too late once it has done so."""
-        self._tell_guard("deadline", math.inf if seconds is None else guard.now() + seconds)
+        self._guard.tell("deadline", math.inf if seconds is None else guard.now() + seconds)
 
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         """Take note of the workers that were started."""
         self._pids, self._error_files = dict(pids), error_files
-        self._tell_guard("workers", *pids.values())
+        self._guard.tell("workers", *pids.values())
         for local_rank, pid in pids.items():
             self._family.mark(pid)
+            with suppress(ProcessLookupError):
+                self._kernel_kills.append(_KillOnAgentDeath(pid))
             with suppress(AttributeError, OSError):  # Before Linux 5.3, an exit is seen at the end of a wait.
                 self._descriptors[local_rank] = os.pidfd_open(pid)
         for pid in self._family.find(set(pids.values())):
@@ -95,6 +192,7 @@ class WorkerProcesses:
         for descriptor in (*self._descriptors.values(), *alarms):
             poller.register(descriptor, select.POLLIN)
         ready = {descriptor for descriptor, _ in poller.poll(1000 * seconds)}
+        self._guard.replace_if_dead()
         self._hooks.receive()
         for local_rank, pid in list(self._pids.items()):
             try:
@@ -147,45 +245,27 @@ class WorkerProcesses:
             return str(recorded["message"]["extraInfo"]["py_callstack"])
         return ""
 
+    def release(self) -> None:
+        """Let the processes that the workers have left behind go on, beyond the end of the agent."""
+        self._is_released = True
+        self._guard.tell("round", 0)
+        while self._kernel_kills:
+            self._kernel_kills.pop().cancel()
+
     def close(self) -> None:
-        """Kill what is left of the round, and dismiss the guard."""
+        """Kill what is left of the round, unless it was released."""
         self.wait(0)
-        self.kill()
+        if not self._is_released:
+            self.kill()
+            self.release()
         while self._descriptors:
             os.close(self._descriptors.popitem()[1])
         self._pids.clear()
         self._hooks.close()
-        if (process := self._guard) is not None:
-            self._guard = None
-            process.kill()
-            process.communicate()
 
     def _note_exit(self, local_rank: int, exit_code: int | None) -> None:
         self.exit_codes[local_rank] = exit_code
         del self._pids[local_rank]
         if local_rank in self._descriptors:
             os.close(self._descriptors.pop(local_rank))
-        self._tell_guard("workers", *self._pids.values())
-
-    def _tell_guard(self, *words: object) -> None:
-        if (process := self._guard) is not None and process.stdin is not None:
-            with suppress(BrokenPipeError, ValueError):
-                process.stdin.write(" ".join(map(str, words)).encode() + b"\n")
-
-
-def _start_guard(token: int) -> subprocess.Popen[bytes] | None:
-    try:
-        process = subprocess.Popen(
-            [sys.executable, "-I", "-S", guard.__file__, str(os.getpid()), str(token)],
-            bufsize=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        )
-    except OSError as error:
-        logger.warning("the workers will keep running if this agent is killed or paused: %s", error)
-        return None
-    assert process.stdin is not None
-    _guard_inputs.add(process.stdin)
-    return process
+        self._guard.tell("workers", *self._pids.values())

@@ -4,7 +4,7 @@ record              the job record (``model/job/record.py``); small, because eve
 roster/ROUND_ID     the members of that round and the job's history; written before the record names the round
 report/TICKET       what one member has reported in its round
 evidence/TICKET     how that member's workers had failed when it answered the roll call
-dead/TICKET         that member's workers have ended: another node has seen its process end, or they have stopped
+dead/TICKET         that member's workers have stopped, its process has ended with them, or it refuses connections
 ports               the ports of the workers' stores that a worker may still connect to
 """
 
@@ -30,7 +30,8 @@ from rallypoint.model.job.roster import Roster
 
 _T = TypeVar("_T")
 _NEVER_STORED = b"?"
-_PROCESS_ENDED = b"1"
+_REFUSED = b"1"  # This is only a hint. Earlier releases write it for every loss of a process.
+_PROCESS_ENDED = b"ended"
 _WORKERS_STOPPED = b"stopped"
 
 
@@ -122,19 +123,24 @@ class JobStore:
         with _connection_errors():
             self._store.compare_set(f"report/{ticket}", b"", report.encode())
 
-    def mark_dead(self, ticket: str) -> None:
+    def mark_dead(self, ticket: str, *, is_proved: bool) -> None:
+        """Record that the process of this member is gone. A hint never replaces proof."""
         with _connection_errors():
-            self._store.set(f"dead/{ticket}", _PROCESS_ENDED)
+            if is_proved:
+                self._store.set(f"dead/{ticket}", _PROCESS_ENDED)
+            else:
+                self._store.compare_set(f"dead/{ticket}", b"", _REFUSED)
 
     def mark_stopped(self, ticket: str) -> None:
         """Record that the workers of this member have stopped, unless its process is known to have ended."""
         with _connection_errors():
-            self._store.compare_set(f"dead/{ticket}", b"", _WORKERS_STOPPED)
+            if self._store.compare_set(f"dead/{ticket}", b"", _WORKERS_STOPPED) == _REFUSED:
+                self._store.set(f"dead/{ticket}", _PROCESS_ENDED)
 
-    def find_marked(self, tickets: Sequence[str]) -> set[str]:
+    def find_marked(self, tickets: Sequence[str], *, with_hints: bool = True) -> set[str]:
         """Return those of the tickets that are marked as dead or as stopped."""
-        marks = self._read_many([f"dead/{ticket}" for ticket in tickets])
-        return {ticket for ticket, mark in zip(tickets, marks, strict=True) if mark}
+        marks = zip(tickets, self._read_many([f"dead/{ticket}" for ticket in tickets]), strict=True)
+        return {ticket for ticket, mark in marks if mark and (with_hints or mark != _REFUSED)}
 
     def find_stopped(self, record: Record, roster: Roster, offers: Sequence[Offer] = ()) -> tuple[int, ...]:
         """Return the ranks of the members that are known to have stopped. Those with offers cost no request."""
@@ -142,7 +148,8 @@ class JobStore:
         unknown = [member.ticket for rank, member in enumerate(roster.members) if rank not in rejoined]
         reports = self._read_many([f"report/{ticket}" for ticket in unknown])
         by_ticket = {ticket: report.decode(errors="replace") for ticket, report in zip(unknown, reports, strict=True)}
-        return find_stopped_members(record, roster.members, by_ticket, self.find_marked(unknown), offers)
+        confirmed = self.find_marked(unknown, with_hints=False)
+        return find_stopped_members(record, roster.members, by_ticket, confirmed, offers)
 
     def write_evidence(self, ticket: str, evidence: Evidence) -> None:
         """Write the evidence before the report that answers the roll call. No key means that the workers still run."""
@@ -174,7 +181,7 @@ class JobStore:
             return bool(self._store.compare_set("ports", self._ports_text, text) == text)
 
     def is_marked_dead(self, ticket: str) -> bool:
-        return self._read(f"dead/{ticket}") == _PROCESS_ENDED
+        return self._read(f"dead/{ticket}") in (_PROCESS_ENDED, _REFUSED)
 
     def delete_reports(self, ticket: str) -> None:
         """Delete what is stored about a member of an earlier round."""

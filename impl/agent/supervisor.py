@@ -131,7 +131,7 @@ class Supervisor:
             self._rendezvous, self._job, handler.options, spec.stop_timeout, self._lifetime, self.ending.predecessor
         )
         self._takeover = Takeover(
-            self._rendezvous, self._job, self._name, self._lifetime.seconds, self.ending.predecessor
+            self._rendezvous, self._job, self._rules, self._name, self._lifetime.seconds, self.ending.predecessor
         )
         self._ports = PortKeeper(self._job, agent_store=handler.use_agent_store)
         self._tickets: list[str] = []
@@ -146,6 +146,11 @@ class Supervisor:
         self._host = ""
         self._liveness = LivenessSocket(_liveness_ports(handler.options.ports))
         handler.attach_agent(self._admission)
+
+    @property
+    def last_word(self) -> tuple[socket.socket | None, str]:
+        """Where and how the guard tells the other nodes that this agent is dead and its workers are killed."""
+        return self._liveness.listener, self._name
 
     @property
     def root_cause(self) -> Failure | None:
@@ -291,6 +296,7 @@ class Supervisor:
             self._confirm_stop()
             self.ending.leave(at_once=at_once)
         finally:
+            self._liveness.drain_backlog(self._name)
             self._liveness.close()
 
     def _confirm_stop(self) -> None:

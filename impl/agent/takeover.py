@@ -17,16 +17,17 @@ from itertools import islice
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousError
 
 from rallypoint.impl.agent import story
-from rallypoint.impl.agent.liveness import LivenessWatcher, is_refused
+from rallypoint.impl.agent.liveness import LivenessWatcher, is_port_free
 from rallypoint.impl.agent.predecessor import Predecessor
 from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
-from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
+from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, Sign
 from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.record import ACTIVE, ENDED, Member, Record
+from rallypoint.model.job.rules import Rules
 
 POLL_INTERVAL_S = 0.25
 WATCH_INTERVAL_S = 1.0
@@ -40,8 +41,15 @@ class Takeover:
     """
 
     def __init__(
-        self, rendezvous: AnyRendezvous, job: JobStore, name: str, lifetime: float, predecessor: Predecessor
+        self,
+        rendezvous: AnyRendezvous,
+        job: JobStore,
+        rules: Rules,
+        name: str,
+        lifetime: float,
+        predecessor: Predecessor,
     ) -> None:
+        self._rules = rules
         self._predecessor = predecessor
         self._rendezvous = rendezvous
         self._job = job
@@ -55,7 +63,7 @@ class Takeover:
         self.witnessed_round = ""
 
     def report_local_losses(self, label: str, own_liveness_port: int) -> None:
-        """Record which members of the last round ran on this machine and have ended. No firewall lies in between."""
+        """Record which members of the last round ran on this machine and have ended, with their guards."""
 
         def is_local(member: Member) -> bool:
             """The address alone says nothing, because containers on different machines can have the same one."""
@@ -70,8 +78,8 @@ class Takeover:
             members = (member for member in self._job.read_roster(record.round_id).members if member.node != self._name)
             local = (member for member in members if member.liveness_port and is_local(member))
             for member in islice(local, MAX_LOCAL_MEMBERS):
-                if member.liveness_port == own_liveness_port or is_refused(member.host, member.liveness_port):
-                    self._job.mark_dead(member.ticket)
+                if member.liveness_port == own_liveness_port or is_port_free(member.liveness_port):
+                    self._job.mark_dead(member.ticket, is_proved=self._rules.proves_stop(Sign.PORT_FREE))
         except RendezvousConnectionError:
             self._unreported = label, own_liveness_port
 
@@ -118,8 +126,9 @@ class Takeover:
             self.report_local_losses(*self._unreported)
         roster = self._job.read_roster(doubted.round_id)
         lifetime = self._longest_lifetime(roster.members)
+        is_over = asked_at - doubted_at > lifetime and self._rules.proves_stop(Sign.LIFETIME_OVER)
         for member in roster.members:
-            if member.node == self._name or asked_at - doubted_at > lifetime:
+            if member.node == self._name or is_over:
                 self._job.mark_stopped(member.ticket)
         if not roster.members or self._job.find_stopped(doubted, roster):
             self._job.update_record(lambda now: now._replace(doubt="") if now.doubt == doubted.doubt else now)
@@ -151,13 +160,13 @@ class Takeover:
         return CLOCK_RATE_MARGIN * max(lifetimes, default=0.0)
 
     def _watch(self, done: threading.Event) -> None:
-        job, watcher, ticket, round_id = None, LivenessWatcher("", 0), "", ""
+        job, watcher, ticket, round_id = None, LivenessWatcher("", 0, ""), "", ""
         while not done.wait(WATCH_INTERVAL_S):
             with suppress(RendezvousError):
                 job = job or JobStore(self._rendezvous.job_store())
-                if watcher.refused.is_set():
+                if watcher.refused.is_set() and self._rules.proves_stop(watcher.sign):
                     self.witnessed_round = ""
-                    job.mark_dead(ticket)
+                    job.mark_dead(ticket, is_proved=True)
                     watcher.refused.clear()
                 record = job.read_record()
                 if record.phase not in ACTIVE or record.round_id == round_id:
@@ -167,5 +176,6 @@ class Takeover:
                     self.witnessed_round, self._witnessed_members, self._store_lost_at = round_id, members, None
                     watched = members[zlib.crc32(self._name.encode()) % len(members)]
                     watcher.close()
-                    watcher, ticket = LivenessWatcher(watched.host, watched.liveness_port), watched.ticket
+                    watcher = LivenessWatcher(watched.host, watched.liveness_port, watched.node)
+                    ticket = watched.ticket
         watcher.close()

@@ -28,7 +28,7 @@ from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
-    "rallypoint.impl.agent.processes": {"WorkerProcesses": workers.WorkerProcesses},
+    "rallypoint.impl.agent.processes": {"Guard": workers.Guard, "WorkerProcesses": workers.WorkerProcesses},
     "rallypoint.impl.agent.trace": {"open_trace_file": workers.open_trace_file},
 }
 """What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""

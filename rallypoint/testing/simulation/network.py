@@ -325,6 +325,9 @@ class Listener:
     def getsockname(self) -> tuple[str, int]:
         return "0.0.0.0", self.port
 
+    def shutdown(self, how: int) -> None:
+        self.close()
+
     def settimeout(self, seconds: float | None) -> None:
         self._timeout = seconds
 

@@ -1,4 +1,4 @@
-"""Stand-ins for the two classes through which an agent reaches the processes of its workers."""
+"""Stand-ins for the classes through which an agent reaches the processes of its workers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.impl.agent.trace import encode_event
 from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
-from rallypoint.testing.simulation.network import Descriptor, Socket, wait_for_input
+from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkProcess, Socket, wait_for_input
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
 
 GUARD_LATENCY_S = 0.002
@@ -85,10 +85,33 @@ class WorkerContext:
             worker.send_signal(signal.SIGKILL)
 
 
+class Guard:
+    """The class of this name in ``impl/agent/processes.py``. Its process keeps the liveness socket open."""
+
+    def __init__(self, listener: Listener | None, word: str) -> None:
+        agent = _current_agent()
+        self._listener, self._word = listener, word.encode()
+        self._process = NetworkProcess(agent.network, f"{agent.name} guard", agent.address)
+        if listener is not None:
+            self._process.files[listener] = agent.files.pop(listener)
+            listener.process = self._process
+        agent.on_death.append(lambda: agent.world.call_later(2 * GUARD_LATENCY_S, self._say_last_word))
+
+    def close(self) -> None:
+        """The process ends with that of the agent."""
+
+    def _say_last_word(self) -> None:
+        if self._listener is not None and not self._listener.is_closed:
+            for connection in self._listener.connections:
+                connection.transmit(self._word)
+            self._listener.close()
+        self._process.exit(0)
+
+
 class WorkerProcesses:
     """The class of this name in ``impl/agent/processes.py``, with its guard. That also acts for a paused agent."""
 
-    def __init__(self) -> None:
+    def __init__(self, guard: Guard | None = None) -> None:
         self.exit_codes: dict[int, int | None] = {}
         self.running: set[int] = set()
         self.has_expired = False
@@ -149,6 +172,9 @@ class WorkerProcesses:
 
     def read_traceback(self, local_rank: int) -> str:
         return ""
+
+    def release(self) -> None:
+        """Simulated workers leave no processes behind."""
 
     def close(self) -> None:
         self.kill()

@@ -6,12 +6,13 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from rallypoint.impl.agent.hooks import startup_path
-from rallypoint.impl.agent.processes import WorkerProcesses
+from rallypoint.impl.agent.processes import Guard, WorkerProcesses
 from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
@@ -20,8 +21,9 @@ pytestmark = pytest.mark.ci
 WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
 AGENT = f"""
 import os, signal, subprocess, sys
-from rallypoint.impl.agent.processes import WorkerProcesses
-processes = WorkerProcesses()
+from rallypoint.impl.agent.processes import Guard, WorkerProcesses
+guard = Guard()
+processes = WorkerProcesses(guard)
 worker = subprocess.Popen(["sh", "-c", {WORKER!r}], stdin=subprocess.PIPE, start_new_session=True)
 processes.watch({{0: worker.pid}}, {{}})
 print(worker.pid, flush=True)
@@ -29,6 +31,15 @@ worker.stdin.close()
 exec(sys.stdin.readline())
 sys.stdin.read()
 """
+
+
+KILL_GUARD = "guard._process.kill(); guard._process.wait()"
+
+
+@pytest.fixture
+def guard():
+    with closing(Guard()) as guard:
+        yield guard
 
 
 def is_alive(pid):
@@ -44,8 +55,9 @@ def is_alive(pid):
         "processes.close()",
         "os.kill(os.getpid(), signal.SIGKILL)",
         "processes.limit_lifetime(0.2); os.kill(os.getpid(), signal.SIGSTOP)",
+        f"processes.limit_lifetime(2); {KILL_GUARD}; processes.wait(0); os.kill(os.getpid(), signal.SIGSTOP)",
     ],
-    ids=["the round ends", "the agent dies", "the agent is paused"],
+    ids=["the round ends", "the agent dies", "the agent is paused", "the guard is replaced"],
 )
 def test_no_process_of_a_round_outlives_it(event):
     bystander = subprocess.Popen(["sleep", "60"])
@@ -62,9 +74,19 @@ def test_no_process_of_a_round_outlives_it(event):
             process.communicate()
 
 
+def test_the_kernel_kills_a_worker_whose_agent_and_guard_are_both_dead():
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", AGENT], text=True, **pipes) as agent:
+        worker, daemon = (int(agent.stdout.readline()) for _ in range(2))
+        os.kill(daemon, signal.SIGKILL)
+        assert is_alive(worker)
+        print(f"{KILL_GUARD}; os.kill(os.getpid(), signal.SIGKILL)", file=agent.stdin, flush=True)
+        assert wait_until(lambda: not is_alive(worker), 30)
+
+
 @pytest.mark.parametrize("renewed", [60, None])
-def test_a_later_limit_replaces_the_earlier_one(renewed):
-    processes = WorkerProcesses()
+def test_a_later_limit_replaces_the_earlier_one(guard, renewed):
+    processes = WorkerProcesses(guard)
     processes.limit_lifetime(1)
     processes.limit_lifetime(renewed)
     worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment(0))
@@ -77,9 +99,9 @@ def test_a_later_limit_replaces_the_earlier_one(renewed):
         processes.close()
 
 
-def test_a_worker_that_has_only_begun_to_exit_ends_no_wait_without_its_alarm():
+def test_a_worker_that_has_only_begun_to_exit_ends_no_wait_without_its_alarm(guard):
     """The agent polls PyTorch after a wait, and that would signal the other workers while they save."""
-    processes = WorkerProcesses()
+    processes = WorkerProcesses(guard)
     lingers = "import atexit, time; input(); atexit._run_exitfuncs(); print(flush=True); time.sleep(60)"
     environment = os.environ | processes.environment(0) | {"PYTHONPATH": startup_path()}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -176,7 +176,7 @@ def test_a_signal_that_logging_swallows_is_not_lost(line):
 
 
 @isolated(120)
-def test_the_child_of_a_killed_worker_is_gone_before_the_next_round():
+def test_the_child_of_a_killed_worker_is_gone_before_the_next_round_and_that_of_a_successful_one_stays():
     script = """
         import subprocess
         child = subprocess.Popen(["sleep", "100"], env={}, start_new_session=True)
@@ -190,7 +190,8 @@ def test_the_child_of_a_killed_worker_is_gone_before_the_next_round():
     assert not is_alive(first["child"])
     job.touch("finish")
     job.ends(A=0)
-    assert not is_alive(second["child"])
+    assert is_alive(second["child"])
+    os.kill(second["child"], signal.SIGKILL)
 
 
 @isolated(120)
