@@ -52,14 +52,16 @@ class NodeSpec:
 
 
 class FaultKind(str, Enum):
-    """What can go wrong. The first five kinds happen once, and most others last for ``Fault.seconds``."""
+    """What can go wrong. The first six kinds happen once, and most others last for ``Fault.seconds``."""
 
     FAIL_WORKER = "fail worker"
     """One worker of the node exits with an error."""
     KILL = "kill"
-    """The node's agent and workers get SIGKILL. The machine closes their connections."""
+    """All processes of the node get SIGKILL, as when its container is killed. The machine closes their connections."""
     KILL_AGENT = "kill agent"
     """Only the agent gets SIGKILL."""
+    KILL_GUARD = "kill guard"
+    """Only the guard gets SIGKILL: the process that ends the workers of a dead or paused agent of rallypoint."""
     POWER_OFF = "power off"
     """The node's machine goes silent for good, and closes no connection."""
     TERMINATE = "terminate"
@@ -78,6 +80,13 @@ class FaultKind(str, Enum):
     """No packet passes between the machines of the node and of ``Fault.peer``."""
     CUT_INBOUND = "cut inbound"
     """The node's packets arrive, but it receives none."""
+    REJECT = "reject"
+    """A firewall resets the connections of the node's machine, and rejects new ones in both directions.
+
+    Machines that have this fault at the same time are behind one firewall, and reach each other.
+    """
+    REJECT_LIVENESS = "reject liveness"
+    """A firewall does that only to the connections to the node's liveness port, so that its agent seems to be dead."""
     RESET = "reset"
     """All connections of the agent are reset, once."""
     LOSE_REPLY = "lose reply"

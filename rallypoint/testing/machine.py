@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S
+from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, SHUTDOWN_TIMEOUT_S
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import JobRun, Violation
@@ -32,13 +32,14 @@ REAL_WAIT_S = 5
 WARM_UP_S = 2
 """By then, the workers have done their first collectives, and a leader has read all heartbeats."""
 LONGER_THAN_ANY_WAIT_S = 260
+PAST_LIFETIME_S = 20
 SHORT_CLOSED_TTL_S = 300
 LONGER_THAN_ANY_LEASE_S = 620
 """With ``SHORT_CLOSED_TTL_S``, nothing that a job keeps in etcd lasts this long unless it is renewed."""
 WRITING_FUNCTION = re.compile(r"write|publish|mark_|replace|swap|set_state")
 SWAPPING_FUNCTION = re.compile(r"replace|swap")
 
-INSTANT_FAULTS = FATAL_FAULTS | {FaultKind.FAIL_WORKER, FaultKind.RESET, FaultKind.LOSE_REPLY}
+INSTANT_FAULTS = FATAL_FAULTS | {FaultKind.FAIL_WORKER, FaultKind.KILL_GUARD, FaultKind.RESET, FaultKind.LOSE_REPLY}
 STORE_FAULTS = [kind for kind in FaultKind if kind.is_of_store]
 LOSSES = [FaultKind.KILL, FaultKind.TERMINATE, FaultKind.KILL_AGENT, FaultKind.POWER_OFF]
 DISTURBANCES = [kind for kind in FaultKind if kind not in (*STORE_FAULTS, *LOSSES, FaultKind.FAIL_WORKER)]
@@ -284,12 +285,29 @@ class JobMachine(RuleBasedStateMachine):
         members = [name for name in self.cluster.training_nodes() if name != self.cluster.store_node]
         self.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members), afterwards)
 
+    @precondition(_trains)
+    @rule(kind=weighted({FaultKind.KILL_AGENT: 1, FaultKind.PAUSE: 1}), node=NUMBERS, afterwards=AFTERWARDS)
+    def lose_guard_and_then_agent(self, kind: FaultKind, node: int, afterwards: Step) -> None:
+        """A pause outlasts the lifetime of the workers, so that only a new guard can stop them."""
+        self.perform(Settle())
+        lifetime_s = self.run.history.option("outage_timeout", 120) + SHUTDOWN_TIMEOUT_S
+        fault = self._fault(kind, node, lifetime_s + PAST_LIFETIME_S)
+        self.perform(Fault(FaultKind.KILL_GUARD, fault.node), fault, afterwards)
+
+    @precondition(_trains)
+    @rule(seconds=weighted({19: 2, 50: 2, 4: 1}), afterwards=AFTERWARDS)
+    def put_members_behind_firewall(self, seconds: float, afterwards: Step) -> None:
+        """The members go on training, and look dead to the standbys that watch them."""
+        self.perform(Settle(), Wait(WARM_UP_S))
+        self.perform(*(Fault(FaultKind.REJECT, name, seconds) for name in self.cluster.training_nodes()), afterwards)
+
     @precondition(_runs_simulated)
     @rule(data=st.data(), node=NUMBERS, afterwards=AFTERWARDS)
     def strike_during_a_change(self, data: st.DataObject, node: int, afterwards: Step) -> None:
         """Arm faults for exact requests, and then change the round. Random timing would miss these windows."""
         sites = request_sites(self.backend, self.program)
-        kinds = [kind for kind in (*DISTURBANCES, *LOSSES, *STORE_FAULTS) if kind is not FaultKind.HANG_WORKER]
+        untimed = FaultKind.HANG_WORKER, FaultKind.KILL_GUARD
+        kinds = [kind for kind in (*DISTURBANCES, *LOSSES, *STORE_FAULTS) if kind not in untimed]
         for _ in range(data.draw(weighted({1: 2, 2: 1}))):
             kind = data.draw(st.sampled_from([FaultKind.LOSE_REPLY, FaultKind.PAUSE]) | st.sampled_from(kinds))
             function = data.draw(st.sampled_from(list(sites)))

@@ -26,7 +26,7 @@ from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.timing import TIMING_POLICIES
 from rallypoint.tla.tools.trace_job import count_versions
 
-PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND})
+PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND, FaultKind.REJECT})
 UNREACHABLE_ADDRESS_S = 20
 
 

@@ -62,7 +62,7 @@ def is_undisturbed(history: History, time: float, besides: Incident | None = Non
     """Have all faults up to this time passed? A failure or a loss has once it has ended a round and another trains."""
     for incident in history.faults_between(time - aftermath_s(history), time):
         fault = incident.fault
-        if incident is besides:
+        if incident is besides or fault.kind is FaultKind.KILL_GUARD:
             continue
         is_lost = fault.kind in FATAL_FAULTS and not history.hosts_store(fault.node)
         rounds = [group for group in history.rounds if group.started_at <= time and group.is_complete]
@@ -286,6 +286,7 @@ def cut_off_workers_stop(history: History) -> Iterator[str]:
     for incident in history.incidents:
         fault = incident.fault
         is_cut = fault.kind in (FaultKind.CUT_STORE, FaultKind.ISOLATE, FaultKind.CUT_INBOUND)
+        is_cut |= fault.kind is FaultKind.REJECT and history.cluster.store_node is None
         is_stalled = fault.kind in (FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.STORE_RESTART)
         if fault.seconds > limit_s and (is_stalled or (is_cut and not history.hosts_store(fault.node))):
             for worker in history.cluster.workers():

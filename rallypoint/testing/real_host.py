@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from rallypoint.live.jobs import cluster as rig
@@ -164,6 +165,8 @@ class Host:
 
     def supported_faults(self) -> frozenset[FaultKind]:
         faults = PROCESS_FAULTS
+        if self._options.job.backend.startswith("rallypoint"):
+            faults |= {FaultKind.KILL_GUARD}
         if self._proxies is not None:
             faults |= PROXY_FAULTS
         if not self._options.endpoint:
@@ -186,6 +189,8 @@ class Host:
                 self._kill(node)
             case FaultKind.KILL_AGENT:
                 self._rig.kill_agent(node)
+            case FaultKind.KILL_GUARD:
+                tree.send_signal(filter(_is_guard, self._rig.descendants(node)), signal.SIGKILL)
             case FaultKind.TERMINATE:
                 self._rig.send_signal(node, signal.SIGTERM)
             case FaultKind.POWER_OFF:  # Frozen processes are as silent, and close no connection either.
@@ -320,6 +325,13 @@ class Host:
 
     def _log(self, node: str, text: str, when: float | None = None) -> None:
         self._new_logs.append(LogLine(self._now if when is None else when, node, f"[cluster] {text}"))
+
+
+def _is_guard(pid: int) -> bool:
+    try:
+        return b"/agent/guard.py\0" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
 
 
 class _Proxies:

@@ -18,6 +18,8 @@ from rallypoint.testing.timing import aftermath_s
 
 LAST_STEPS: tuple[Step, ...] = (Settle(), Finish(), Settle())
 LATE_NODE_S = 3
+NEW_GUARD_S = 2.5
+"""By then, an agent that acts has replaced a dead guard."""
 
 
 class Violation(AssertionError):  # noqa: N818
@@ -112,9 +114,7 @@ class JobRun:
             case Fault():
                 self._inject(step)
             case Wait(seconds):
-                end = self.cluster.now + seconds
-                while self.cluster.now < end:
-                    self._wait_until(self._observe, min(end - self.cluster.now, 1000 * self.cluster.poll_s))
+                self._wait(seconds)
             case Settle():
                 self._settle()
             case Finish() if not self.history.is_finishing:
@@ -122,6 +122,11 @@ class JobRun:
                 self.cluster.finish_training()
         self._observe()
         self.history.update_groups()
+
+    def _wait(self, seconds: float) -> None:
+        end = self.cluster.now + seconds
+        while self.cluster.now < end:
+            self._wait_until(self._observe, min(end - self.cluster.now, 1000 * self.cluster.poll_s))
 
     def _start(self, name: str, spec: NodeSpec) -> None:
         nodes = self.history.nodes
@@ -145,9 +150,18 @@ class JobRun:
             hung = {hang.fault.node for hang in history.faults_of({FaultKind.HANG_WORKER}) if hang.time >= since}
             if fault.node not in members or set(members) <= {fault.node, *hung} or history.is_finishing:
                 return
+        if fault.kind is FaultKind.KILL_GUARD and self._may_agent_be_held_up():
+            return
         if self._simulation is None:
             self._note(Incident(self.cluster.now, fault))
         self.cluster.inject(fault)
+        if fault.kind is FaultKind.KILL_GUARD:
+            self._wait(NEW_GUARD_S)
+
+    def _may_agent_be_held_up(self) -> bool:
+        """rallypoint assumes that a guard does not die while its agent stands still, or just before."""
+        is_armed = self._simulation is not None and self._simulation.is_armed
+        return is_armed or any(incident.end > self.cluster.now for incident in self.history.incidents)
 
     def _note(self, incident: Incident) -> None:
         self.history.incidents.append(incident)

@@ -90,6 +90,10 @@ def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Inci
         return False  # Faults that follow each other can add up to more than any of the limits below.
     if fault.kind is FaultKind.STORE_SLOW:
         return not history.has_bench(group)
+    if fault.kind is FaultKind.REJECT_LIVENESS:
+        return True
+    if fault.kind is FaultKind.REJECT:  # A node that is refused and does not answer is evicted at once.
+        return False
     if fault.seconds <= history.heartbeat_timeout_s / 5:
         return True
     if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - 2 * history.heartbeat_timeout_s:
@@ -121,7 +125,7 @@ def nobody_is_lost_without_a_reason(history: History) -> Iterator[str]:
         if history.has_bench(group):
             continue
         incidents = history.faults_between(group.started_at - aftermath_s(history), line.time)
-        if any(incident.fault.kind in FATAL_FAULTS | WORKER_FAULTS for incident in incidents):
+        if any(incident.fault.kind in {*FATAL_FAULTS, *WORKER_FAULTS, FaultKind.REJECT} for incident in incidents):
             continue
         lasting_s = sum(incident.fault.seconds for incident in incidents)
         if lasting_s <= history.heartbeat_timeout_s / 5 or _is_one_hang_of_host(history, incidents):

@@ -2,7 +2,10 @@
 
 import pytest
 
-from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated
+from rallypoint.cli.check.simulation import JOBS_PER_EXAMPLE
+from rallypoint.testing.campaign import Batch, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.simulation import Program
+from rallypoint.testing.simulation.loader import PACKAGE
 
 
 @pytest.mark.parametrize(
@@ -21,3 +24,13 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
         raise shrink_simulated(result.violations[0])
     assert result.counts["jobs"] == jobs
     assert min(result.counts["rounds"], result.counts["faults"]) >= jobs / 2
+
+
+@pytest.mark.ci
+def test_the_jobs_of_check_find_two_groups_if_a_refused_connection_counts_as_proof():
+    file, rule, backend = "model/job/rules.py", "return sign is not Sign.REFUSED", "rallypoint-etcd3"
+    source = (PACKAGE / file).read_text()
+    assert source.count(rule) == 1
+    program = Program(sources={file: source.replace(rule, "return True")})
+    results = (play_batch(batch, program) for batch in plan_batches(20 * JOBS_PER_EXAMPLE[backend], 0, [backend]))
+    assert any(violation.invariant == "OneRoundAtATime" for result in results for violation in result.violations)

@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.simulation import SimulatedCluster
+from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 from rallypoint.testing.simulation.workers import WorkerProcesses
 
 C10D, ETCD3 = "rallypoint-c10d", "rallypoint-etcd3"
@@ -13,8 +13,11 @@ both = pytest.mark.parametrize("backend", [C10D, ETCD3])
 on_etcd = pytest.mark.parametrize(
     "backend", [ETCD3, *(pytest.param(f"rallypoint-{name}", marks=pytest.mark.ci) for name in ("etcd", "etcd-v2"))]
 )
+on_all = pytest.mark.parametrize("backend", BACKENDS)
 SHORT = {"outage_timeout": "40"}
 LIFETIME_S = 40 + 30 + 2
+ONE_STORE_PORT = "29500-29501"
+"""The other one is the liveness port."""
 pytestmark = pytest.mark.ci
 
 
@@ -72,6 +75,106 @@ def test_standbys_take_over_only_after_the_workers_of_lost_members_have_stopped(
 
 
 @on_etcd
+@pytest.mark.parametrize("faults", [[FaultKind.REJECT], [FaultKind.REJECT_LIVENESS, FaultKind.CUT_STORE]], ids=str)
+def test_members_behind_a_firewall_that_rejects_do_not_count_as_stopped(backend, faults):
+    with Job(backend, 2, 2, **SHORT).started("AB", "ST") as job:
+        for fault in faults:
+            job.hit(fault, "AB", 500)
+        job.advance(30)
+        assert (job.rounds(), job.training_nodes()) == (1, ["A", "B"]), job.timeline()
+        job.trains("ST", LIFETIME_S)
+        assert not job.overlaps(), job.timeline()
+
+
+@on_all
+def test_a_rejected_liveness_port_restarts_nobody(backend):
+    with Job(backend, 1, 2, **SHORT).started("AB", "S") as job:
+        job.hit(FaultKind.REJECT_LIVENESS, "AB", 100)
+        job.advance(110)
+        assert (job.rounds(), job.training_nodes()) == (1, ["A", "B"]), job.timeline()
+
+
+@on_all
+def test_the_only_port_is_not_opened_again_while_a_member_behind_a_firewall_has_workers(backend):
+    with Job(backend, 1, 2, hangs=True, ports=ONE_STORE_PORT, **SHORT).started("AB") as job:
+        job.hit(FaultKind.REJECT, "B", 500)
+        job.trains("A", LIFETIME_S + 20)
+        assert not job.overlaps(), job.timeline()
+
+
+@on_all
+@pytest.mark.parametrize("loss", [FaultKind.KILL, FaultKind.KILL_AGENT])
+def test_a_surviving_member_needs_no_word_of_the_killed_one(backend, loss):
+    with Job(backend, 1, 2, hangs=True).started("AB") as job:
+        job.hit(loss, "B")
+        job.trains("A", 3)
+
+
+@on_all
+@pytest.mark.parametrize("loses_guard", [False, True])
+def test_the_word_of_a_guard_frees_the_only_port(backend, loses_guard):
+    with Job(backend, 1, 2, ports=ONE_STORE_PORT).started("AB") as job:
+        if loses_guard:
+            job.hit(FaultKind.KILL_GUARD, "B")
+            job.advance(2)
+        job.hit(FaultKind.KILL_AGENT, "B")
+        job.trains("A", 3)
+        assert not job.overlaps(), job.timeline()
+
+
+@on_etcd
+def test_a_standby_waits_for_the_lifetime_of_a_killed_container(backend):
+    with Job(backend, 1, 1, **SHORT).started("A", "S") as job:
+        job.hit(FaultKind.KILL, "A")
+        job.advance(LIFETIME_S)
+        assert job.rounds() == 1, job.timeline()
+        job.trains("S", 20)
+
+
+@on_etcd
+def test_workers_end_with_an_agent_that_has_no_guard(backend):
+    with Job(backend, 1, 1, **SHORT).started("A", "S") as job:
+        job.hit(FaultKind.KILL_GUARD, "A")
+        job.hit(FaultKind.KILL_AGENT, "A")
+        job.advance(1)
+        assert job.training_nodes() == []
+        job.trains("S", LIFETIME_S + 20)
+
+
+@on_all
+def test_the_death_of_a_guard_restarts_nobody(backend):
+    with Job(backend, 1, 2, **SHORT).started("AB", "S") as job:
+        for _ in range(3):
+            job.hit(FaultKind.KILL_GUARD, "ABS")
+            job.advance(LIFETIME_S)
+        assert (job.rounds(), job.training_nodes()) == (1, ["A", "B"]), job.timeline()
+        job.finish_training()
+        job.ends(10, A=0, B=0, S=0)
+
+
+@on_etcd
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_new_guard_stops_the_workers_of_a_paused_agent(backend, is_cut_off):
+    with Job(backend, 1, 1, **SHORT).started("A", "S") as job:
+        if is_cut_off:
+            job.hit(FaultKind.CUT_STORE, "A", 500)
+        job.hit(FaultKind.KILL_GUARD, "A")
+        job.advance(20 if is_cut_off else 2)
+        job.hit(FaultKind.PAUSE, "A", 500)
+        job.trains("S", LIFETIME_S + 20)
+        assert not job.overlaps(), job.timeline()
+
+
+def test_two_rounds_run_if_a_guard_dies_while_its_agent_is_paused():
+    """The manual lists this among the assumptions, and random jobs leave it out."""
+    with Job(ETCD3, 1, 1, **SHORT).started("A", "S") as job:
+        job.hit(FaultKind.PAUSE, "A", 500)
+        job.hit(FaultKind.KILL_GUARD, "A")
+        job.trains("S", LIFETIME_S + 20)
+        assert job.overlaps(), job.timeline()
+
+
+@on_etcd
 def test_members_that_are_back_before_the_outage_timeout_go_on_although_standbys_wait(backend):
     with Job(backend, 2, 2, **SHORT).started("AB", "ST") as job:
         job.hit(FaultKind.CUT_STORE, "AB", 28)
@@ -95,9 +198,9 @@ def test_a_job_resumes_after_a_longer_outage_without_using_a_restart(backend):
 
 
 @on_etcd
-def test_a_standby_that_sees_the_only_member_die_does_not_wait(backend):
+def test_a_standby_that_hears_from_the_guard_of_the_only_member_does_not_wait(backend):
     with Job(backend, 1, 1).started("A", "S") as job:
-        job.hit(FaultKind.KILL, "A")
+        job.hit(FaultKind.KILL_AGENT, "A")
         job.trains("S", 13)
 
 

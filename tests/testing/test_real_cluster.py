@@ -16,6 +16,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.testing import ClusterError, Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.cluster import Outcome
 from rallypoint.testing.real import RealCluster
+from rallypoint.testing.real_host import _is_guard
 
 pytestmark = pytest.mark.ci
 
@@ -63,6 +64,18 @@ def test_a_job_outlasts_faults_of_the_store_and_loses_a_node_without_power():
         cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
         until(cluster, lambda: cluster.training_nodes() == ["A"])
         finish(cluster, A=0, B=-9)
+
+
+def test_a_guard_is_killed_alone():
+    def guards():
+        return set(filter(_is_guard, tree.descendants(os.getpid())))
+
+    with RealCluster(JOB) as cluster:
+        start_two(cluster)
+        before = guards()
+        cluster.inject(Fault(FaultKind.KILL_GUARD, "B"))
+        until(cluster, lambda: len(before - guards()) == 1)
+        finish(cluster, A=0, B=0)
 
 
 @pytest.mark.parametrize("backend", ["rallypoint-etcd3", "rallypoint-etcd", "rallypoint-etcd-v2"])

@@ -32,7 +32,7 @@ from rallypoint.testing.cluster import (
 from rallypoint.testing.simulation.etcd import EtcdServer
 from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
-from rallypoint.testing.simulation.network import Cut, Network, NetworkProcess, Server, Socket
+from rallypoint.testing.simulation.network import Cut, Firewall, Network, NetworkProcess, Server, Socket
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
 from rallypoint.testing.simulation.training import Agent, Training
 
@@ -93,6 +93,7 @@ class SimulatedCluster(Cluster):
         self._traps: list[_Trap] = []
         self._reply_faults: dict[Process, Fault] = {}
         self._powered_off: dict[str, Cut] = {}
+        self._behind_firewall: list[str] = []
         self._stops_at_changes = False
 
     @property
@@ -188,6 +189,11 @@ class SimulatedCluster(Cluster):
             self._traps.append(_Trap(fault, fault.at_request))
         else:
             self._strike(fault)
+
+    @property
+    def is_armed(self) -> bool:
+        """Whether a fault still waits for a request."""
+        return bool(self._traps or self._reply_faults)
 
     def disarm(self) -> None:
         """Forget the faults that still wait for a request."""
@@ -329,6 +335,8 @@ class SimulatedCluster(Cluster):
                 _kill(agent)
             case FaultKind.KILL_AGENT:
                 agent.exit(-signal.SIGKILL)
+            case FaultKind.KILL_GUARD if agent.guard is not None:
+                agent.guard.exit(-signal.SIGKILL)
             case FaultKind.POWER_OFF if here not in self._powered_off:
                 self._powered_off[here] = lambda source, target, port: here in (source, target)
                 self.network.add_cut(self._powered_off[here])
@@ -352,6 +360,10 @@ class SimulatedCluster(Cluster):
                 return self._cut(lambda source, target, port: {source, target} == pair)
             case FaultKind.CUT_INBOUND:
                 return self._cut(lambda source, target, port: target == here)
+            case FaultKind.REJECT:
+                return self._put_behind_firewall(here)
+            case FaultKind.REJECT_LIVENESS:
+                return self._reject(lambda client, server, port: server == here and self._is_liveness_port(here, port))
             case FaultKind.RESET:
                 for connection in [file for file in agent.files if isinstance(file, Socket) and file.port]:
                     connection.reset()
@@ -381,8 +393,30 @@ class SimulatedCluster(Cluster):
         self.network.add_cut(cut)
         return partial(self.network.remove_cut, cut)
 
+    def _reject(self, firewall: Firewall) -> Callable[[], None]:
+        self.network.add_firewall(firewall)
+        return partial(self.network.remove_firewall, firewall)
+
+    def _put_behind_firewall(self, address: str) -> Callable[[], None]:
+        inside = self._behind_firewall
+        inside.append(address)
+        remove_firewall = self._reject(lambda client, server, port: (client in inside) != (server in inside))
+
+        def let_out() -> None:
+            inside.remove(address)
+            remove_firewall()
+
+        return let_out
+
+    def _is_liveness_port(self, address: str, port: int) -> bool:
+        """All other ports are those of a store."""
+        listener = self.network.listeners.get((address, port))
+        return listener is not None and listener.server is None
+
 
 def _kill(agent: Agent) -> None:
+    if agent.guard is not None:
+        agent.guard.exit(-signal.SIGKILL)
     for worker in list(agent.workers):
         worker.send_signal(signal.SIGKILL)
     agent.exit(-signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""TCP between simulated machines: latency, partitions, resets, and the kernel's timeouts.
+"""TCP between simulated machines: latency, partitions, firewalls, resets, and the kernel's timeouts.
 
 As on a real network, what is sent into a partition is not lost. It arrives in order after the partition, unless the
 connection has timed out by then. Buffers have no limit, so sending never blocks.
@@ -27,6 +27,8 @@ KEEPALIVE_TIMEOUT_S = 25.0
 
 Cut = Callable[[str, str, int], bool]
 """Whether packets from the first address to the second are dropped, on connections to this port."""
+Firewall = Callable[[str, str, int], bool]
+"""Whether connections between these two addresses, to this port of the second one, are rejected."""
 
 
 class Control(Enum):
@@ -47,14 +49,31 @@ class Network:
         self.listeners: dict[tuple[str, int], Listener] = {}
         self.sockets: dict[Socket, None] = {}
         self.cuts: list[Cut] = []
+        self.firewalls: list[Firewall] = []
         self.before_send: Callable[[Socket], None] = lambda _: None
         self.free_ports: dict[str, itertools.count[int]] = defaultdict(lambda: itertools.count(FIRST_FREE_PORT))
 
     def drops(self, source: str, target: str, port: int) -> bool:
         return bool(self.cuts) and source != target and any(cut(source, target, port) for cut in self.cuts)
 
-    def connects(self, one: str, other: str, port: int = 0) -> bool:
+    def rejects(self, client: str, server: str, port: int) -> bool:
+        return bool(self.firewalls) and client != server and any(wall(client, server, port) for wall in self.firewalls)
+
+    def carries(self, one: str, other: str, port: int) -> bool:
+        """Do packets pass in both directions, if only to be rejected?"""
         return not (self.drops(one, other, port) or self.drops(other, one, port))
+
+    def connects(self, client: str, server: str, port: int = 0) -> bool:
+        return self.carries(client, server, port) and not self.rejects(client, server, port)
+
+    def add_firewall(self, firewall: Firewall) -> None:
+        """All changes of one instant take effect together."""
+        self.firewalls.append(firewall)
+        self.world.call_later(0, self._reset_rejected_connections)
+
+    def remove_firewall(self, firewall: Firewall) -> None:
+        self.firewalls.remove(firewall)
+        self.world.call_later(0, self._reset_rejected_connections)
 
     def add_cut(self, cut: Cut) -> None:
         self.cuts.append(cut)
@@ -67,6 +86,12 @@ class Network:
     def _update_sockets(self) -> None:
         for end in list(self.sockets):
             end.update()
+
+    def _reset_rejected_connections(self) -> None:
+        for end in list(self.sockets):
+            client, server = (end.peer, end) if end.is_accepted else (end, end.peer)
+            if self.rejects(client.process.address, server.process.address, end.port):
+                end.reset()
 
 
 class NetworkProcess(Process):
@@ -92,9 +117,10 @@ class Socket:
 
     peer: Socket
 
-    def __init__(self, process: NetworkProcess, port: int) -> None:
+    def __init__(self, process: NetworkProcess, port: int, *, is_accepted: bool = False) -> None:
         self.process = process
         self.port = port
+        self.is_accepted = is_accepted
         self.buffer = bytearray()
         self.has_ended = self.is_closed = False
         self.error = 0
@@ -131,7 +157,7 @@ class Socket:
             held, self._held = self._held, []
             for message in held:
                 self._put_on_wire(message)
-        if self._network.connects(here, there, self.port):
+        if self._network.carries(here, there, self.port):
             self._cut_since = None
         elif self._cut_since is None:
             self._cut_since = self._world.now
@@ -389,14 +415,14 @@ def create_connection(address: tuple[str, int], timeout: float | None = None) ->
         target = process.address
     deadline = world.now + (120 if timeout is None else timeout)
     task.sleep(LATENCY_S)
-    while not network.connects(process.address, target, port):
+    while not network.carries(process.address, target, port):
         task.sleep(max(0.0, min(SYN_INTERVAL_S, deadline - world.now)))
         if world.now >= deadline:
             raise TimeoutError("timed out")
     listener = network.listeners.get((target, port))
-    if listener is None:
+    if listener is None or network.rejects(process.address, target, port):
         raise os_error(errno.ECONNREFUSED)
-    near, far = Socket(process, port), Socket(listener.process, port)
+    near, far = Socket(process, port), Socket(listener.process, port, is_accepted=True)
     near.peer, far.peer = far, near
     near.settimeout(timeout)
     if listener.server is not None:

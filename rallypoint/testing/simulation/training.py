@@ -89,7 +89,7 @@ class Training:
             self.call_after(FINISH_S, worker.agent.spec.finish_s, worker.finish)
 
     def _is_connected(self, group: list[WorkerProcess]) -> bool:
-        addresses = {worker.agent.address for worker in group} if self.network.cuts else ()
+        addresses = {worker.agent.address for worker in group} if self.network.cuts or self.network.firewalls else ()
         return all(self.network.connects(one, other) for one in addresses for other in addresses if one < other)
 
 
@@ -101,6 +101,8 @@ class Agent(NetworkProcess):
         self.training = training
         self.spec = spec
         self.workers: list[WorkerProcess] = []
+        self.guard: NetworkProcess | None = None
+        """The latest guard that it has started."""
 
 
 class WorkerProcess:
