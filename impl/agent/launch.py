@@ -12,6 +12,7 @@ from datetime import datetime, timedelta, timezone
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.agent.stable_repr import stable_repr
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.model.job.identity import Launch, find_differing_words, is_later_slurm_launch
 
@@ -25,9 +26,12 @@ _SECRET = re.compile("key|token|secret|passw|credential|auth|://.*@", re.IGNOREC
 
 def describe_launch(role: str, entrypoint: object, args: Iterable[object]) -> Launch:
     """Describe a launch by short digests, because a command line may hold secrets."""
-    words = [repr(word) for word in _split_command(entrypoint, list(args))]
-    undated = remove_launch_time(words, datetime.now().astimezone())
-    return Launch(role, _digests(words), _slurm_launch(), _digests(undated) if undated != words else ())
+    command = _split_command(entrypoint, list(args))
+    words, stable = [repr(word) for word in command], [stable_repr(word) for word in command]
+    undated = remove_launch_time(stable, datetime.now().astimezone())
+    return Launch(
+        role, _digests(words), _slurm_launch(), _digests(undated if undated != words else ()), _digests(stable)
+    )
 
 
 def remove_launch_time(words: Sequence[str], now: datetime) -> list[str]:

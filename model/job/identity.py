@@ -14,14 +14,16 @@ ANY = "*"
 class Launch(NamedTuple):
     """How a node was started: its role, its command, and its Slurm job, restart and step.
 
-    ``command`` holds digests: of the program's name, of its folder, and of each argument. If any of these words
-    contains the time of the launch, ``undated`` holds the digests of all words without that time.
+    ``command`` holds digests: of the program's name, of its folder, and of each argument. ``stable`` holds those of
+    the same words without what differs from process to process, such as a memory address. Earlier releases leave it
+    empty. ``undated`` also leaves out the time of the launch, and is empty if it would equal ``command``.
     """
 
     role: str
     command: tuple[str, ...]
     slurm: tuple[str, ...] = ()
     undated: tuple[str, ...] = ()
+    stable: tuple[str, ...] = ()
 
 
 def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
@@ -31,8 +33,9 @@ def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
         kind = launch.role, len(launch.command), len(launch.slurm)
         other = merged.get(kind, launch)
         undated = _merge(launch.undated, other.undated) if launch.undated and other.undated else ()
+        stable = _merge(launch.stable, other.stable) if launch.stable and other.stable else ()
         command, slurm = _merge(launch.command, other.command), _merge(launch.slurm, other.slurm)
-        merged[kind] = Launch(launch.role, command, slurm, undated)
+        merged[kind] = Launch(launch.role, command, slurm, undated, stable)
     return tuple(merged.values())
 
 
@@ -52,9 +55,9 @@ def why_another_job(
         return "this process has run it before"
     if not known:
         return "it left no record of its command" if came_late else ""
-    if not came_late:  # After the job, another time in the command is what tells the next job from a late node.
-        known = tuple(launch._replace(command=_expected_command(launch, mine)) for launch in known)
-    alike = [launch for launch in known if _matches(launch.command, mine.command)]
+    # After the job, another time in the command is what tells the next job from a late node.
+    expected = _stable_command if came_late else _expected_command
+    alike = [launch for launch in known if _matches(expected(launch, mine), mine.command)]
     if not alike:
         return "it ran another command"
     if not any(_matches(launch.slurm, mine.slurm) for launch in alike):
@@ -114,11 +117,23 @@ def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> 
 
 
 def _expected_command(launch: Launch, mine: Launch) -> tuple[str, ...]:
-    """Return the command of ``launch``, with ANY for each word that differs from ``mine`` only in its time."""
-    undated = {
-        index for index, (word, own) in enumerate(zip(launch.undated, mine.undated, strict=False)) if word == own
-    }
-    return tuple(ANY if index in undated else word for index, word in enumerate(launch.command))
+    """Return the command of ``launch``, with ANY for each word that ``mine`` is not known to mean differently."""
+    free = _find_equal(launch.undated, mine.undated)
+    if not launch.stable:  # The digest of a word with an address says nothing about the rest of that word.
+        free |= set(range(len(mine.stable))) - _find_equal(mine.stable, mine.command)
+    return _with_any(_stable_command(launch, mine), free)
+
+
+def _stable_command(launch: Launch, mine: Launch) -> tuple[str, ...]:
+    return _with_any(launch.command, _find_equal(launch.stable, mine.stable))
+
+
+def _find_equal(first: tuple[str, ...], second: tuple[str, ...]) -> set[int]:
+    return {index for index, (one, other) in enumerate(zip(first, second, strict=False)) if one == other}
+
+
+def _with_any(words: tuple[str, ...], positions: Collection[int]) -> tuple[str, ...]:
+    return tuple(ANY if index in positions else word for index, word in enumerate(words))
 
 
 def _merge(first: tuple[str, ...], second: tuple[str, ...]) -> tuple[str, ...]:
