@@ -86,26 +86,34 @@ class WorkerContext:
 
 
 class Guard:
-    """The class of this name in ``impl/agent/processes.py``. Its process keeps the liveness socket open."""
+    """The class of this name in ``impl/agent/processes.py``. The liveness socket stays open for its last word."""
 
     def __init__(self, listener: Listener | None, word: str) -> None:
-        agent = _current_agent()
+        agent = self._agent = _current_agent()
         self._listener, self._word = listener, word.encode()
-        self._process = NetworkProcess(agent.network, f"{agent.name} guard", agent.address)
-        if listener is not None:
-            self._process.files[listener] = agent.files.pop(listener)
-            listener.process = self._process
+        if listener is not None:  # The agent and its guard share the socket, so it belongs to neither process.
+            listener.process = NetworkProcess(agent.network, f"{agent.name} liveness", agent.address)
+            listener.process.files[listener] = agent.files.pop(listener)
         agent.on_death.append(lambda: agent.world.call_later(2 * GUARD_LATENCY_S, self._say_last_word))
+        self.replace_if_dead()
+
+    @property
+    def is_alive(self) -> bool:
+        return self._agent.guard is not None and not self._agent.guard.is_dead
+
+    def replace_if_dead(self) -> None:
+        if not self.is_alive:
+            self._agent.guard = NetworkProcess(self._agent.network, f"{self._agent.name} guard", self._agent.address)
 
     def close(self) -> None:
-        """The process ends with that of the agent."""
+        """The liveness socket is closed by then, so there is nothing left to say."""
 
     def _say_last_word(self) -> None:
         if self._listener is not None and not self._listener.is_closed:
-            for connection in self._listener.connections:
-                connection.transmit(self._word)
+            if self.is_alive:
+                for connection in self._listener.connections:
+                    connection.transmit(self._word)
             self._listener.close()
-        self._process.exit(0)
 
 
 class WorkerProcesses:
@@ -116,6 +124,8 @@ class WorkerProcesses:
         self.running: set[int] = set()
         self.has_expired = False
         self._agent = _current_agent()
+        self._guard = guard or Guard(None, "")
+        self._guard.replace_if_dead()
         self._workers: dict[int, WorkerProcess] = {}
         self._exits = WaitQueue()
         self._deadline: float | None = None
@@ -145,6 +155,10 @@ class WorkerProcesses:
         has_news = wait_for_input(sockets, seconds, self._exits, self._ended_workers)
         if sockets and not has_news:
             has_news = self._skip_idle_polls(sockets)
+        if not self._guard.is_alive:
+            self._guard.replace_if_dead()
+            if self._deadline is not None and self._deadline <= self._agent.world.now:
+                self._enforce(self._deadline)
         if has_news:
             for local_rank in self._ended_workers():
                 self.exit_codes[local_rank] = self._workers[local_rank].exit_code
@@ -195,6 +209,6 @@ class WorkerProcesses:
         return [local_rank for local_rank in sorted(self.running) if self._workers[local_rank].exit_code is not None]
 
     def _enforce(self, deadline: float) -> None:
-        if self._deadline == deadline:
+        if self._deadline == deadline and self._guard.is_alive:
             self.has_expired = True
             self.kill()
