@@ -19,6 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
+from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
+
 from rallypoint.impl.agent import guard
 from rallypoint.impl.agent.guard import GUARD_VARIABLE, ProcessFamily
 from rallypoint.impl.agent.hooks import WorkerHooks, WorkerStatus
@@ -128,6 +130,17 @@ class _KillOnAgentDeath:
             fcntl.fcntl(end, fcntl.F_SETFL, 0)
         for end in self._ends:
             end.close()
+
+
+def _discard_if_broken(error_file: str) -> None:
+    """A full disk leaves an error file incomplete, and PyTorch raises when it reads such a one."""
+    if os.path.isfile(error_file):
+        try:
+            json.loads(Path(error_file).read_bytes())  # PyTorch would log this error with a traceback.
+            ProcessFailure(0, 0, 1, error_file)
+        except (OSError, ValueError, LookupError, TypeError):
+            with suppress(OSError):
+                os.replace(error_file, f"{error_file}.broken")
 
 
 class WorkerProcesses:
@@ -266,6 +279,7 @@ class WorkerProcesses:
     def _note_exit(self, local_rank: int, exit_code: int | None) -> None:
         self.exit_codes[local_rank] = exit_code
         del self._pids[local_rank]
+        _discard_if_broken(self._error_files.get(local_rank, ""))
         if local_rank in self._descriptors:
             os.close(self._descriptors.pop(local_rank))
         self._guard.tell("workers", *self._pids.values())

@@ -32,6 +32,7 @@ class Signals:
         self._is_deferring = self._is_repeating = False
         self._pid = os.getpid()
         self._previous: dict[signal.Signals, Any] = {}
+        self._ignored: set[signal.Signals] = set()
         self._closed = threading.Event()
         self._repeater_is_needed = threading.Event()
         self._repeater = threading.Thread(target=self._repeat, name="rallypoint-signals", daemon=True)
@@ -44,6 +45,7 @@ class Signals:
         """Until the first workers start, PyTorch leaves the program's own handlers in place, and so does this."""
         if threading.current_thread() is threading.main_thread():
             self._previous = {number: signal.getsignal(number) for number in {*self.handled, signal.SIGTERM}}
+            self._ignored = {number for number, handler in self._previous.items() if handler == signal.SIG_IGN}
             for number, handler in self._previous.items():
                 if handler == signal.SIG_DFL:
                     self._install(number)
@@ -63,11 +65,13 @@ class Signals:
             self.check()
 
     def take_over(self) -> None:
-        """Handle all signals of ``--signals-to-handle`` from now on."""
+        """Handle all signals of ``--signals-to-handle`` from now on, except those that were ignored, as under nohup."""
         for number in self.handled & self._previous.keys():
             self._install(number)
 
     def handle(self, number: int, frame: object) -> None:
+        if number in self._ignored:  # PyTorch installs this handler for a moment whenever it starts workers.
+            return
         if os.getpid() != self._pid:  # A forked worker has inherited this handler, as it would inherit PyTorch's.
             raise _exception_for(signal.Signals(number))
         if self._is_repeating and number == self.received[-1]:
@@ -102,7 +106,7 @@ class Signals:
 
     def _install(self, number: signal.Signals) -> None:
         with suppress(OSError):  # SIGKILL and SIGSTOP cannot be handled.
-            signal.signal(number, self.handle)
+            signal.signal(number, signal.SIG_IGN if number in self._ignored else self.handle)
 
     def _repeat(self) -> None:
         main_thread = threading.main_thread().ident

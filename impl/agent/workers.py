@@ -20,7 +20,6 @@ from rallypoint.model.job.evidence import HUNG, OWN, PEER, WAITED, Evidence, Fai
 
 STOP_POLL_INTERVAL_S = 0.05
 CLEAN_UP_SHARE = 0.9  # A worker that has raised gets its signal after this share of the stop's timeout.
-STUCK_TIMEOUT_S = 3.0  # A collective that lasts this long after a peer has gone will not complete.
 HUNG_TIMEOUT_S = 0.3  # A hung worker has this long to react to its signal.
 SLOW_STOP_S = 2.0
 HANDLING_TIME_S = 0.1
@@ -116,12 +115,16 @@ class LocalWorkers:
             self._send(self.processes.running, stop.number)
         while self.processes.running or self.processes.stop_leftovers():
             workers, elapsed = self.processes.read_status(), time.monotonic() - began
-            self._send(self._due_for_signal(workers, stop, elapsed), stop.number)
+            self._send(self._due_for_signal(workers, stop, elapsed, is_peer_gone), stop.number)
             for number in new_signals():
-                is_impatient = number == signal.SIGINT and stop.number == signal.SIGINT
-                self._send(self.processes.running, signal.SIGKILL if is_impatient else number)
+                if not number == stop.number == signal.SIGINT:
+                    self._send(self.processes.running, number)
+                elif has_told:  # An earlier one may be the same Ctrl-C, which a wrapper has passed on.
+                    self._send(self.processes.running, signal.SIGKILL)
             if is_peer_gone:
-                self._kill_stuck(workers, motion.measure(workers), hung)
+                still_s = motion.measure(workers)
+                remaining = self.processes.running | {rank for rank, it in workers.items() if not it.is_exiting}
+                self._send({rank for rank in hung & remaining if still_s.get(rank, 0) > HUNG_TIMEOUT_S}, signal.SIGKILL)
             if elapsed >= stop.timeout:
                 story.tell(f"the workers have not ended within --shutdown-timeout={stop.timeout:g}", logging.WARNING)
                 self._signalled |= self.processes.running
@@ -129,7 +132,8 @@ class LocalWorkers:
                 break
             if elapsed > SLOW_STOP_S and not has_told:
                 has_told = True
-                story.tell(f"waiting up to {stop.timeout:g} s for {self._describe_remaining()}")
+                offer = "; another Ctrl-C kills the workers" if stop.number == signal.SIGINT else ""
+                story.tell(f"waiting up to {stop.timeout:g} s for {self._describe_remaining()}{offer}")
             self.processes.wait(STOP_POLL_INTERVAL_S, self.processes.exit_alarms())
             self._log_failures()
         self.processes.wait(0)
@@ -192,25 +196,22 @@ class LocalWorkers:
                 story.tell(f"the stacks of rank {self._first_rank + local_rank}:\n{stacks}", logging.ERROR)
         return hung
 
-    def _due_for_signal(self, workers: Mapping[int, WorkerStatus], stop: Stop, elapsed: float) -> set[int]:
-        """A worker that has raised is left alone, so that it can finish its ``except`` and ``finally`` blocks."""
+    def _due_for_signal(
+        self, workers: Mapping[int, WorkerStatus], stop: Stop, elapsed: float, is_peer_gone: bool
+    ) -> set[int]:
+        """A worker that has raised is left alone, so that it can finish its ``except`` and ``finally`` blocks.
+
+        While nothing has failed, an exception that is being handled is no reason: a script can train in that block.
+        """
         due = self.processes.running - self._signalled
         if elapsed >= CLEAN_UP_SHARE * stop.timeout:
             return due
         for local_rank, status in workers.items():
-            is_cause = classify_failure(local_rank, None, status.errors).kind == OWN
-            if status.errors and (not status.is_exiting or stop.is_final or is_cause):
+            kind = classify_failure(local_rank, None, status.errors).kind
+            has_raised = bool(status.errors) and (is_peer_gone or status.is_uncaught or kind in (PEER, WAITED))
+            if has_raised and (not status.is_exiting or stop.is_final or kind == OWN):
                 due.discard(local_rank)
         return due
-
-    def _kill_stuck(self, workers: Mapping[int, WorkerStatus], still_s: Mapping[int, float], hung: set[int]) -> None:
-        """Python runs no signal handler inside a collective, and one with a peer that has gone may never return."""
-        remaining = self.processes.running | {rank for rank, status in workers.items() if not status.is_exiting}
-        waiting = {rank for rank, status in workers.items() if status.is_waiting and status.collectives != {}}
-        if all(rank in waiting and still_s[rank] > STUCK_TIMEOUT_S for rank in remaining):
-            self._send(remaining, signal.SIGKILL)
-        else:
-            self._send({rank for rank in hung & remaining if still_s.get(rank, 0) > HUNG_TIMEOUT_S}, signal.SIGKILL)
 
     def _send(self, local_ranks: set[int], number: signal.Signals) -> None:
         if local_ranks := local_ranks - self._killed:

@@ -47,7 +47,7 @@ def test_warm_workers_train_on_gloo_and_a_hung_rank_is_named():
 @pytest.mark.ci
 @needs_option("--shutdown-timeout")
 @isolated(300)
-def test_a_worker_that_is_stuck_in_a_collective_with_a_lost_node_is_not_waited_for():
+def test_a_worker_that_is_stuck_in_a_collective_with_a_lost_node_is_killed_only_at_the_shutdown_timeout():
     script = """
         if ROUND > 1:
             say("restarted"), sys.exit()
@@ -57,7 +57,8 @@ def test_a_worker_that_is_stuck_in_a_collective_with_a_lost_node_is_not_waited_f
         say("trains")
         wait_for("finish") if RANK else dist.barrier()
     """
-    job = ScriptJob(C10D, "1:2", "--shutdown-timeout=600", conf="keep_alive_interval=1,outage_timeout=20")
+    job = ScriptJob(C10D, "1:2", "--shutdown-timeout=6", conf="keep_alive_interval=1,outage_timeout=20")
     job.runs(script, "AB").hears("trains", 2)
     job.send_signal("B", signal.SIGSTOP)
-    job.says("A", "sent SIGKILL to rank 0")
+    job.says("A", "have not ended within --shutdown-timeout=6")
+    assert "sent SIGKILL" not in job.log("A")

@@ -195,6 +195,58 @@ def test_the_child_of_a_killed_worker_is_gone_before_the_next_round_and_that_of_
 
 
 @isolated(120)
+def test_a_worker_that_trains_inside_an_except_block_gets_its_signal_at_once():
+    script = """
+        try:
+            open("checkpoint")
+        except FileNotFoundError:
+            say("started"), wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1:2").runs(script, "A")
+    job.hears("started")
+    job.start("B")
+    job.hears("started", 2, round=2)
+    assert "to finish handling an exception" not in job.log("A")
+
+
+@isolated(120)
+def test_a_second_ctrl_c_kills_only_after_the_log_has_said_so():
+    script = """
+        signal.signal(signal.SIGINT, lambda *_: say("signalled"))
+        say("started")
+        wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1").runs(script, "A")
+    job.hears("started")
+    job.send_signal("A", signal.SIGINT)
+    job.says("A", "sent SIGINT")
+    job.send_signal("A", signal.SIGINT)
+    job.says("A", "another Ctrl-C kills the workers")
+    job.send_signal("A", signal.SIGINT)
+    job.says("A", "sent SIGKILL to rank 0")
+
+
+@isolated(120)
+def test_a_signal_that_was_ignored_at_the_start_stays_ignored():
+    job = ScriptJob(C10D, "1").runs(WAITS, "A", prepare=lambda: signal.signal(signal.SIGHUP, signal.SIG_IGN))
+    job.hears("started")
+    job.send_signal("A", signal.SIGHUP)
+    job.touch("finish")
+    job.ends(A=0)
+
+
+@pytest.mark.parametrize("text", ["", "[]"])
+@isolated(120)
+def test_a_broken_error_file_does_not_end_the_agent(text):
+    script = f"""
+        with open(os.environ["TORCHELASTIC_ERROR_FILE"], "w") as file:
+            file.write({text!r})
+        sys.exit(ROUND == 1)
+    """
+    ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A").ends(A=0)
+
+
+@isolated(120)
 def test_the_users_own_sitecustomize_and_pythonpath_stay():
     job = ScriptJob(C10D, "1")
     job.write("sitecustomize.py", "MARK = 1")
