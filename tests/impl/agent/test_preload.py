@@ -1,6 +1,7 @@
 """A warm worker behaves like a cold one, and starts cold in any doubt."""
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -105,6 +106,63 @@ def test_a_doubtful_import_makes_the_worker_start_cold(conf, torch, reason):
     job = job_with(conf=conf, torch=torch).runs(SCRIPT, "A")
     job.hears("started", is_warm=False)
     assert f"rank 0 starts cold: {reason}" in job.log("A")
+
+
+@pytest.mark.parametrize(
+    ("statement", "rank"),
+    [
+        ("SEEN = dict(os.environ)", "SEEN.get('RANK')"),
+        ("SEEN = {k.lower(): v for k, v in os.environ.items() if k.endswith('RANK')}", "SEEN.get('rank')"),
+        ("SEEN = int(os.environ.copy().get('RANK', 7))", "str(SEEN)"),
+        ("try: SEEN = {**os.environ}['RANK'].strip()\nexcept Exception: SEEN = 7", "SEEN"),
+        ("import json; SEEN = json.loads(json.dumps(os.environ | {}))", "SEEN.get('RANK')"),
+        ("SEEN = repr(os.environ)", """SEEN.partition("'RANK': '")[2][:1]"""),
+        ("SEEN = dict(os.environb)", "SEEN.get(b'RANK')"),
+        ("SEEN = os.getenvb(b'RANK')", "SEEN"),
+    ],
+    ids=["copy", "filter", "transient", "caught", "json", "text", "bytes", "one in bytes"],
+)
+@isolated(120)
+def test_an_import_that_copies_the_environment_sees_the_right_rank(statement, rank):
+    job = job_with("--nproc-per-node=2", torch=f"{TORCH}{statement}")
+    job.runs(f"from torch import SEEN; say('started', seen=int({rank} or 7))", "A")
+    assert sorted(worker["seen"] for worker in job.hears("started", 2)) == [0, 1]
+    assert "RANK, which only the round sets" in job.log("A")
+
+
+@isolated(120)
+def test_a_library_that_looks_for_its_own_variables_stays_warm():
+    """It also sees all the names that a cold worker has, or it could miss a variable of the round unnoticed."""
+    listing = "OWN = {k: v for k, v in os.environ.items() if k.startswith('OWN_')}; NAMES = list(os.environ)"
+    job = job_with(torch=f"{TORCH}{listing}")
+    job.runs("import torch; say('started', missed=sorted(os.environ.keys() - torch.NAMES))", "A")
+    (worker,) = job.hears("started")
+    assert "starts cold" not in job.log("A")
+    assert [name for name in worker["missed"] if not name.startswith("RALLYPOINT_")] == []
+
+
+@isolated(120)
+def test_a_worker_warns_of_one_variable_at_most_and_not_of_a_restored_one():
+    script = """
+        saved = dict(os.environ)
+        os.environ.clear()
+        os.environ.update(saved)
+        os.environ.update(SETTING="1", OTHER="1")
+        say("started")
+    """
+    job = job_with(torch=f"{TORCH}os.getenv('OTHER'); list(os.environ.items())").runs(script, "A")
+    job.hears("started")
+    assert re.findall(r"have read (\w+) before", job.log("A")) == ["SETTING"]
+
+
+@isolated(120)
+def test_a_python_without_memfd_create_starts_warm():
+    job = job_with()
+    job.write("sitecustomize.py", "import os; del os.memfd_create")
+    os.environ["PYTHONPATH"] = os.pathsep.join([str(job.path), *sys.path])
+    job.runs("say('started', is_warm='torch' in sys.modules, has_memfd=hasattr(os, 'memfd_create'))", "A")
+    job.hears("started", is_warm=True, has_memfd=False)
+    assert "torch is imported" in job.log("A")
 
 
 @isolated(120)
