@@ -119,14 +119,16 @@ class LeaderClient(StateClient):
         return self._backend.set_state(dump_with_summary(state), self._token, self._bell.key if is_change else None)
 
     def _take_over(self, state: SharedState) -> None:
-        before = self._document
+        before, earlier = self._document, self._state
         super()._take_over(state)
         if state.document != before:
             self._digest = zlib.crc32(repr(state.document).encode())
             self._may_follow = heartbeats.follows_leader(self.node, state.document, state.legacy_nodes)
             self._departed = (self._departed | self._heard.keys()) - state.names
             self._heard = {name: beat for name, beat in self._heard.items() if name in state.names}
-            self._silent &= state.names
+            self._silent = frozenset(  # A node may have been removed and have joined again since the last read.
+                name for name in self._silent & state.names if state.heartbeats[name] == earlier.heartbeats.get(name)
+            )
 
     def _lost_nodes(self) -> set[str]:
         return super()._lost_nodes() | self._silent
