@@ -127,18 +127,17 @@ class Trace:
 
     def kind(self) -> str:
         """Return on whose behalf the calling thread makes requests."""
-        if getattr(self._meets, "renews", False):
-            return LEASE
-        return MEET if getattr(self._meets, "worker", None) is not None else ASK
+        return getattr(self._meets, "kind", "") or (ASK if getattr(self._meets, "worker", None) is None else MEET)
 
     @contextlib.contextmanager
-    def outside_machine(self) -> Iterator[None]:
-        """Record the calling thread's requests as those of the keeper, so that they are no steps of the machine."""
-        self._meets.renews = True
+    def outside_machine(self, kind: str = LEASE) -> Iterator[None]:
+        """Record the calling thread's requests as this ``kind``, so that they are no steps of the machine."""
+        outer = getattr(self._meets, "kind", "")
+        self._meets.kind = outer or kind
         try:
             yield
         finally:
-            self._meets.renews = False
+            self._meets.kind = outer
 
     def record_attempt(self, worker: Any) -> None:
         """Record that the machine starts."""
@@ -188,6 +187,7 @@ class Trace:
             client.renew = functools.partial(self._renew, client.renew)
         for driver in drivers:
             driver.run = functools.partial(self._run, driver.run)
+            driver.request = functools.partial(self._request, driver.request)
 
     def _perform(self, client: Any, perform: Callable[..., Any], request: Any, deadline: float) -> Any:
         if isinstance(request, self._form.questions) and self.kind() == ASK:
@@ -202,6 +202,11 @@ class Trace:
             raise
         self.record_reply(number, reply, 0 if reply is None else client.last_index)
         return reply
+
+    def _request(self, request: Callable[[Any, float], Any], question: Any, deadline: float) -> Any:
+        """The agent also asks between two steps of the machine, when the driver calls its ``JoinPolicy``."""
+        with self.outside_machine(ASK):
+            return request(question, deadline)
 
     def _renew(self, renew: Callable[[Any, float], bool], lease: Any, deadline: float) -> bool:
         with self.outside_machine():
