@@ -13,6 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import weakref
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -49,32 +50,45 @@ class Guard:
         self._orders: dict[str, bytes] = {}
         self._output = b""
         self._process = self._start()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._keeper = threading.Thread(target=self._keep_alive, name="rallypoint-guard", daemon=True)
+        self._keeper.start()
 
     def tell(self, command: str, *values: object) -> None:
         """Give an order, and remember it for a guard that may have to replace this one."""
-        if command == "round":
-            self._orders.clear()
-        self._orders[command] = " ".join(map(str, (command, *values))).encode() + b"\n"
-        self._write(self._orders[command])
+        with self._lock:
+            if command == "round":
+                self._orders.clear()
+            self._orders[command] = " ".join(map(str, (command, *values))).encode() + b"\n"
+            self._write(self._orders[command])
 
     def has_expired(self, token: int) -> bool:
-        self._read()
-        return b"%d\n" % token in self._output
-
-    def replace_if_dead(self) -> None:
-        if self._process is not None and (exit_code := self._process.poll()) is not None:
-            logger.warning("the guard of the workers has ended with exit code %d, so a new one starts", exit_code)
-            self.close()
-            self._process = self._start()
-            self._write(b"".join(self._orders.values()))
+        with self._lock:
+            self._read()
+            return b"%d\n" % token in self._output
 
     def close(self) -> None:
+        self._closed.set()
+        self._keeper.join()
+        self._end()
+
+    def _keep_alive(self) -> None:
+        """Replace a dead guard. That takes a thread, because the agent can wait for its store for minutes."""
+        while not self._closed.wait(guard.CHECK_INTERVAL_S):
+            if self._process is not None and (exit_code := self._process.poll()) is not None:
+                with self._lock:
+                    self._end()
+                    self._process = self._start()
+                    self._write(b"".join(self._orders.values()))
+                logger.warning("the guard of the workers ended with exit code %d, and was replaced", exit_code)
+
+    def _end(self) -> None:
         self._read()
         if (process := self._process) is not None:
             self._process = None
-            process.kill()
             with process:
-                pass
+                process.kill()
 
     def _read(self) -> None:
         if (process := self._process) is not None and process.stdout is not None:
@@ -163,7 +177,6 @@ class WorkerProcesses:
         self._is_released = False
         self._family = ProcessFamily(self._token, os.getpid())
         self._guard = round_guard
-        self._guard.replace_if_dead()
         self._guard.tell("round", self._token)
 
     @property
@@ -205,7 +218,6 @@ class WorkerProcesses:
         for descriptor in (*self._descriptors.values(), *alarms):
             poller.register(descriptor, select.POLLIN)
         ready = {descriptor for descriptor, _ in poller.poll(1000 * seconds)}
-        self._guard.replace_if_dead()
         self._hooks.receive()
         for local_rank, pid in list(self._pids.items()):
             try:

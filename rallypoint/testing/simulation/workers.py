@@ -17,6 +17,7 @@ from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkP
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
 
 GUARD_LATENCY_S = 0.002
+GUARD_CHECK_S = 0.25
 
 
 def _current_agent() -> Agent:
@@ -95,15 +96,21 @@ class Guard:
             listener.process = NetworkProcess(agent.network, f"{agent.name} liveness", agent.address)
             listener.process.files[listener] = agent.files.pop(listener)
         agent.on_death.append(lambda: agent.world.call_later(2 * GUARD_LATENCY_S, self._say_last_word))
-        self.replace_if_dead()
+        self.on_start: Callable[[], None] = lambda: None
+        self._start()
 
     @property
     def is_alive(self) -> bool:
         return self._agent.guard is not None and not self._agent.guard.is_dead
 
-    def replace_if_dead(self) -> None:
-        if not self.is_alive:
-            self._agent.guard = NetworkProcess(self._agent.network, f"{self._agent.name} guard", self._agent.address)
+    def _start(self) -> None:
+        agent = self._agent
+        if agent.pauses:
+            agent.defer(self._start)
+        elif not agent.is_dead:
+            agent.guard = NetworkProcess(agent.network, f"{agent.name} guard", agent.address)
+            agent.guard.on_death.append(lambda: agent.world.call_later(GUARD_CHECK_S, self._start))
+            self.on_start()
 
     def close(self) -> None:
         """The liveness socket is closed by then, so there is nothing left to say."""
@@ -125,7 +132,7 @@ class WorkerProcesses:
         self.has_expired = False
         self._agent = _current_agent()
         self._guard = guard or Guard(None, "")
-        self._guard.replace_if_dead()
+        self._guard.on_start = self._enforce_if_overdue
         self._workers: dict[int, WorkerProcess] = {}
         self._exits = WaitQueue()
         self._deadline: float | None = None
@@ -155,10 +162,6 @@ class WorkerProcesses:
         has_news = wait_for_input(sockets, seconds, self._exits, self._ended_workers)
         if sockets and not has_news:
             has_news = self._skip_idle_polls(sockets)
-        if not self._guard.is_alive:
-            self._guard.replace_if_dead()
-            if self._deadline is not None and self._deadline <= self._agent.world.now:
-                self._enforce(self._deadline)
         if has_news:
             for local_rank in self._ended_workers():
                 self.exit_codes[local_rank] = self._workers[local_rank].exit_code
@@ -207,6 +210,10 @@ class WorkerProcesses:
 
     def _ended_workers(self) -> list[int]:
         return [local_rank for local_rank in sorted(self.running) if self._workers[local_rank].exit_code is not None]
+
+    def _enforce_if_overdue(self) -> None:
+        if self._deadline is not None and self._deadline <= self._agent.world.now:
+            self._enforce(self._deadline)
 
     def _enforce(self, deadline: float) -> None:
         if self._deadline == deadline and self._guard.is_alive:

@@ -33,7 +33,7 @@ sys.stdin.read()
 """
 
 
-KILL_GUARD = "guard._process.kill(); guard._process.wait()"
+KILL_GUARD = "first = guard._process; first.kill(); first.wait()"
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def is_alive(pid):
         "processes.close()",
         "os.kill(os.getpid(), signal.SIGKILL)",
         "processes.limit_lifetime(0.2); os.kill(os.getpid(), signal.SIGSTOP)",
-        f"processes.limit_lifetime(2); {KILL_GUARD}; processes.wait(0); os.kill(os.getpid(), signal.SIGSTOP)",
+        f"processes.limit_lifetime(5); {KILL_GUARD}; processes.wait(3); os.kill(os.getpid(), signal.SIGSTOP)",
     ],
     ids=["the round ends", "the agent dies", "the agent is paused", "the guard is replaced"],
 )
