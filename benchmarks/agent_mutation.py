@@ -36,7 +36,7 @@ from rallypoint.testing.simulation.cluster import SimulatedCluster, installed_pr
 from rallypoint.testing.simulation.loader import PACKAGE
 
 RESULT = Path(__file__).parent / "results" / "agent_mutation.json"
-FOLDERS = ("agent", "core", "dynamic", "etcd3")
+FOLDERS = ("agent", "job", "workers", "core", "dynamic", "etcd3")
 NOT_SIMULATED = ("guard", "health", "hooks", "launch_line", "processes", "spares", "trace")
 """These modules handle real processes, files and command lines."""
 CHECK_EXAMPLES, CHECK_SEED = 20, 0

@@ -24,7 +24,7 @@ from machine import cpu_seconds, process_tree
 from recovery import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, START_TIMEOUT_S, Job
 from results import NotReachedError, Values
 
-from rallypoint.impl.agent.spares import REFILL_DELAY_S
+from rallypoint.impl.workers.spares import REFILL_DELAY_S
 
 WORKER = Path(__file__).with_name("timed_training.py")
 STABLE_STEPS = 12  # A round with fewer steps is no recovery. hang_timeout counts ten collectives as the start-up.

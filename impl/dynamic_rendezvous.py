@@ -15,7 +15,6 @@ from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousPara
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import DEFAULT_PORT
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.options import (
@@ -35,6 +34,7 @@ from rallypoint.impl.dynamic.kv import JobKeys
 from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.rendezvous import STORE_LINGER_S, DynamicRendezvous
 from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.job.record import Member
 

@@ -1,1 +1,1 @@
-"""The agent that runs a node's workers, and everything that touches PyTorch's agent and launcher."""
+"""The adapter to PyTorch: its agent with its private names, its signals and its command line."""

@@ -36,20 +36,21 @@ from torch.distributed.elastic.utils.api import macros
 from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.failures import with_root_cause
-from rallypoint.impl.agent.hangs import HangDetector
-from rallypoint.impl.agent.health import UnhealthyNodeError
-from rallypoint.impl.agent.hooks import HookedFunction, startup_path
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
-from rallypoint.impl.agent.log_folders import LogFolders
 from rallypoint.impl.agent.patches import replaced, starting_from, why_no_spares
-from rallypoint.impl.agent.processes import Guard, WorkerProcesses
 from rallypoint.impl.agent.signals import Signals
-from rallypoint.impl.agent.spares import Command, Spares
-from rallypoint.impl.agent.supervisor import NodeSpec, Supervisor
-from rallypoint.impl.agent.workers import LocalWorkers, Stop
 from rallypoint.impl.core.handler import AnyHandler, Handler
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.job import story
+from rallypoint.impl.job.supervisor import NodeSpec, Supervisor
+from rallypoint.impl.workers.failures import with_root_cause
+from rallypoint.impl.workers.hangs import HangDetector
+from rallypoint.impl.workers.health import UnhealthyNodeError
+from rallypoint.impl.workers.hooks import HookedFunction, startup_path
+from rallypoint.impl.workers.log_folders import LogFolders
+from rallypoint.impl.workers.processes import Guard, WorkerProcesses
+from rallypoint.impl.workers.spares import Command, Spares
+from rallypoint.impl.workers.workers import LocalWorkers, Stop
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.node import DEPART, EXIT, RESTART, WAIT
@@ -111,7 +112,7 @@ class RallypointAgent(_AgentSelector):
         story.log_like_torchrun()
         low, high = self._handler.rendezvous.bounds
         backend, run_id = self._handler.get_backend(), self._handler.run_id
-        story.tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
+        tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
         self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_STOP_TIMEOUT_S)
         self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
         self._log_folders = LogFolders()
@@ -130,7 +131,7 @@ class RallypointAgent(_AgentSelector):
                 at_once = True
                 raise
             except UnhealthyNodeError as error:
-                story.tell(error, logging.ERROR)  # The store's host raises it only when the others are done.
+                tell(error, logging.ERROR)  # The store's host raises it only when the others are done.
                 raise
             finally:
                 self._release_workers()
@@ -164,7 +165,7 @@ class RallypointAgent(_AgentSelector):
                 self._stop(error.sigval)
                 self._signals.acknowledge()
             if self._action == EXIT and self._result.is_failed():
-                story.tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
+                tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
             self._supervisor.announce_departure(error.sigval)
             raise
         except RendezvousStateError as error:
@@ -188,7 +189,7 @@ class RallypointAgent(_AgentSelector):
         except RendezvousConnectionError as error:
             if self._workers is None or not self._workers.has_failed:
                 raise
-            story.tell(f"the workers have failed, and the store is lost: {error}", logging.ERROR)
+            tell(f"the workers have failed, and the store is lost: {error}", logging.ERROR)
             self._action = EXIT
             self._stop()
             return self._result
@@ -275,7 +276,7 @@ class RallypointAgent(_AgentSelector):
         if not self._handler.options.preload:
             return []
         if problem := why_no_spares(spec):
-            story.tell(f"the workers start cold in spite of preload: {problem}", logging.WARNING)
+            tell(f"the workers start cold in spite of preload: {problem}", logging.WARNING)
             return []
         commands = []
         for local_rank in range(spec.local_world_size):
@@ -414,7 +415,7 @@ class RallypointAgent(_AgentSelector):
         try:
             barrier(info.store, info.world_size, EXIT_BARRIER_KEY, self._exit_barrier_timeout)
         except DistError as error:
-            story.tell(f"not all nodes have reached the exit barrier: {error}", logging.WARNING)
+            tell(f"not all nodes have reached the exit barrier: {error}", logging.WARNING)
             while not (called_back := self._handler.num_nodes_waiting()) and self._handler.rendezvous.hosts_store:
                 if self._handler.is_closed():
                     break
@@ -426,7 +427,7 @@ class RallypointAgent(_AgentSelector):
         assert self._workers is not None
         monitor = self._supervisor.monitor
         if self._action == DEPART:
-            story.tell("the workers of this node have finished; it exits while other nodes are still at work")
+            tell("the workers of this node have finished; it exits while other nodes are still at work")
         elif monitor is None:
             self._supervisor.ending.conclude_mixed_round(FAILED if self._workers.has_failed else SUCCEEDED)
             self._stop()

@@ -11,9 +11,9 @@ from datetime import datetime, timedelta, timezone
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.agent.stable_repr import stable_repr
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.identity import Launch, find_differing_words, is_later_slurm_launch
 
 LAUNCH_TIME_MINUTES = 15  # A launch script may take this long from ``$(date)`` to the agent's start.

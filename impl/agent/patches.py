@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
-from rallypoint.impl.agent.spares import Spares
+from rallypoint.impl.workers.spares import Spares
 
 _spares_lock = threading.Lock()  # Agents in several threads would undo each other's replacement of ``_popen``.
 

@@ -22,7 +22,8 @@ MAY_IMPORT = {
     "tla": (*VERIFICATION, "impl.dynamic.trace"),
     "impl": ("model",),
     "impl/core": BASE,
-    "impl/agent": (*BASE, "impl.transport.tcpstore"),  # The workers have a TCPStore on every backend.
+    "impl/agent": (*BASE, "model.workers", "impl.job", "impl.workers"),
+    "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore"),  # Workers have a TCPStore on every backend.
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
     "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),

@@ -18,7 +18,7 @@ from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
 BUGS = {
     "decides otherwise": ("model/job/node.py", "restarts=record.restarts + 1", "restarts=record.restarts"),
     "makes another plan": ("model/job/planning.py", "restarts=last.restarts,", "restarts=0,"),
-    "gave this node these ranks": ("impl/agent/exchange.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
+    "gave this node these ranks": ("impl/job/exchange.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
 }
 
 

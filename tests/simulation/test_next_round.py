@@ -14,8 +14,8 @@ from scripted_jobs import (
 )
 from torch.distributed import HashStore
 
-from rallypoint.impl.agent.record import JobStore
-from rallypoint.impl.agent.story import describe_changes
+from rallypoint.impl.job.record import JobStore
+from rallypoint.impl.job.story import describe_changes
 from rallypoint.model.job.record import Member, Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec

@@ -80,7 +80,7 @@ class Runs(ABC):
 
     @abstractmethod
     def read_job_key(self, run_id: str, key: str) -> bytes | None:
-        """Read one of the keys that ``impl/agent/record.py`` lists."""
+        """Read one of the keys that ``impl/job/record.py`` lists."""
 
     def with_job(self, run_id: str, report: Report) -> Report:
         """Add the job's record and roster to the report, if the run has valid ones that this user may read."""

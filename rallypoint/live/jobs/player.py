@@ -25,6 +25,9 @@ PAUSE_S = TTL_S + 2
 JOB_TIMEOUT_S = 1200
 
 
+AGENT_PACKAGES = ("rallypoint.impl.agent", "rallypoint.impl.job", "rallypoint.impl.workers")
+
+
 class Setting(NamedTuple):
     """How jobs are played. ``release`` is a folder with an earlier release, and ``patience_s`` the time to recover."""
 
@@ -204,7 +207,7 @@ class _Player:
     def _prepare_agent(self, node: str, trap: Trap | None) -> None:
         if self._setting.release:
             use_release(self._setting.release, self._schedule.backend)
-        if trap is None or (self._setting.release and "impl.agent" in STEPS[trap.step]):
+        if trap is None or (self._setting.release and STEPS[trap.step].startswith(AGENT_PACKAGES)):
             return
         owner_name, _, name = STEPS[trap.step].rpartition(".")
         owner, calls = pkgutil.resolve_name(owner_name), itertools.count()

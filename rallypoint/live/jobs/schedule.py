@@ -13,17 +13,17 @@ _AGENT = "torch.distributed.elastic.agent.server.local_elastic_agent:LocalElasti
 STEPS = {
     "exchange": f"{_AGENT}._assign_worker_ranks",
     "join": "rallypoint.impl.etcd_rendezvous:Handler.next_rendezvous",
-    "offer": "rallypoint.impl.agent.exchange:RankExchange.publish_offer",
-    "plan": "rallypoint.impl.agent.exchange:RankExchange.publish_assignments",
-    "assignment": "rallypoint.impl.agent.exchange:RankExchange.wait_for_assignment",
-    "address": "rallypoint.impl.agent.exchange:RankExchange.publish_address",
+    "offer": "rallypoint.impl.job.exchange:RankExchange.publish_offer",
+    "plan": "rallypoint.impl.job.exchange:RankExchange.publish_assignments",
+    "assignment": "rallypoint.impl.job.exchange:RankExchange.wait_for_assignment",
+    "address": "rallypoint.impl.job.exchange:RankExchange.publish_address",
     "start": f"{_AGENT}._start_workers",
-    "started": "rallypoint.impl.agent.processes:WorkerProcesses.watch",
-    "record": "rallypoint.impl.agent.record:JobStore.replace_record",
-    "report": "rallypoint.impl.agent.record:JobStore.write_report",
+    "started": "rallypoint.impl.workers.processes:WorkerProcesses.watch",
+    "record": "rallypoint.impl.job.record:JobStore.replace_record",
+    "report": "rallypoint.impl.job.record:JobStore.write_report",
     "stop": f"{_AGENT}._stop_workers",
     "barrier": "rallypoint.impl.agent.elastic_agent:RallypointAgent._exit_barrier",
-    "close": "rallypoint.impl.agent.ending:JobEnding.close_run",
+    "close": "rallypoint.impl.job.ending:JobEnding.close_run",
 }
 """The named steps of an agent, and the method that begins each. Random timing would miss these windows."""
 FAULTS = {"kill": signal.SIGKILL, "terminate": signal.SIGTERM, "pause": signal.SIGSTOP}

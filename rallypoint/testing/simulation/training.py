@@ -10,7 +10,7 @@ import math
 import signal
 from collections.abc import Callable, Mapping
 
-from rallypoint.impl.agent.hooks import WorkerStatus
+from rallypoint.impl.workers.hooks import WorkerStatus
 from rallypoint.model.job.events import Event
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess

@@ -9,8 +9,8 @@ from typing import Any
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SignalException
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from rallypoint.impl.agent.hooks import WorkerStatus
-from rallypoint.impl.agent.trace import encode_event
+from rallypoint.impl.job.trace import encode_event
+from rallypoint.impl.workers.hooks import WorkerStatus
 from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
 from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkProcess, Socket, wait_for_input
@@ -31,7 +31,7 @@ def _raise_signal_exception(number: int, frame: object) -> None:
 
 
 def open_trace_file() -> Callable[[Event], None]:
-    """The function of this name in ``impl/agent/trace.py``. The trace stays in memory."""
+    """The function of this name in ``impl/job/trace.py``. The trace stays in memory."""
     agent = _current_agent()
     training = agent.training
     trace = None if training.traces is None else training.traces.setdefault(agent.name, bytearray())
@@ -87,7 +87,7 @@ class WorkerContext:
 
 
 class Guard:
-    """The class of this name in ``impl/agent/processes.py``. The liveness socket stays open for its last word."""
+    """The class of this name in ``impl/workers/processes.py``. The liveness socket stays open for its last word."""
 
     def __init__(self, listener: Listener | None, word: str) -> None:
         agent = self._agent = _current_agent()
@@ -124,7 +124,7 @@ class Guard:
 
 
 class WorkerProcesses:
-    """The class of this name in ``impl/agent/processes.py``, with its guard. That also acts for a paused agent."""
+    """The class of this name in ``impl/workers/processes.py``, with its guard. That also acts for a paused agent."""
 
     def __init__(self, guard: Guard | None = None) -> None:
         self.exit_codes: dict[int, int | None] = {}

@@ -3,8 +3,8 @@
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
-from rallypoint.impl.agent.failures import classify_failure, errors_in_traceback, with_root_cause
-from rallypoint.impl.agent.log_folders import LogFolders
+from rallypoint.impl.workers.failures import classify_failure, errors_in_traceback, with_root_cause
+from rallypoint.impl.workers.log_folders import LogFolders
 from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED
 
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"

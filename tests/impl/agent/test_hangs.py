@@ -7,8 +7,8 @@ import pytest
 from scripts import ScriptJob, needs_option
 from warm_and_hung import check_warm_workers_and_a_hang
 
-from rallypoint.impl.agent import hangs
-from rallypoint.impl.agent.hooks import WorkerStatus
+from rallypoint.impl.workers import hangs
+from rallypoint.impl.workers.hooks import WorkerStatus
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from whole_jobs import Job
 
-from rallypoint.impl.agent.supervisor import Supervisor
+from rallypoint.impl.job.supervisor import Supervisor
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.job import codec
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS

@@ -6,8 +6,8 @@ from base64 import b64encode
 import pytest
 from whole_jobs import Job
 
-from rallypoint.impl.agent import monitor
 from rallypoint.impl.etcd3 import bell
+from rallypoint.impl.job import monitor
 from rallypoint.live.processes.network import isolated
 from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy
 

@@ -10,10 +10,10 @@ import pytest
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
-from rallypoint.impl.agent import monitor
-from rallypoint.impl.agent.health import UnhealthyNodeError, check_health
-from rallypoint.impl.agent.liveness import LivenessSocket
+from rallypoint.impl.job import monitor
+from rallypoint.impl.job.liveness import LivenessSocket
 from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.impl.workers.health import UnhealthyNodeError, check_health
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.processes.network import isolated
 from rallypoint.live.processes.torchrun_agents import FORK, PORT, wait_until

@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.failures import classify_failure, errors_in_traceback, killing_signal, most_telling
-from rallypoint.impl.agent.hangs import HangDetector
-from rallypoint.impl.agent.hooks import WorkerStatus
-from rallypoint.impl.agent.processes import WorkerProcesses
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.workers.failures import classify_failure, errors_in_traceback, killing_signal, most_telling
+from rallypoint.impl.workers.hangs import HangDetector
+from rallypoint.impl.workers.hooks import WorkerStatus
+from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.model.job.evidence import HUNG, OWN, PEER, WAITED, Evidence, Failure, Progress
 
 STOP_POLL_INTERVAL_S = 0.05
@@ -75,7 +75,7 @@ class LocalWorkers:
                 local_rank, seconds = hang
                 message = f"no collective has advanced for {seconds:.1f} s"
                 self._hang = Failure(WAITED, self._first_rank + local_rank, None, message)
-                story.tell(f"{message}, which exceeds hang_timeout", logging.ERROR)
+                tell(f"{message}, which exceeds hang_timeout", logging.ERROR)
 
     def note_failures(self, exit_codes: Mapping[int, int]) -> None:
         """Take note of failed workers that PyTorch has reaped before ``wait`` could see their exit codes."""
@@ -126,14 +126,14 @@ class LocalWorkers:
                 remaining = self.processes.running | {rank for rank, it in workers.items() if not it.is_exiting}
                 self._send({rank for rank in hung & remaining if still_s.get(rank, 0) > HUNG_TIMEOUT_S}, signal.SIGKILL)
             if elapsed >= stop.timeout:
-                story.tell(f"the workers have not ended within --shutdown-timeout={stop.timeout:g}", logging.WARNING)
+                tell(f"the workers have not ended within --shutdown-timeout={stop.timeout:g}", logging.WARNING)
                 self._signalled |= self.processes.running
                 self.processes.kill()
                 break
             if elapsed > SLOW_STOP_S and not has_told:
                 has_told = True
                 offer = "; another Ctrl-C kills the workers" if stop.number == signal.SIGINT else ""
-                story.tell(f"waiting up to {stop.timeout:g} s for {self._describe_remaining()}{offer}")
+                tell(f"waiting up to {stop.timeout:g} s for {self._describe_remaining()}{offer}")
             self.processes.wait(STOP_POLL_INTERVAL_S, self.processes.exit_alarms())
             self._log_failures()
         self.processes.wait(0)
@@ -179,7 +179,7 @@ class LocalWorkers:
                     line += f":\n{traceback.rstrip()}"
                 elif failure.message:
                     line += f": {failure.message}"
-                story.tell(line, logging.ERROR)
+                tell(line, logging.ERROR)
 
     def _log_stacks(self, root_cause: Failure | None) -> set[int]:
         """Log the stacks of the worker that the others wait for, and return its local rank if it is on this node.
@@ -193,7 +193,7 @@ class LocalWorkers:
             shown = self.processes.running
         if shown:
             for local_rank, stacks in self.processes.read_stacks(shown).items():
-                story.tell(f"the stacks of rank {self._first_rank + local_rank}:\n{stacks}", logging.ERROR)
+                tell(f"the stacks of rank {self._first_rank + local_rank}:\n{stacks}", logging.ERROR)
         return hung
 
     def _due_for_signal(
@@ -220,7 +220,7 @@ class LocalWorkers:
                 self._killed |= local_ranks
             for local_rank in local_ranks:
                 self.processes.send_signal(local_rank, number)
-            story.tell(f"sent {number.name} to {self._name_ranks(local_ranks)}", logging.WARNING)
+            tell(f"sent {number.name} to {self._name_ranks(local_ranks)}", logging.WARNING)
 
     def _describe_remaining(self) -> str:
         if cleaning_up := self.processes.running - self._signalled:

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from torch.distributed import DistStoreError
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.exchange import Address
-from rallypoint.impl.agent.monitor import RoundMonitor
 from rallypoint.impl.core.addresses import connect
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.job.exchange import Address
+from rallypoint.impl.job.monitor import RoundMonitor
 from rallypoint.model.job.rules import Rules
 
 CONNECT_TIMEOUT_S = 3.0
@@ -48,7 +48,7 @@ def find_wrong_address(
         waited = time.monotonic() - started
         if waited > CONNECT_TIMEOUT_S and not has_warned:
             has_warned = True
-            story.tell(f"{problem}; trying again. If this lasts, {ADVICE}", logging.WARNING)
+            tell(f"{problem}; trying again. If this lasts, {ADVICE}", logging.WARNING)
         is_blamed = rules.blames_address(has_had_workers=has_had_workers, has_waited=waited > patience)
         if is_blamed and (monitor.node.rank == 0 or monitor.probe(0, CONNECT_TIMEOUT_S)):
             return f"{problem}: {ADVICE}"

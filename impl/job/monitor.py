@@ -8,14 +8,15 @@ from collections.abc import Callable
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
-from rallypoint.impl.agent.exchange import Assignment
-from rallypoint.impl.agent.lifetime import WorkerLifetime
-from rallypoint.impl.agent.liveness import LivenessWatcher
-from rallypoint.impl.agent.record import JobStore
-from rallypoint.impl.agent.story import list_nodes, tell
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.impl.core.outage import OutageTolerance
+from rallypoint.impl.job.exchange import Assignment
+from rallypoint.impl.job.lifetime import WorkerLifetime
+from rallypoint.impl.job.liveness import LivenessWatcher
+from rallypoint.impl.job.record import JobStore
+from rallypoint.impl.job.story import list_nodes
 from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.job import node as model
 from rallypoint.model.job.events import Decided

@@ -15,13 +15,14 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
 )
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.monitor import GRACE_S, STORE_GRACE_S
-from rallypoint.impl.agent.predecessor import Predecessor
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage, retry_once
+from rallypoint.impl.job import story
+from rallypoint.impl.job.monitor import GRACE_S, STORE_GRACE_S
+from rallypoint.impl.job.predecessor import Predecessor
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.identity import Launch, has_finished_and_left
 from rallypoint.model.job.losses import is_turned_away
@@ -93,7 +94,7 @@ class JobEnding:
         summary = f"the job has {record.phase}"
         with suppress(RendezvousConnectionError):
             summary = story.describe_end(self._job, record, self._job.read_roster(record.round_id))
-        story.tell(summary, logging.INFO if record.phase == SUCCEEDED else logging.ERROR)
+        tell(summary, logging.INFO if record.phase == SUCCEEDED else logging.ERROR)
         self.close_run(record.phase)
         if was_broken and record.phase == SUCCEEDED and self._rendezvous.hosts_store:
             time.sleep(LATE_READER_S)
@@ -151,7 +152,7 @@ class JobEnding:
         if why:
             advice = "Give this job its own --rdzv-id (run_id in a LaunchConfig)"
             raise RendezvousClosedError(f"{closed}: a job has succeeded under this id, but {why}. {advice}") from None
-        story.tell("the job has succeeded; this node is not needed. A new job needs its own --rdzv-id", logging.WARNING)
+        tell("the job has succeeded; this node is not needed. A new job needs its own --rdzv-id", logging.WARNING)
 
     def leave(self, *, at_once: bool) -> None:
         """Leave the run. The store's host stays while the job can go on without it, and otherwise ends the job."""
@@ -189,7 +190,7 @@ class JobEnding:
         outage, has_told = OutageTolerance(STORE_GRACE_S, self._rendezvous.where), False
         while outage.ask(self._is_store_needed, True):
             if not has_told:
-                story.tell("this node has left the job, but keeps hosting its store for the others", logging.WARNING)
+                tell("this node has left the job, but keeps hosting its store for the others", logging.WARNING)
             has_told = True
             time.sleep(POLL_INTERVAL_S)
 

@@ -13,12 +13,12 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.monitor import GRACE_S
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import Watchdog
+from rallypoint.impl.job import story
+from rallypoint.impl.job.monitor import GRACE_S
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.record import FINISHING
 
 COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them times out and withdraws.

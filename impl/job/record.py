@@ -18,8 +18,8 @@ from torch.distributed import DistError
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
-from rallypoint.impl.agent.trace import JobTrace
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
+from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence

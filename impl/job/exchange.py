@@ -26,9 +26,9 @@ from typing import Any, NamedTuple
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousInfo
 
-from rallypoint.impl.agent.record import JobStore, decode_stored
-from rallypoint.impl.agent.story import NO_HEARTBEAT, OTHER_COMMAND, describe_changes, describe_repeated_loss
 from rallypoint.impl.core.outage import retry_once
+from rallypoint.impl.job.record import JobStore, decode_stored
+from rallypoint.impl.job.story import NO_HEARTBEAT, OTHER_COMMAND, describe_changes, describe_repeated_loss
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.events import Planned
 from rallypoint.model.job.fencing import GivenPort

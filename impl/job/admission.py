@@ -10,16 +10,16 @@ from contextlib import suppress
 from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.health import check_health
-from rallypoint.impl.agent.lifetime import WorkerLifetime
-from rallypoint.impl.agent.predecessor import Predecessor
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.identity import process_of
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.outage import retry_during_outage
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
+from rallypoint.impl.job.lifetime import WorkerLifetime
+from rallypoint.impl.job.predecessor import Predecessor
+from rallypoint.impl.job.record import JobStore
+from rallypoint.impl.workers.health import check_health
 from rallypoint.model.job import admission, planning
 from rallypoint.model.job.admission import Arrivals, LastCall
 from rallypoint.model.job.record import ENDED, REGROUPING, Member, Record
@@ -255,7 +255,7 @@ class Admission:
             return self._wait_for_change(record, RETURN_TIMEOUT_S + self._rendezvous.slack)
         if planning.is_place_reserved(record, self._rendezvous.node_id):
             if not is_standby:
-                story.tell("waiting until the next round has formed, because all its places are reserved")
+                tell("waiting until the next round has formed, because all its places are reserved")
             return self._wait_for_change(record, self._doubt_timeout(), self._job.read_roster(record.round_id).members)
         # The members count only on a standby that they can see, so one without a lease has to get a new one at once.
         if is_standby and planning.is_undecided(record) and self._rendezvous.node_id in self._rendezvous.living_nodes():

@@ -15,9 +15,9 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import NamedTuple
 
-from rallypoint.impl.agent import startup
-from rallypoint.impl.agent.guard import mark_by_environment
-from rallypoint.impl.agent.startup.rallypoint_hook import HOOK_VARIABLE, STACKS_SIGNAL, start
+from rallypoint.impl.workers import startup
+from rallypoint.impl.workers.guard import mark_by_environment
+from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE, STACKS_SIGNAL, start
 
 ANSWER_TIMEOUT_S = 0.1
 STACKS_TIMEOUT_S = 0.5

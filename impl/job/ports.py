@@ -13,11 +13,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cache
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.exchange import Application, Assignment
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.addresses import is_this_host
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.impl.job.exchange import Application, Assignment
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, GivenPort, are_users_back, find_ports_in_use
 
 POLL_INTERVAL_S = 0.5
@@ -75,7 +75,7 @@ class PortKeeper:
                 continue
             if not has_warned:
                 has_warned = True
-                story.tell(
+                tell(
                     "a worker of an earlier round may still connect to each of the allowed ports: waiting up to "
                     f"{max(port.lifetime for port in in_use):.0f} s until it has stopped. "
                     "To avoid this wait, allow more ports with --rdzv-conf=ports=FIRST-LAST",

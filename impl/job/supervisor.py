@@ -26,24 +26,25 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.address_check import find_wrong_address
-from rallypoint.impl.agent.admission import Admission, JobEndedError
-from rallypoint.impl.agent.ending import JobEnding
-from rallypoint.impl.agent.exchange import Address, Application, Assignment, RankExchange, coordinate
-from rallypoint.impl.agent.lifetime import WorkerLifetime
-from rallypoint.impl.agent.liveness import LivenessSocket
-from rallypoint.impl.agent.monitor import GRACE_S, RoundMonitor
-from rallypoint.impl.agent.ports import PortKeeper
-from rallypoint.impl.agent.record import JobStore
-from rallypoint.impl.agent.takeover import Takeover
-from rallypoint.impl.agent.trace import JobTrace
-from rallypoint.impl.agent.waiting import join_with_survivors, wait_until_round_is_over
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.outage import retry_during_outage, retry_once
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.impl.job import story
+from rallypoint.impl.job.address_check import find_wrong_address
+from rallypoint.impl.job.admission import Admission, JobEndedError
+from rallypoint.impl.job.ending import JobEnding
+from rallypoint.impl.job.exchange import Address, Application, Assignment, RankExchange, coordinate
+from rallypoint.impl.job.lifetime import WorkerLifetime
+from rallypoint.impl.job.liveness import LivenessSocket
+from rallypoint.impl.job.monitor import GRACE_S, RoundMonitor
+from rallypoint.impl.job.ports import PortKeeper
+from rallypoint.impl.job.record import JobStore
+from rallypoint.impl.job.takeover import Takeover
+from rallypoint.impl.job.trace import JobTrace
+from rallypoint.impl.job.waiting import join_with_survivors, wait_until_round_is_over
 from rallypoint.model.job import FAILED, planning
 from rallypoint.model.job import node as model
 from rallypoint.model.job.events import Started
@@ -180,7 +181,7 @@ class Supervisor:
             self._withdraw(time.monotonic() + self._rendezvous.timeout)
             self._must_withdraw = False
         if self._stands_down:
-            story.tell("the workers of this node keep causing failures, so it gives its place to a standby")
+            tell("the workers of this node keep causing failures, so it gives its place to a standby")
             self._confirm_stop()
             self._rendezvous.leave()
             self._stands_down, self._admission.round_id = False, ""
@@ -224,7 +225,7 @@ class Supervisor:
                 if time.monotonic() >= deadline:
                     timeout = self._rendezvous.timeout
                     raise RendezvousTimeoutError(f"the rank exchange timed out after {timeout:g} s: {error}") from error
-                story.tell(f"the rank exchange was interrupted, so this node joins again: {error}", logging.WARNING)
+                tell(f"the rank exchange was interrupted, so this node joins again: {error}", logging.WARNING)
                 time.sleep(min(MAX_RETRY_PAUSE_S, RETRY_PAUSE_S * next(attempts)))
 
     def _wait_for_takeover(self) -> bool:
@@ -234,7 +235,7 @@ class Supervisor:
         return was_in_doubt
 
     def _wait_on_bench(self) -> None:
-        story.tell(f"waiting as a standby, because a round takes nodes in steps of {self._rules.node_unit} (node_unit)")
+        tell(f"waiting as a standby, because a round takes nodes in steps of {self._rules.node_unit} (node_unit)")
         self._close_round()
         self._admission.round_id, self._down_since = "", None
         with self._takeover.watching_members():
@@ -286,7 +287,7 @@ class Supervisor:
                 if self.monitor.step(workers, leaving=True) != model.WAIT:
                     break
                 if not polls:
-                    story.tell("the other nodes still need this node's store; send the signal again to exit now")
+                    tell("the other nodes still need this node's store; send the signal again to exit now")
                 time.sleep(self.monitor.poll_interval)
 
     def leave(self, *, at_once: bool) -> None:
@@ -320,7 +321,7 @@ class Supervisor:
         if isinstance(result, Ranks):
             if self._rules.node_unit > 1:
                 raise RendezvousStateError("node_unit needs rallypoint's agent on all nodes: upgrade the others")
-            story.tell(f"{info.world_size} nodes, some of PyTorch or of an earlier release: PyTorch's rules apply")
+            tell(f"{info.world_size} nodes, some of PyTorch or of an earlier release: PyTorch's rules apply")
             self._forget_earlier_rounds()
             self._down_since = None
             return Round(self._rendezvous.round_number, result, address, info, self.restarts, self.restarts)
@@ -358,7 +359,7 @@ class Supervisor:
         record = result.record
         self.restarts, self._down_since, self._takeover.witnessed_round = record.restarts, None, ""
         self._job.trace(Started(self._name, record.round_id, result.ranks))
-        story.tell(f"{result.summary}; this node has rank {result.ranks.group_rank}")
+        tell(f"{result.summary}; this node has rank {result.ranks.group_rank}")
         return Round(
             number=record.round,
             ranks=result.ranks,
@@ -506,7 +507,7 @@ class Supervisor:
                         raise
             if isinstance(result, Assignment) and result.action == planning.RESUME:
                 self._monitor_round(result)
-                story.tell(f"round {result.record.round} goes on: all its nodes are back")
+                tell(f"round {result.record.round} goes on: all its nodes are back")
                 return True
         self._must_withdraw = True
         return False

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterable
 from contextlib import suppress
 
-from rallypoint.impl.agent.guard import BACKLOG, tell_watchers
+from rallypoint.impl.workers.guard import BACKLOG, tell_watchers
 from rallypoint.model.job.fencing import Sign
 
 CONNECT_TIMEOUT_S = 5.0

@@ -13,10 +13,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.guard import KILL_TIMEOUT_S, mark_by_environment
-from rallypoint.impl.agent.hooks import startup_path
-from rallypoint.impl.agent.startup.rallypoint_spare import SPARE_VARIABLE
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.workers.guard import KILL_TIMEOUT_S, mark_by_environment
+from rallypoint.impl.workers.hooks import startup_path
+from rallypoint.impl.workers.startup.rallypoint_spare import SPARE_VARIABLE
 
 REFILL_DELAY_S = 2.0  # The next spares must not compete with the start of this round's workers.
 
@@ -83,7 +83,7 @@ class Spares:
                 try:
                     self._spares[local_rank] = _Spare(command, self._modules)
                 except OSError as error:
-                    story.tell(f"cannot preload for local rank {local_rank}: {error}", logging.WARNING)
+                    tell(f"cannot preload for local rank {local_rank}: {error}", logging.WARNING)
 
     def take(
         self, local_rank: int, words: Sequence[str], environment: Mapping[str, str], outputs: Sequence[int]
@@ -103,7 +103,7 @@ class Spares:
                 problem = f"its warm interpreter is gone (exit code {spare.process.poll()}; {error})"
         if spare is not None:
             spare.close()
-        story.tell(f"rank {environment.get('RANK')} starts cold: {problem}", logging.WARNING)
+        tell(f"rank {environment.get('RANK')} starts cold: {problem}", logging.WARNING)
         return None
 
     def close(self) -> None:

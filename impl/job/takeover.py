@@ -16,14 +16,14 @@ from itertools import islice
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousError
 
-from rallypoint.impl.agent import story
-from rallypoint.impl.agent.liveness import LivenessWatcher, is_port_free
-from rallypoint.impl.agent.predecessor import Predecessor
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.addresses import is_this_host
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.rendezvous import AnyRendezvous
+from rallypoint.impl.job.liveness import LivenessWatcher, is_port_free
+from rallypoint.impl.job.predecessor import Predecessor
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, Sign
 from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.record import ACTIVE, ENDED, Member, Record
@@ -136,7 +136,7 @@ class Takeover:
         if not self._has_left:
             self._has_left = True
             self._rendezvous.leave()
-            story.tell(
+            tell(
                 f"no node of round {doubted.round} answers, but its workers may still be running: waiting up to "
                 f"{lifetime:.0f} s until they have stopped (outage_timeout and --shutdown-timeout)",
                 logging.WARNING,

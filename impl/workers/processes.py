@@ -22,9 +22,9 @@ from typing import IO
 
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from rallypoint.impl.agent import guard
-from rallypoint.impl.agent.guard import GUARD_VARIABLE, ProcessFamily
-from rallypoint.impl.agent.hooks import WorkerHooks, WorkerStatus
+from rallypoint.impl.workers import guard
+from rallypoint.impl.workers.guard import GUARD_VARIABLE, ProcessFamily
+from rallypoint.impl.workers.hooks import WorkerHooks, WorkerStatus
 
 logger = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ from datetime import timedelta
 
 from torch.distributed import DistError
 
-from rallypoint.impl.agent.hooks import WorkerStatus
 from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.impl.workers.hooks import WorkerStatus
 
 logger = logging.getLogger(__name__)
 

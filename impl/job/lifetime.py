@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable
 
-from rallypoint.impl.agent.record import JobStore
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.fencing import renews_lifetime
 from rallypoint.model.job.record import Record
 

@@ -13,8 +13,9 @@ from contextlib import contextmanager
 from types import TracebackType
 
 from rallypoint.impl.agent.launch_line import is_under_torchrun
-from rallypoint.impl.agent.record import JobStore
 from rallypoint.impl.core.identity import process_of
+from rallypoint.impl.core.log import logger, tell
+from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.losses import LOSS_WINDOW_S, LOSSES_BEFORE_FAILURE
@@ -30,8 +31,6 @@ from rallypoint.model.job.record import (
 )
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.text import list_names
-
-logger = logging.getLogger("rallypoint.job")
 
 PROGRESS_INTERVAL_S = 2.0
 FIRST_REMINDER_S = 30.0
@@ -54,11 +53,6 @@ def log_like_torchrun() -> None:
         handler = logging.StreamHandler()
         handler.setFormatter(next((known.formatter for known in logging.getLogger("torch").handlers), None))
         package.addHandler(handler)
-
-
-def tell(line: object, level: int = logging.INFO) -> None:
-    """Log one line of the job's story."""
-    logger.log(level, "rallypoint: %s", line, stacklevel=2)
 
 
 @contextmanager
