@@ -84,7 +84,7 @@ def _explaining_errors(create: Creator) -> Creator:
     def create_or_explain(params: RendezvousParameters) -> RendezvousHandler:
         from torch.distributed.elastic.rendezvous import RendezvousError
 
-        from rallypoint.impl.job.story import without_traceback
+        from rallypoint.impl.agent.output import without_traceback
         from rallypoint.model.errors import UnusableError
 
         with without_traceback(ValueError, UnusableError, RendezvousError):

@@ -1,7 +1,7 @@
 """``python -m rallypoint.spec.picture`` updates what the manual shows of the models' tables, in a clone.
 
-These are the diagram of the etcd v2 document in docs/verification/specification.md, and the tables of the nodes in
-model/README.md. A test fails when one of them is out of date.
+These are the diagram of the etcd v2 document in docs/verification/specification.md, the tables of the nodes in
+model/README.md, and a node's phases and time limits. A test fails when one of them is out of date.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from rallypoint.model.etcd.store import Await, Cad, Cas, Create, Delete, Get, Li
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.etcd3 import worker as worker3
+from rallypoint.spec.node_life import limits_table, phase_diagram
 from rallypoint.spec.statechart import ways
 
 
@@ -97,6 +98,8 @@ def main() -> None:
     update(clone / "docs/verification/specification.md", mermaid())
     update(clone / "model/README.md", worker_table())
     update(clone / "model/README.md", worker3_table())
+    update(clone / "docs/architecture.md", phase_diagram())
+    update(clone / "docs/reference/time_limits.md", limits_table())
 
 
 if __name__ == "__main__":

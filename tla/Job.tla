@@ -94,7 +94,7 @@ WorkerCount(i) == WorkerCounts[i]
 Role(i) == Roles[i]
 
 \* The states of an agent that acts, the phases of a round whose workers may run, and those of a job that is over.
-Alive == {"idle", "joining", "member"}
+Alive == {"queuing", "joining", "running"}
 Active == {"running", "finishing", "suspected", "regrouping"}
 Ended == {"succeeded", "failed"}
 
@@ -198,7 +198,7 @@ NoRanks == [group_rank |-> 0, group_world_size |-> 0, first_rank |-> 0, world_si
 NoAssignment == [action |-> "", round |-> 0, restarts |-> 0, master |-> 0, port |-> 0, members |-> {}, ranks |-> NoRanks]
 NoCoordinator == [offers |-> {}, withdrawn |-> {}, has_read |-> FALSE, record |-> NoRecord,
                   finished |-> {}, absent |-> {}, stopped |-> {}]
-Fresh == [pc |-> "idle", given |-> NoAssignment, workers |-> "stopped", failure |-> "", report |-> "", leaving |-> FALSE,
+Fresh == [pc |-> "queuing", given |-> NoAssignment, workers |-> "stopped", failure |-> "", report |-> "", leaving |-> FALSE,
           guarded |-> TRUE]
 
 \* The store is empty, and no node has joined.
@@ -517,7 +517,7 @@ GivenUp(i) ==
 \* Node i joins the rendezvous with an offer.
 Offer(i, s) ==
     LET offer == [node |-> i, round |-> w[i].given.round, last_rank |-> w[i].given.ranks.group_rank,
-                  workers_running |-> w[i].pc = "member" \/ w[i].workers = "running"]
+                  workers_running |-> w[i].pc = "running" \/ w[i].workers = "running"]
     IN  Become(i, [Without(s, i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
                [w[i] EXCEPT !.pc = "joining"])
 
@@ -530,7 +530,7 @@ Perform(i, action) ==
           [] action.kind = "report" ->
                 Become(i, Reported(withEvidence, i, Record.round, report), [w[i] EXCEPT !.report = report])
           [] action.kind = "regroup" -> Offer(i, Delivered(i))
-          [] action.kind = "restart" -> Stop(i, store, "idle")
+          [] action.kind = "restart" -> Stop(i, store, "queuing")
           [] action.kind = "depart" -> Stop(i, gone, "departed")
           [] action.kind = "exit" -> Stop(i, gone, "exited")
           [] OTHER -> FALSE
@@ -539,7 +539,7 @@ Perform(i, action) ==
 (* The steps of a node between rounds. *)
 
 \* A node joins.  While the last round is in doubt, it stays out, so that the members can come back.
-Join(i) == w[i].pc = "idle" /\ Record.phase \notin Ended /\ ~Record.doubt /\ Offer(i, Delivered(i)) /\ Free
+Join(i) == w[i].pc = "queuing" /\ Record.phase \notin Ended /\ ~Record.doubt /\ Offer(i, Delivered(i)) /\ Free
 
 \* Node i has been through a rendezvous and waits for its assignment, and it has received one with this action.
 Exchanges(i) == w[i].pc = "joining" /\ i \notin Names(store.joining) /\ Record.phase \notin Ended
@@ -549,7 +549,7 @@ IsTold(i, action) == Exchanges(i) /\ i \notin store.unpublished /\ store.mail[i]
 StartWorkers(i) ==
     /\ IsTold(i, "start") /\ Free
     /\ Become(i, Delivered(i),
-              [Fresh EXCEPT !.pc = "member", !.given = store.mail[i], !.workers = "running", !.guarded = w[i].guarded])
+              [Fresh EXCEPT !.pc = "running", !.given = store.mail[i], !.workers = "running", !.guarded = w[i].guarded])
 
 \* A node that has never had workers cannot reach rank 0, and takes that for a wrong configuration.
 AddressUnreachable(i) ==
@@ -557,7 +557,7 @@ AddressUnreachable(i) ==
     /\ LeaveWithError(i, [Delivered(i) EXCEPT !.record = AfterUnreachableAddress(@, Cardinality(store.living \ {i}))])
 
 \* A member that has regrouped goes on with its workers.
-Resume(i) == IsTold(i, "resume") /\ Free /\ Become(i, Delivered(i), [w[i] EXCEPT !.pc = "member"])
+Resume(i) == IsTold(i, "resume") /\ Free /\ Become(i, Delivered(i), [w[i] EXCEPT !.pc = "running"])
 
 \* A node with another command is turned away.
 Refused(i) == IsTold(i, "refuse") /\ Free /\ LeaveWithError(i, Delivered(i))
@@ -568,7 +568,7 @@ Withdraw(i) ==
     /\ Exchanges(i) /\ Free
     /\ IF IsTold(i, "retry") THEN TRUE ELSE i \notin store.intact
     /\ LET round == IF store.mail[i].round > 0 THEN store.mail[i].round ELSE w[i].given.round
-       IN  Stop(i, Reported(GivenUp(i), i, round, "withdrawn"), "idle")
+       IN  Stop(i, Reported(GivenUp(i), i, round, "withdrawn"), "queuing")
 
 \* A member that regroups may keep its workers instead, and join once more, unless its round is over.
 RegroupAgain(i) ==
@@ -584,7 +584,7 @@ GiveUpWaiting(i) ==
 
 \* A node without a place learns that the job is over.  "not needed" is an exit with 0.
 LearnOfEnd(i) ==
-    /\ w[i].pc \in {"idle", "joining"} /\ Record.phase \in Ended /\ Free
+    /\ w[i].pc \in {"queuing", "joining"} /\ Record.phase \in Ended /\ Free
     /\ Stop(i, Without(store, i), IF Record.phase = "succeeded" /\ IsOwnJob(i) THEN "not needed" ELSE "exited")
 
 \* A host that has left the job takes the store away.
@@ -597,8 +597,8 @@ StopHosting(i) ==
 
 \* A member that is leaving first stops its workers, and tells nobody meanwhile.  So the others keep theirs.
 IsStopping(i) == w[i].leaving /\ w[i].workers = "running"
-StopWorkers(i) == w[i].pc = "member" /\ IsStopping(i) /\ Free /\ Stop(i, store, "member")
-Acts(i) == w[i].pc = "member" /\ ~IsStopping(i)
+StopWorkers(i) == w[i].pc = "running" /\ IsStopping(i) /\ Free /\ Stop(i, store, "running")
+Acts(i) == w[i].pc = "running" /\ ~IsStopping(i)
 
 \* A member acts on what it sees.  Its look and its write are one step, because the write is a compare-and-set.
 Decide(i) ==
@@ -613,7 +613,7 @@ TimeOut(i) ==
 \* A member has been cut off from the store for outage_timeout.  It stops its workers, and will join again.
 OutlastOutage(i) ==
     /\ Acts(i) /\ w[i].workers = "running" /\ i \notin store.living /\ Pay("outages")
-    /\ Stop(i, Reported(store, i, w[i].given.round, "withdrawn"), "idle")
+    /\ Stop(i, Reported(store, i, w[i].given.round, "withdrawn"), "queuing")
 
 \* A member asks the next one for a sign of life.  Evicting a node that does not answer is an expiry.
 Probe(i) ==
@@ -623,7 +623,7 @@ Probe(i) ==
 
 \* The workers of node i run in the recorded round, and do not hang.
 Works(i) ==
-    /\ w[i].pc = "member" /\ w[i].workers = "running" /\ ~w[i].leaving /\ w[i].given.round = Record.round
+    /\ w[i].pc = "running" /\ w[i].workers = "running" /\ ~w[i].leaving /\ w[i].given.round = Record.round
     /\ ~(store.hangs /\ store.culprit = i)
 
 \* The workers of node i fail in this way, which breaks the collectives of all others.
@@ -640,7 +640,7 @@ WorkersTimeOut(i) == Works(i) /\ store.hangs /\ ~store.collapsed /\ Pay("failure
 WorkersFailWithPeer(i) == Works(i) /\ store.collapsed /\ Free /\ Fail(i, store, "peer")
 
 \* An agent is told to leave, or dies with its workers.
-Signal(i) == w[i].pc = "member" /\ ~w[i].leaving /\ Pay("signals") /\ Become(i, store, [w[i] EXCEPT !.leaving = TRUE])
+Signal(i) == w[i].pc = "running" /\ ~w[i].leaving /\ Pay("signals") /\ Become(i, store, [w[i] EXCEPT !.leaving = TRUE])
 Crash(i) == w[i].pc \in Alive /\ i \notin Host /\ Pay("crashes") /\ Stop(i, store, "crashed")
 
 -----------------------------------------------------------------------------
@@ -648,7 +648,7 @@ Crash(i) == w[i].pc \in Alive /\ i \notin Host /\ Pay("crashes") /\ Stop(i, stor
 
 \* An agent stops acting while its workers go on.  If it replaces a dead guard at all, it has done so before.
 Block(i) ==
-    /\ w[i].pc = "member" /\ i \notin Host /\ Pay("blocks")
+    /\ w[i].pc = "running" /\ i \notin Host /\ Pay("blocks")
     /\ IF w[i].guarded THEN TRUE ELSE UnguardedBlocks \/ ~ReplacesGuard
     /\ Become(i, store, [w[i] EXCEPT !.pc = "blocked"])
 

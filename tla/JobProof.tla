@@ -68,7 +68,7 @@ HeldCountAll ==
     IN  \A i \in Slots : \A a \in Held(i) : a.round = Record.round => a.ranks.world_size = total
 
 \* A node has workers only in a round, and whoever has or may start them in the recorded round is a member.
-IdleHasNoWorkers == \A i \in Slots : Runs(i) => w[i].pc # "idle" /\ w[i].given.round > 0
+IdleHasNoWorkers == \A i \in Slots : Runs(i) => w[i].pc # "queuing" /\ w[i].given.round > 0
 HeldByMembers ==
     \A i \in Slots : \A a \in Held(i) : a.round = Record.round =>
         i \in Members /\ a.port = store.port /\ \A k \in Slots : k \in Members => k \in a.members

@@ -1,7 +1,7 @@
 """Our subclass of PyTorch's ``LocalElasticAgent``, and the seam by which PyTorch's launcher comes to use it.
 
 This is the only module that uses private names of PyTorch's agent, and ``PRIVATE_NAMES`` lists them. PyTorch starts the
-workers and collects their results. The ``Supervisor`` says when, and with which ranks. ``LocalWorkers`` stops them.
+workers and collects their results. The ``Driver`` says when, and with which ranks. ``LocalWorkers`` stops them.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torch.distributed import DistError
 from torch.distributed.elastic.agent.server.api import RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.metrics.api import put_metric
@@ -25,8 +25,6 @@ from torch.distributed.elastic.multiprocessing import api as multiprocessing_api
 from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous import (
-    RendezvousClosedError,
-    RendezvousConnectionError,
     RendezvousError,
     RendezvousInfo,
     RendezvousStateError,
@@ -37,25 +35,51 @@ from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
 
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
+from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
 from rallypoint.impl.agent.patches import replaced, starting_from, why_no_spares
 from rallypoint.impl.agent.signals import Signals
+from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
 from rallypoint.impl.core.log import tell
-from rallypoint.impl.job import story
-from rallypoint.impl.job.supervisor import NodeSpec, Supervisor
+from rallypoint.impl.job.driver import Driver, NodeSpec
 from rallypoint.impl.workers.failures import with_root_cause
 from rallypoint.impl.workers.hangs import HangDetector
-from rallypoint.impl.workers.health import UnhealthyNodeError
+from rallypoint.impl.workers.health import check_health
 from rallypoint.impl.workers.hooks import HookedFunction, startup_path
 from rallypoint.impl.workers.log_folders import LogFolders
 from rallypoint.impl.workers.processes import Guard, WorkerProcesses
 from rallypoint.impl.workers.spares import Command, Spares
 from rallypoint.impl.workers.workers import LocalWorkers, Stop
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import Evidence
-from rallypoint.model.job.node import DEPART, EXIT, RESTART, WAIT
+from rallypoint.model.job.evidence import Evidence, Failure
+from rallypoint.model.job.machine.actions import (
+    CheckHealth,
+    EnterExitBarrier,
+    ExamineWorkers,
+    ExchangeAsPyTorch,
+    Handover,
+    LimitLifetime,
+    PassBarrierAsPyTorch,
+    RaiseError,
+    RestartWorkers,
+    ReturnResult,
+    StartWorkers,
+    StopWorkers,
+    WorkerAction,
+)
+from rallypoint.model.job.machine.events import (
+    Aborted,
+    Done,
+    Entered,
+    Event,
+    RanksExchanged,
+    Released,
+    WorkersExamined,
+    WorkersStopped,
+)
+from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import FINISHING, RUNNING
+from rallypoint.model.job.record import RUNNING
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +88,6 @@ FAILURES_VARIABLE = "RALLYPOINT_FAILURE_COUNT"
 ATTEMPT_VARIABLE = "TORCHELASTIC_RESTART_COUNT"
 EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 DEFAULT_STOP_TIMEOUT_S = 30  # For a PyTorch that has no --shutdown-timeout.
-TRACEBACK_WAIT_S = 1.5  # Once the job has failed, this node's workers get this long to fail with their own error.
 
 PRIVATE_METHODS = {
     "_invoke_run": 1,
@@ -101,7 +124,10 @@ class RallypointAgent(_AgentSelector):
 
     _workers: LocalWorkers | None = None
     _result = RunResult(WorkerState.INIT)
-    _action = WAIT
+    _stop_order = StopOrder(Sequel.ERROR)
+    """How ``_shutdown`` stops the workers."""
+    _handover: Handover | None = None
+    """What the machine has last asked of this agent."""
 
     def run(self, role: str = "default") -> RunResult:
         """Run this node's part of the job. A standby of a job that has succeeded returns a success without values."""
@@ -109,7 +135,7 @@ class RallypointAgent(_AgentSelector):
         if not isinstance(spec.rdzv_handler, Handler):
             raise TypeError("RallypointAgent needs the handler of a rallypoint backend")
         self._handler: AnyHandler = spec.rdzv_handler
-        story.log_like_torchrun()
+        log_like_torchrun()
         low, high = self._handler.rendezvous.bounds
         backend, run_id = self._handler.get_backend(), self._handler.run_id
         tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
@@ -117,11 +143,12 @@ class RallypointAgent(_AgentSelector):
         self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
         self._log_folders = LogFolders()
         self._spares = Spares(self._handler.options.preload, self._spare_commands(spec))
-        self._supervisor = Supervisor(self._handler, self._describe_node(spec))
+        with without_traceback(ValueError):
+            self._driver = Driver(self._handler, self._describe_node(spec), self)
         at_once = False
         with (
-            closing(Guard(*self._supervisor.last_word)) as self._guard,
-            story.without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
+            closing(Guard(self._driver.connections.liveness.listener, self._driver.name)) as self._guard,
+            without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
             Signals() as self._signals,
         ):
             try:
@@ -136,7 +163,7 @@ class RallypointAgent(_AgentSelector):
             finally:
                 self._release_workers()
                 self._spares.close()
-                self._supervisor.leave(at_once=at_once)
+                self._leave(at_once=at_once)
 
     def _describe_node(self, spec: WorkerSpec) -> NodeSpec:
         return NodeSpec(
@@ -144,65 +171,90 @@ class RallypointAgent(_AgentSelector):
             workers=spec.local_world_size,
             max_restarts=spec.max_restarts,
             barrier_timeout=self._exit_barrier_timeout,
-            exchange_as_pytorch=self._exchange_as_pytorch,
-            was_worker_killed=lambda: self._workers is not None and self._workers.was_killed,
             stop_timeout=self._stop_timeout,
-            evidence=lambda: Evidence() if self._workers is None else self._workers.evidence(),
-            limit_lifetime=self._limit_lifetime,
-            has_lifetime_expired=lambda: (workers := self._workers) is not None and workers.processes.has_expired,
+            monitor_interval=spec.monitor_interval,
         )
 
-    def _limit_lifetime(self, seconds: float | None) -> None:
-        if (workers := self._workers) is not None:
-            workers.processes.limit_lifetime(seconds)
+    def _leave(self, *, at_once: bool) -> None:
+        with closing(self._driver):
+            try:
+                self._driver.run(Released(at_once))
+            except BaseException:
+                self._driver.run(Aborted())
+                raise
 
     def _invoke_run(self, role: str = "default") -> RunResult:
         try:
-            return self._run_rounds()
-        except SignalException as error:
-            # The others keep their workers until this node's have ended, so that all can write one checkpoint.
-            with self._signals.deferred():
-                self._stop(error.sigval)
-                self._signals.acknowledge()
-            if self._action == EXIT and self._result.is_failed():
-                tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
-            self._supervisor.announce_departure(error.sigval)
+            with suppress(_NoRoundError):
+                self._run_rounds()
+        except BaseException as error:
+            self._driver.run(Aborted(int(error.sigval) if isinstance(error, SignalException) else 0))
             raise
-        except RendezvousStateError as error:
-            if str(error) == story.OTHER_COMMAND:
-                spec, launches = self.get_worker_group().spec, read_launches(self._handler)
-                if difference := describe_difference(self._launch, launches, spec.entrypoint, spec.args):
-                    raise RendezvousStateError(f"{error}. This node's command differs in {difference}") from None
-            raise
-
-    def _run_rounds(self) -> RunResult:
-        group = self.get_worker_group()
-        try:
-            self._supervisor.ending.check_program()
-            self._initialize_workers(group)
-            while self._run_round() == RESTART:
-                self._restart_workers(group)
-        except RendezvousClosedError as error:
-            self._supervisor.ending.accept_closed_run(error, workers_failed=self._result.is_failed())
-            group.workers = []
+        if isinstance(self._handover, RaiseError):
+            raise self._explain(self._handover)
+        if self._handover == ReturnResult(was_needed=False):
+            self.get_worker_group().workers = []
             return RunResult(WorkerState.SUCCEEDED)
-        except RendezvousConnectionError as error:
-            if self._workers is None or not self._workers.has_failed:
-                raise
-            tell(f"the workers have failed, and the store is lost: {error}", logging.ERROR)
-            self._action = EXIT
-            self._stop()
-            return self._result
-        except SignalException:
-            raise
-        except BaseException:
-            self._stop()  # The others take a node that has left for one without workers.
-            self._supervisor.announce_departure()
-            raise
-        return self._conclude()
+        return self._result
+
+    def _run_rounds(self) -> None:
+        """The machine runs inside PyTorch's methods, so that these record their usual events and metrics."""
+        group, self._handover = self.get_worker_group(), None
+        self._initialize_workers(group)
+        while not isinstance(self._handover, ReturnResult | RaiseError):
+            if isinstance(self._handover, RestartWorkers):
+                self._stop_order = self._handover.order
+                self._restart_workers(group)
+            elif isinstance(self._resume(), EnterExitBarrier):
+                self._exit_barrier()
+
+    def _resume(self) -> Handover:
+        """Tell the machine that the last handover is done, and run it until the next one."""
+        event: Event = Entered() if self._handover is None else Done(self._handover)
+        if isinstance(self._handover, RestartWorkers):
+            event = WorkersStopped(self._result.is_failed())
+        self._handover = self._driver.run(event)
+        return self._handover
+
+    def _explain(self, failure: RaiseError) -> Exception:
+        if failure.has_failed_elsewhere:
+            self._record_metrics(RunResult(WorkerState.FAILED))
+            has_finished = self._result.state == WorkerState.SUCCEEDED
+            self._record_worker_events(self._result if has_finished else RunResult(WorkerState.FAILED))
+        if failure.problem.kind is Trouble.OTHER_COMMAND:
+            spec, launches = self.get_worker_group().spec, read_launches(self._handler)
+            if difference := describe_difference(self._launch, launches, spec.entrypoint, spec.args):
+                return RendezvousStateError(f"{failure.problem.text}. This node's command differs in {difference}")
+        return self._driver.problems.to_error(failure.problem)
+
+    def perform_on_workers(self, action: WorkerAction) -> Event | None:
+        workers, options = self._workers, self._handler.options
+        match action:
+            case LimitLifetime(kill_time) if workers is not None:
+                workers.processes.limit_lifetime(_seconds_until(kill_time))
+            case ExamineWorkers() if workers is not None:
+                return WorkersExamined(workers.evidence(), workers.was_killed)
+            case ExamineWorkers():
+                return WorkersExamined(Evidence(), was_killed=False)
+            case StopWorkers(order):
+                self._stop_order = replace(order, received_signal=0)
+                self._stop(order)
+                return WorkersStopped(self._result.is_failed())
+            case CheckHealth() if options.health_command:
+                self._driver.watchdog.feed(options.health_timeout)
+                check_health(options.health_command, options.health_timeout)
+            case ExchangeAsPyTorch():
+                return RanksExchanged(self._exchange_as_pytorch(self._driver.connections.info))
+            case PassBarrierAsPyTorch():
+                info = self._driver.connections.info
+                barrier(info.store, info.world_size, EXIT_BARRIER_KEY, self._exit_barrier_timeout)
+        return None
+
+    def has_guard_struck(self) -> bool:
+        return (workers := self._workers) is not None and workers.processes.has_expired
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
-        """PyTorch's own method runs, with its events, metrics and log, but it is the supervisor that joins."""
+        """PyTorch's own method runs, with its events, metrics and log, but it is the machine that joins."""
         self._release_workers()
         with replaced(worker_group.spec, "rdzv_handler", _HandlerThatJoinsBy(self._join, self._handler)):
             super()._rendezvous(worker_group)
@@ -210,10 +262,13 @@ class RallypointAgent(_AgentSelector):
     def _join(self) -> RendezvousInfo:
         self._signals.check()
         self._spares.refill()
-        self._round = self._supervisor.join()
+        if not isinstance(handover := self._resume(), StartWorkers):
+            raise _NoRoundError
+        self._round = handover.start
+        self._driver.problems.clear()
         self._remaining_restarts = self.get_worker_group().spec.max_restarts - self._round.failures
         ranks, address = self._round.ranks, RendezvousStoreInfo(*self._round.address)
-        return RendezvousInfo(self._round.info.store, ranks.group_rank, ranks.group_world_size, address)
+        return RendezvousInfo(self._driver.connections.info.store, ranks.group_rank, ranks.group_world_size, address)
 
     def _assign_worker_ranks(
         self, store: Any, group_rank: int, group_world_size: int, spec: WorkerSpec
@@ -243,7 +298,7 @@ class RallypointAgent(_AgentSelector):
             hangs = HangDetector(hang_timeout, *self._round.address) if hang_timeout else None
             self._workers = LocalWorkers(processes, self._round.ranks.first_rank, hangs)
             self._result = RunResult(WorkerState.HEALTHY)
-            processes.limit_lifetime(self._round.lifetime)
+            processes.limit_lifetime(_seconds_until(self._round.kill_time))
             if self._signals.is_active:  # PyTorch installs this handler whenever it starts workers.
                 handler = self._signals.handle
                 replacements.enter_context(replaced(multiprocessing_api, "_terminate_process_handler", handler))
@@ -295,30 +350,12 @@ class RallypointAgent(_AgentSelector):
             commands.append(Command((sys.executable, *map(str, arguments)), variables))
         return commands
 
-    def _run_round(self) -> str:
-        self._action = WAIT
-        while self._action == WAIT:
-            if (workers := self._wait_for_workers()) == SUCCEEDED:
-                self._exit_barrier()
-            else:
-                self._action = self._supervisor.step(workers)
-                self._spares.refill_when_due()
-        return self._action
-
-    def _wait_for_news(self) -> None:
-        """Wait until something happens to the workers or to the round, but for one poll interval at most."""
-        assert self._workers is not None
-        if (monitor := self._supervisor.monitor) is None:
-            self._workers.wait(self.get_worker_group().spec.monitor_interval)
-        else:
-            is_job_ending = monitor.record.phase == FINISHING
-            self._workers.wait(monitor.time_to_next_step(), monitor.alarms(), is_job_ending=is_job_ending)
-
-    def _wait_for_workers(self) -> str:
-        """Wait for news, and return the state of the workers."""
+    def wait_for_workers(self, seconds: float, alarms: Sequence[int], *, is_job_ending: bool) -> str:
         assert self._workers is not None
         self._signals.check()
-        self._wait_for_news()
+        if self._result.state == WorkerState.HEALTHY:
+            self._spares.refill_when_due()
+        self._workers.wait(seconds, alarms, is_job_ending=is_job_ending)
         if self._workers.has_failed:
             return FAILED
         # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
@@ -344,22 +381,30 @@ class RallypointAgent(_AgentSelector):
     def _shutdown(self, *args: Any, **kwargs: Any) -> None:
         """PyTorch finds the workers ended, and closes their logs and its own servers."""
         try:
-            self._stop()
+            self._stop(self._stop_order)
         finally:
             super()._shutdown(*args, **kwargs)
 
-    def _stop(self, received: signal.Signals | None = None) -> None:
+    def _stop(self, order: StopOrder) -> None:
+        with self._signals.deferred():
+            self._end_processes(order)
+            if order.received_signal:
+                self._signals.acknowledge()
+        if order.received_signal and order.sequel is Sequel.END_OF_WORK and self._result.is_failed():
+            tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
+
+    def _end_processes(self, order: StopOrder) -> None:
         """End all processes of the round, with the signal that this node or a leaving node has received."""
         if self._workers is None or self._workers.is_stopped:
             return
-        if self._result.state == WorkerState.SUCCEEDED and self._action in (EXIT, DEPART):
+        if self._result.state == WorkerState.SUCCEEDED and order.sequel is Sequel.END_OF_WORK:
             self._workers.processes.release()  # What they have left behind may be uploading the result.
             return
-        supervisor, signals = self._supervisor, self._signals
+        signals, received = self._signals, signal.Signals(order.received_signal) if order.received_signal else None
         forwarded = min(1, len(signals.received)) if received else 0
         number = received or signal.SIGTERM
-        if not received and supervisor.stop_signal in signals.handled:
-            number = signal.Signals(supervisor.stop_signal)
+        if not received and order.peer_signal in signals.handled:
+            number = signal.Signals(order.peer_signal)
 
         def attend() -> Sequence[signal.Signals]:
             nonlocal forwarded
@@ -371,16 +416,15 @@ class RallypointAgent(_AgentSelector):
             number=number,
             timeout=self._stop_timeout,
             is_forwarded=received is not None,
-            is_final=self._action != RESTART,
-            has_lost_peer=supervisor.has_lost_peer,
-            root_cause=supervisor.root_cause,
+            is_final=order.sequel is not Sequel.NEXT_ROUND,
+            has_lost_peer=order.has_lost_peer,
+            root_cause=order.root_cause,
         )
-        with signals.deferred():
-            self._workers.stop(stop, attend)
-            if not received or self._action == EXIT:
-                self._collect_failures(self._workers)
+        self._workers.stop(stop, attend)
+        if not received or order.sequel is Sequel.END_OF_WORK:
+            self._collect_failures(self._workers, order.root_cause)
 
-    def _collect_failures(self, workers: LocalWorkers) -> None:
+    def _collect_failures(self, workers: LocalWorkers, cause: Failure | None) -> None:
         """If the workers had failed before they were stopped, make that the result, with the right root cause."""
         first = workers.first_failure()
         if first is None or first.rank is None:
@@ -393,7 +437,6 @@ class RallypointAgent(_AgentSelector):
             error_file = self._environments[local_rank].get("TORCHELASTIC_ERROR_FILE", "")
             failures = {first.rank: ProcessFailure(local_rank, pid, first.exit_code or 1, error_file)}
         notes = [first.message] if first.message and isinstance(failures[first.rank].message, str) else []
-        cause = self._supervisor.root_cause
         if cause is not None and cause.rank != first.rank:
             notes.append(f"The root cause in the whole job: {cause}")
         self._result = RunResult(WorkerState.FAILED, failures=with_root_cause(failures, first.rank, *notes))
@@ -401,54 +444,22 @@ class RallypointAgent(_AgentSelector):
     def _exit_barrier(self) -> None:
         self._in_exit_barrier = True  # PyTorch's health check server then expects no progress from the workers.
         try:
-            if self._supervisor.monitor is None:
-                self._action = self._wait_as_pytorch()
-                return
-            while (action := self._supervisor.step(SUCCEEDED)) == WAIT:
-                self._wait_for_news()
-            self._action = action
+            self._resume()
         finally:
             self._in_exit_barrier = False
-
-    def _wait_as_pytorch(self) -> str:
-        info = self._round.info
-        try:
-            barrier(info.store, info.world_size, EXIT_BARRIER_KEY, self._exit_barrier_timeout)
-        except DistError as error:
-            tell(f"not all nodes have reached the exit barrier: {error}", logging.WARNING)
-            while not (called_back := self._handler.num_nodes_waiting()) and self._handler.rendezvous.hosts_store:
-                if self._handler.is_closed():
-                    break
-                self._wait_for_news()
-            return RESTART if called_back else DEPART
-        return EXIT
-
-    def _conclude(self) -> RunResult:
-        assert self._workers is not None
-        monitor = self._supervisor.monitor
-        if self._action == DEPART:
-            tell("the workers of this node have finished; it exits while other nodes are still at work")
-        elif monitor is None:
-            self._supervisor.ending.conclude_mixed_round(FAILED if self._workers.has_failed else SUCCEEDED)
-            self._stop()
-        else:
-            summary = self._supervisor.ending.conclude(monitor.record, was_broken=monitor.was_broken)
-            deadline = time.monotonic() + TRACEBACK_WAIT_S
-            while self._result.state == WorkerState.HEALTHY and time.monotonic() < deadline:
-                if self._wait_for_workers() != RUNNING:
-                    break
-            self._stop()
-            if monitor.record.phase == FAILED and not self._result.is_failed():
-                self._record_metrics(RunResult(WorkerState.FAILED))
-                has_finished = self._result.state == WorkerState.SUCCEEDED
-                self._record_worker_events(self._result if has_finished else RunResult(WorkerState.FAILED))
-                raise RendezvousClosedError(f"run {self._handler.run_id!r} is closed: {summary}")
-        return self._result
 
     def _release_workers(self) -> None:
         if (workers := self._workers) is not None:
             self._workers = None
             workers.close()
+
+
+def _seconds_until(moment: float | None) -> float | None:
+    return None if moment is None else max(0.0, moment - time.monotonic())
+
+
+class _NoRoundError(Exception):
+    """Leaves PyTorch's ``_rendezvous``, because the machine has a result in place of a round."""
 
 
 class _HandlerThatJoinsBy:

@@ -16,6 +16,10 @@ class JobSucceededError(RendezvousClosedError):
     """A job has succeeded under this run id. Only an agent can tell whether this node belonged to it."""
 
 
+class UnhealthyNodeError(RendezvousError):
+    """This node is not fit to run workers. The job goes on without it."""
+
+
 class SupersededError(Exception):
     """The round ended before its members had the address of rank 0."""
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import secrets
 import socket
 import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from rallypoint.model.job.identity import ID_FORM
+
 _MEMBERS = "rallypoint/members"
-_FORM = re.compile(r"(?P<host>.+)-(?P<pid>[0-9]+)-(?P<began>[0-9a-f]{8})[0-9a-f]{12}")
 
 
 def new_identity() -> str:
@@ -27,18 +27,13 @@ def new_identity() -> str:
 
 def host_of(identity: str) -> str:
     """Return the host in an id, or the whole id if it has another form."""
-    form = _FORM.fullmatch(identity)
+    form = ID_FORM.fullmatch(identity)
     return form["host"] if form else identity
-
-
-def process_of(identity: str) -> str:
-    """Return the host and the process in an id, or the whole id if it has another form."""
-    return identity.rpartition("-")[0] if _FORM.fullmatch(identity) else identity
 
 
 def join_time_of(identity: str) -> int | None:
     """Return the Unix time at which the node began to join, or None if the id does not tell."""
-    form = _FORM.fullmatch(identity)
+    form = ID_FORM.fullmatch(identity)
     return int(form["began"], 16) if form else None
 
 

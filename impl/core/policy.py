@@ -66,7 +66,7 @@ class JoinPolicy(Protocol):
     def awaits_waiting_nodes(self, joined: int) -> bool:
         """Must a round of so many nodes stay open for nodes that the store names as waiting?"""
 
-    def wait_for_turn(self, *, is_standby: bool) -> None:
+    def wait_for_turn(self) -> None:
         """Block while this node would take a place that is reserved for another."""
 
     def must_give_way(self) -> bool:

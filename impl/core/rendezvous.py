@@ -329,7 +329,7 @@ class Rendezvous(ABC, Generic[W]):
             ended = self._attempt_join()
             if self.policy is None or not self._gives_way or ended.pc != "timed_out":
                 return ended
-            self.policy.wait_for_turn(is_standby=True)
+            self.policy.wait_for_turn()
 
     @property
     def _standby_waits(self) -> bool:
@@ -353,7 +353,7 @@ class Rendezvous(ABC, Generic[W]):
             if was_standby and not self._waits_as_standby:
                 self._was_standby_at = time.monotonic()
                 if self.policy is not None:
-                    self.policy.wait_for_turn(is_standby=True)
+                    self.policy.wait_for_turn()
             if self.policy is not None and not self._waits_as_standby and self.policy.must_give_way():
                 self._gives_way = True
                 self._driver.withdraw_early()

@@ -5,7 +5,7 @@ to some member. The agent's guard holds the same socket. When the agent has died
 sends the node's name on each connection. An agent that leaves does so itself. That *last word* is proof.
 
 A connection that is only refused is a hint, because a firewall does the same. The node is then asked through the store
-before it is evicted (``monitor.py``), and its workers do not count as stopped. Where the connection cannot be made, or
+before it is evicted (``probing.py``), and its workers do not count as stopped. Where the connection cannot be made, or
 a whole machine goes silent, heartbeats decide.
 """
 

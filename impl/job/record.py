@@ -10,8 +10,10 @@ ports               the ports of the workers' stores that a worker may still con
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import product
 from typing import Any, NamedTuple, TypeVar
 
 from torch.distributed import DistError
@@ -23,10 +25,13 @@ from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
+from rallypoint.model.job.fates import Fates
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import FINISHED, Member, Record, RollCall, roll_call
+from rallypoint.model.job.record import FINISHED, LEFT, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
+
+POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no notification tells of its changes.
 
 _T = TypeVar("_T")
 _NEVER_STORED = b"?"
@@ -82,8 +87,20 @@ class JobStore:
         """Return a descriptor that becomes readable when ``may_have_changed`` has news, if there is one."""
         return None if self._bell is None else self._bell.descriptor()
 
-    def replace_record(self, record: Record) -> bool:
-        """Write the record, unless it has changed since the last ``read_record``."""
+    def await_change(self, seconds: float) -> None:
+        """Return when the record may have changed, or after so many seconds."""
+        if self._bell is None:
+            time.sleep(min(seconds, POLL_INTERVAL_S))
+        else:
+            self._bell.has_rung(seconds)
+
+    def replace_record(self, before: Record, record: Record) -> bool:
+        """Write the record if it is still ``before``.
+
+        The store compares text, and another release may have written other fields. So the last read supplies that text.
+        """
+        if before != self._record:
+            return False
         text = encode(record)
         self.trace(Sent(self._record, record))
         with _connection_errors():
@@ -98,7 +115,7 @@ class JobStore:
         """Apply ``change`` atomically and return the result."""
         while True:
             record = self.read_record()
-            if (changed := change(record)) == record or self.replace_record(changed):
+            if (changed := change(record)) == record or self.replace_record(record, changed):
                 return changed
 
     def read_roster(self, round_id: str) -> Roster:
@@ -113,10 +130,6 @@ class JobStore:
     def delete_roster(self, round_id: str) -> None:
         with _connection_errors():
             self._store.delete_key(f"roster/{round_id}")
-
-    def read_report(self, ticket: str) -> str:
-        """Return what this member has reported, or "" if nothing."""
-        return self._reports.get(ticket) or self._read(f"report/{ticket}").decode(errors="replace")
 
     def write_report(self, ticket: str, report: str) -> None:
         """Report, unless there is a report already."""
@@ -180,13 +193,19 @@ class JobStore:
         with _connection_errors():
             return bool(self._store.compare_set("ports", self._ports_text, text) == text)
 
-    def is_marked_dead(self, ticket: str) -> bool:
-        return self._read(f"dead/{ticket}") in (_PROCESS_ENDED, _REFUSED)
+    def read_fates(self, members: Sequence[Member]) -> Fates:
+        tickets = [member.ticket for member in members]
+        values = self._read_many([f"{kind}/{ticket}" for ticket in tickets for kind in ("report", "dead")])
+        reports, marks = zip(tickets, values[::2], strict=True), zip(tickets, values[1::2], strict=True)
+        return Fates(
+            frozenset(ticket for ticket, report in reports if report.decode(errors="replace") in (LEFT, FINISHED)),
+            frozenset(ticket for ticket, mark in marks if mark in (_PROCESS_ENDED, _REFUSED)),
+        )
 
-    def delete_reports(self, ticket: str) -> None:
-        """Delete what is stored about a member of an earlier round."""
+    def delete_reports(self, tickets: Sequence[str]) -> None:
+        """Delete what is stored about these members of earlier rounds."""
         with _connection_errors():
-            for kind in ("report", "evidence", "dead"):
+            for ticket, kind in product(tickets, ("report", "evidence", "dead")):
                 self._store.delete_key(f"{kind}/{ticket}")
 
     def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:

@@ -9,14 +9,20 @@ from collections.abc import Callable
 
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.model.job.codec import encode
-from rallypoint.model.job.events import FORMAT, Event, Opened
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.events import FORMAT, Began, Event, Opened
+from rallypoint.model.job.machine import events as machine_events
+from rallypoint.model.job.machine import recording
+from rallypoint.model.job.machine.state import Ready, Setup
 
 logger = logging.getLogger(__name__)
 
 
 def encode_event(event: Event) -> bytes:
     return type(event).__name__.encode() + b" " + encode(event) + b"\n"
+
+
+def is_tracing_on() -> bool:
+    return bool(os.environ.get(TRACE_VARIABLE))
 
 
 def open_trace_file() -> Callable[[Event], None] | None:
@@ -36,16 +42,29 @@ def open_trace_file() -> Callable[[Event], None] | None:
 class JobTrace:
     """The trace of one agent. If it cannot be written, it ends with a warning, and the job goes on."""
 
-    def __init__(self, run_id: str, rules: Rules) -> None:
+    def __init__(self, setup: Setup) -> None:
         self._append = open_trace_file()
+        self._has_steps = is_tracing_on()
         self._last: Event | None = None
-        self.record(Opened(FORMAT, run_id, rules.min_nodes, rules.max_nodes, rules.node_unit))
+        rules = setup.rules
+        self.record(Opened(FORMAT, setup.run_id, rules.min_nodes, rules.max_nodes, rules.node_unit))
+        if self._has_steps:
+            self.record(Began(recording.VERSION, recording.to_json(setup)))
+
+    def record_step(self, last: Ready, event: machine_events.Event, now: float, ready: Ready) -> None:
+        """Append a step of the machine, unless it is one of the idle polls, which change nothing."""
+        if self._has_steps and not recording.is_idle_poll(last, ready):
+            self._write(recording.describe_step(last, event, now, ready))
 
     def record(self, event: Event) -> None:
         """Append the event, unless it only repeats the last one."""
-        if self._append is None or (type(event) is type(self._last) and event == self._last):
+        if type(event) is not type(self._last) or event != self._last:
+            self._last = event
+            self._write(event)
+
+    def _write(self, event: Event) -> None:
+        if self._append is None:
             return
-        self._last = event
         try:
             self._append(event)
         except OSError as error:

@@ -8,14 +8,10 @@ import subprocess
 import tempfile
 from contextlib import suppress
 
-from torch.distributed.elastic.rendezvous import RendezvousError
+from rallypoint.impl.core.errors import UnhealthyNodeError
 
 SHOWN_OUTPUT_BYTES = 400
 REAP_TIMEOUT_S = 5.0  # A tool that hangs in a device driver does not end on SIGKILL.
-
-
-class UnhealthyNodeError(RendezvousError):
-    """This node is not fit to run workers. The job goes on without it."""
 
 
 def check_health(command: str, timeout: float) -> None:

@@ -14,6 +14,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job import planning
+from rallypoint.model.job.identity import process_of
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
 
 
@@ -64,6 +65,12 @@ def find_returning(record: Record, members: Sequence[Member]) -> list[Member]:
     """Return the members that, by the record, are neither lost nor asked to give up their place."""
     replaced = record.suspect if record.replace_suspect else None
     return [member for rank, member in enumerate(members) if rank not in record.missing and member.node != replaced]
+
+
+def find_place_owners(record: Record, members: Sequence[Member]) -> frozenset[str]:
+    """Return the processes for which the record reserves places."""
+    returning = (member.rendezvous_id for member in find_returning(record, members))
+    return frozenset(map(process_of, (*returning, *(record.admitted or ()))))
 
 
 def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:

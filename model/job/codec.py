@@ -39,7 +39,7 @@ def _field_types(kind: type) -> tuple[Any, ...]:
 
 
 def _convert(kind: Any, value: Any) -> Any:
-    if type(value) is kind:
+    if type(value) is kind or kind is Any:
         return value
     if kind is float and type(value) is int:
         return float(value)

@@ -5,7 +5,7 @@ A line of a trace is the name of one of these classes, a blank, and the event as
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, get_args
 
 from rallypoint.model.job.node import Action, Node, Observation
 from rallypoint.model.job.planning import Plan
@@ -66,5 +66,26 @@ class Started(NamedTuple):
     ranks: Ranks
 
 
-Event: TypeAlias = Opened | Decided | Planned | Sent | Written | Started
-KINDS: dict[str, type[Event]] = {kind.__name__: kind for kind in (Opened, Decided, Planned, Sent, Written, Started)}
+class Began(NamedTuple):
+    """The node's machine has begun. ``machine/recording.py`` encodes the fields of the type Any."""
+
+    version: int
+    setup: Any
+
+
+class Stepped(NamedTuple):
+    """The machine has taken an event, and has returned this phase and these actions."""
+
+    time: float
+    event: Any
+    phase: str
+    actions: tuple[str, ...]
+    reason: str
+    checksum: int
+    """It covers the arguments of the actions."""
+    link: Any
+    """It is None if it has not changed."""
+
+
+Event: TypeAlias = Opened | Decided | Planned | Sent | Written | Started | Began | Stepped
+KINDS: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}

@@ -12,6 +12,7 @@ A single stale worker can outlive its round for that same time. Its ``MASTER_POR
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
@@ -104,3 +105,10 @@ def find_ports_in_use(
         for port, since in given.items()
         if port.round_id != stopped_round and (port.round >= round_number or now - since < port.lifetime)
     )
+
+
+def choose_watched_member(standby: str, members: Sequence[Member]) -> Member | None:
+    """Spread the standbys over the members, so that one of them hears a guard's word even if all members die."""
+    if not members or any(member.node == standby for member in members):
+        return None
+    return members[zlib.crc32(standby.encode()) % len(members)]

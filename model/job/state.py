@@ -12,7 +12,7 @@ from rallypoint.model.job.record import Member, Record, RollCall
 STOPPED = "stopped"
 NO_RANKS = Ranks(0, 0, 0, 0, 0, 0)
 NO_RECORD = Record()
-ALIVE = ("idle", "joining", "member")
+ALIVE = ("queuing", "joining", "running")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class Worker(NamedTuple):
     """One node."""
 
     id: str
-    pc: str = "idle"
+    pc: str = "queuing"
     """One of ALIVE, "blocked", "hosting", "departed", "exited", "not needed" (exit code 0), "killed" or "crashed".
 
     A dead agent is "killed" while its liveness port is still held, and "crashed" after that.

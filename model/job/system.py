@@ -1,6 +1,7 @@
 """Nodes, workers, the record and faults as one transition relation, above a rendezvous that keeps Meeting's promises.
 
-This module says which steps exist and what each costs. The decisions are those of ``planning.py`` and ``node.py``.
+This module says which steps exist and what each costs. The decisions are those of the machine that runs in every
+agent, which ``abstraction.py`` asks, and of its ``planning.py``.
 A node is named by its slot. It has ``1 + slot % 2`` workers, and slots 0 and 1 have another role than the rest.
 
 A member's look, its roll call and the write that follows are one step, as the write is a compare-and-set on what was
@@ -17,10 +18,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
 
-from rallypoint.model.job import FAILED, SUCCEEDED, admission, node, planning
+from rallypoint.model.job import FAILED, SUCCEEDED, abstraction, admission, node, planning
 from rallypoint.model.job.evidence import OWN, PEER, WAITED, Evidence, Failure
 from rallypoint.model.job.fencing import Sign, find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
+from rallypoint.model.job.machine.actions import ReplaceRecord, WriteReport
+from rallypoint.model.job.machine.events import MembershipRead
+from rallypoint.model.job.machine.phases import Concluding, Regrouping, Reporting, Returning, Stopping
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import ACTIVE, ENDED, PRESENT, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
@@ -78,23 +82,22 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     """Yield all steps of one node on this store, whatever the budget."""
     yield from _guard_moves(config, store, worker)
     yield from _sign_moves(config, store, worker)
-    if worker.pc == "hosting" and not _host_stays(config, store):
+    if worker.pc == "hosting" and not abstraction.keeps_hosting(config.rules, store.record, store.living):
         left = store._replace(record=config.rules.store_host_leaves(store.record))
         yield Move("StopHosting", left, worker._replace(pc="exited"))
     if worker.pc not in ALIVE:
         return
     if int(worker.id) not in config.host:
         yield Move("Crash", *_stopped(store, worker, "crashed"), "crashes")
-    if worker.pc == "member":
+    if worker.pc == "running":
         yield from _member_moves(config, store, worker)
         yield from _worker_moves(store, worker)
     elif store.record.phase in ENDED:
         launch = _launch(config, worker.id)
-        foreign = config.rules.why_another_job(launch, store.launches, came_late=True, ran_before=False)
-        pc = "not needed" if store.record.phase == SUCCEEDED and not foreign else "exited"
+        pc = "not needed" if abstraction.is_not_needed(config.rules, store.record, launch, store.launches) else "exited"
         yield Move("LearnOfEnd", *_stopped(_without(store, worker.id), worker, pc))
-    elif worker.pc == "idle":
-        if not store.record.doubt:
+    elif worker.pc == "queuing":
+        if abstraction.joins(config.rules, store.record):
             yield Move("Join", *_joined(config, store, worker))
     elif worker.id not in _names(store.joining):
         yield from _exchange_moves(config, store, worker)
@@ -178,15 +181,12 @@ def _failed(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker
     return _stopped(_without(store, worker.id), worker, "hosting" if int(worker.id) in config.host else "exited")
 
 
-def _host_stays(config: Config, store: Store) -> bool:
-    return store.record.phase not in ENDED and config.rules.store_host_stays(len(store.living), is_early=False)
-
-
 def _waits_in_vain(config: Config, store: Store, worker: Worker) -> bool:
     """Has this member's job counted on nodes that have turned out to be lost, too?"""
     is_member = worker.given.round == store.record.round
-    counts_on_them = planning.counts_on_next_round(config.rules, store.record, config.max_restarts)
-    return is_member and counts_on_them and len(store.living) < config.rules.min_nodes
+    return is_member and abstraction.gives_up_joining(
+        config.rules, store.record, config.max_restarts, len(store.living)
+    )
 
 
 def _reported(store: Store, name: str, round_number: int, report: str) -> Store:
@@ -202,7 +202,7 @@ def _joined(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker
         worker_count(name),
         known=Record(FIRST_ROUND_ID if given.round else "", str(given.round), given.round),
         last_rank=given.ranks.group_rank,
-        workers_running=worker.pc == "member" or worker.workers == RUNNING,
+        workers_running=worker.pc == "running" or worker.workers == RUNNING,
         launch=_launch(config, name),
         node_unit=config.rules.node_unit,
     )
@@ -332,7 +332,7 @@ def _guard_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]
 
 
 def _marked(rules: Rules, store: Store, name: str, sign: Sign) -> Store:
-    return store._replace(confirmed=store.confirmed | {name}) if rules.proves_stop(sign) else store
+    return store._replace(confirmed=store.confirmed | {name}) if abstraction.counts_as_stopped(rules, sign) else store
 
 
 def _sign_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
@@ -362,9 +362,9 @@ def _fencing_events(rules: Rules, store: Store, held: frozenset[str]) -> Iterato
     for member in store.members if store.record.doubt else ():
         name, number = member.node, store.record.round
         will_run = name in starting and starting[name].round == number
-        if not will_run and f"{name} runs round {number}" not in held:
-            settled = store._replace(record=store.record._replace(doubt=""))
-            yield Event("LearnOfStop", _marked(rules, settled, name, Sign.LIFETIME_OVER), None, name)
+        if abstraction.takes_over(rules, may_still_run=will_run or f"{name} runs round {number}" in held):
+            settled = store._replace(record=store.record._replace(doubt=""), confirmed=store.confirmed | {name})
+            yield Event("LearnOfStop", settled, None, name)
     for port in sorted(store.busy_ports) if store.coordinator.seen is not None and not store.free_ports else ():
         if f"port {port}" not in held and all(assignment.port != port for assignment in starting.values()):
             released = store._replace(free_ports=frozenset({port}), busy_ports=store.busy_ports - {port})
@@ -377,22 +377,22 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
     action = "" if name in store.unpublished else mail.action
     store = _delivered(store, name)
     if action == planning.START:
-        yield Move("StartWorkers", store, Worker(name, "member", mail, RUNNING, guarded=worker.guarded))
+        yield Move("StartWorkers", store, Worker(name, "running", mail, RUNNING, guarded=worker.guarded))
         if config.rules.blames_address(has_had_workers=bool(worker.given.round), has_waited=True):
             record = config.rules.address_unreachable(store.record, len(store.living - {name}))
             yield Move("AddressUnreachable", *_failed(config, store._replace(record=record), worker), "bad_addresses")
     if action == planning.RESUME:
-        yield Move("Resume", store, worker._replace(pc="member"))
+        yield Move("Resume", store, worker._replace(pc="running"))
     if action == planning.REFUSE:
         yield Move("Refused", *_failed(config, store, worker))
     if action == planning.RETRY or name not in store.intact:
         store = store._replace(coordinator=store.coordinator.without(name), stalled=store.stalled.without(name))
-        may_regroup = planning.may_regroup_again(store.record, str(worker.given.round))
-        if may_regroup and worker.workers == RUNNING and name not in store.intact:
+        regroups = abstraction.regroups_again(config.rules, store.record, str(worker.given.round), worker.workers)
+        if regroups and name not in store.intact:
             yield Move("RegroupAgain", *_joined(config, store, worker))
         if round_number := mail.round or worker.given.round:
             store = _reported(store, name, round_number, WITHDRAWN)
-        yield Move("Withdraw", *_stopped(store, worker, "idle"))
+        yield Move("Withdraw", *_stopped(store, worker, "queuing"))
 
 
 def _worker_moves(store: Store, worker: Worker) -> Iterator[Move]:
@@ -421,11 +421,11 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
     if int(name) not in config.host and (config.unguarded_blocks or not awaits_new_guard):
         yield Move("Block", store, worker._replace(pc="blocked"), "blocks")
     if worker.leaving and worker.workers == RUNNING:
-        yield Move("StopWorkers", *_stopped(store, worker, "member"))
+        yield Move("StopWorkers", *_stopped(store, worker, "running"))
         return
     if worker.workers == RUNNING and name not in store.living:
         withdrawn = _reported(store, name, worker.given.round, WITHDRAWN)
-        yield Move("OutlastOutage", *_stopped(withdrawn, worker, "idle"), "outages")
+        yield Move("OutlastOutage", *_stopped(withdrawn, worker, "queuing"), "outages")
     if worker.given.round == record.round and record.phase in ACTIVE and record.probed is None:
         neighbour = (worker.given.ranks.group_rank + 1) % len(store.members)
         yield Move("Probe", store._replace(record=record._replace(probed=neighbour)), worker, "probes")
@@ -447,23 +447,20 @@ def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) 
         leaving=worker.leaving,
     )
     broken = name not in store.intact
-    newcomers = not broken and bool(store.joining) and len(store.intact) < config.rules.max_nodes
-    seen = node.Observation(store.record, broken, newcomers, grace_over=time_is_up, barrier_over=time_is_up)
-    action = node.decide(config.rules, me, seen)
-    if action.kind == node.CALL_ROLL:
-        call = _roll_call(store)._replace(evidence=_evidence(store))
-        action = node.decide(config.rules, me, seen._replace(call=call))
-    match action.kind:
-        case node.WRITE:  # No decision depends on the descriptions of failures.
-            return store._replace(record=action.record._replace(root_cause=None, first_failure=None)), worker
-        case node.REPORT:
-            if action.report == PRESENT and worker.failure:
+    newcomers = bool(store.joining) and len(store.intact) < config.rules.max_nodes
+    membership, call = MembershipRead(broken, newcomers), _roll_call(store)._replace(evidence=_evidence(store))
+    match abstraction.look(config.rules, me, store.record, membership, call, time_is_up=time_is_up):
+        case ReplaceRecord(after=record):  # No decision depends on the descriptions of failures.
+            return store._replace(record=record._replace(root_cause=None, first_failure=None)), worker
+        case WriteReport(report=report):
+            if report == PRESENT and worker.failure:
                 store = store._replace(failures=store.failures | {(name, worker.failure)})
-            return _reported(store, name, worker.given.round, action.report), worker._replace(report=action.report)
-        case node.REGROUP:
+            return _reported(store, name, worker.given.round, report), worker._replace(report=report)
+        case Regrouping():
             return _joined(config, store, worker)
-        case node.RESTART | node.STAND_DOWN:
-            return _stopped(store, worker, "idle")
-        case node.DEPART | node.EXIT:
-            return _exited(config, store, worker, "departed" if action.kind == node.DEPART else "exited")
+        case Stopping(then=Returning()):
+            return _stopped(store, worker, "queuing")
+        case Concluding() | Stopping() | Reporting():
+            knows_end = store.record.phase in ENDED and store.record.round == worker.given.round
+            return _exited(config, store, worker, "exited" if knows_end else "departed")
     return None

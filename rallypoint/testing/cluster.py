@@ -119,7 +119,7 @@ class Fault:
     at_request: int = 0
     """If it is not 0, the fault waits until the node sends that many more requests, and strikes at the last one."""
     within: str = ""
-    """With ``at_request``: count only the requests that are sent below a Python function of this name."""
+    """With ``at_request``: count only the requests that are sent in this phase, action or Python function."""
 
 
 class Outcome(str, Enum):

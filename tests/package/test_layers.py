@@ -23,6 +23,7 @@ MAY_IMPORT = {
     "impl": ("model",),
     "impl/core": BASE,
     "impl/agent": (*BASE, "model.workers", "impl.job", "impl.workers"),
+    "impl/job": (*BASE, "impl.workers.guard"),  # The guard and the agent say their last word in the same way.
     "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore"),  # Workers have a TCPStore on every backend.
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),

@@ -30,7 +30,7 @@ def job_whose_host_has_left(monkeypatch):
     def fail(*_):
         raise installed_program().module("rallypoint.impl.workers.health").UnhealthyNodeError("it has failed")
 
-    monkeypatch.setattr(installed_program().module("rallypoint.impl.job.admission"), "check_health", fail)
+    monkeypatch.setattr(installed_program().module("rallypoint.impl.agent.elastic_agent"), "check_health", fail)
     with punctual_cluster(JobSpec(C10D, 2, 3, 3, {"last_call_timeout": "3", "join_timeout": "60"})) as cluster:
         cluster.start_node("H", rdzv_configs={"health_command": "false"})
         start(cluster, "AB")

@@ -43,7 +43,7 @@ def health_commands(monkeypatch):
         assert durations[command] < timeout
         module("time").sleep(durations[command])
 
-    monkeypatch.setattr(module("rallypoint.impl.job.admission"), "check_health", check_health)
+    monkeypatch.setattr(module("rallypoint.impl.agent.elastic_agent"), "check_health", check_health)
     return durations
 
 

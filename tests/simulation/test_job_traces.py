@@ -16,9 +16,14 @@ from rallypoint.testing.simulation.loader import PACKAGE
 from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
 
 BUGS = {
+    "makes another step": (
+        "model/job/machine/common.py",
+        "LimitLifetime(node.kill_time)",
+        "LimitLifetime(node.kill_time + 1)",
+    ),
     "decides otherwise": ("model/job/node.py", "restarts=record.restarts + 1", "restarts=record.restarts"),
     "makes another plan": ("model/job/planning.py", "restarts=last.restarts,", "restarts=0,"),
-    "gave this node these ranks": ("impl/job/exchange.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
+    "gave this node these ranks": ("model/job/assignments.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
 }
 
 
@@ -31,7 +36,9 @@ def validate_random_jobs(backends, jobs, program=None):
 def test_random_jobs_follow_the_specification():
     validation = validate_random_jobs(BACKENDS, 8)
     assert (validation.verdict, validation.problems) == ("holds", ())
-    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start")) > 30, validation.size
+    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start", "step")) > 30, (
+        validation.size
+    )
 
 
 @pytest.mark.ci

@@ -12,10 +12,9 @@ from scripted_jobs import (
     seconds_until_training,
     start,
 )
-from torch.distributed import HashStore
 
-from rallypoint.impl.job.record import JobStore
-from rallypoint.impl.job.story import describe_changes
+from rallypoint.model.job.fates import Fates, group_by_fate
+from rallypoint.model.job.messages import describe_changes
 from rallypoint.model.job.record import Member, Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -396,5 +395,6 @@ def test_members_that_are_cut_off_together_keep_their_round_although_a_standby_r
 def test_a_member_that_has_a_heartbeat_and_misses_the_round_is_not_called_silent():
     """A silent member would also add one heartbeat timeout to the down time."""
     members = [Member(name, name, name, label=name) for name in "ABC"]
-    changes = describe_changes(JobStore(HashStore()), Record(), Roster(tuple(members)), members[:1], living={"A", "B"})
+    absent = group_by_fate(Record(), members[1:], Fates(), living={"A", "B"})
+    changes = describe_changes(Record(), Roster(tuple(members)), members[:1], absent)
     assert changes == ("lost B (not back in time)", "lost C (no heartbeat)")

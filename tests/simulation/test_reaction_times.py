@@ -6,7 +6,7 @@ from traceback import walk_stack
 import pytest
 from scripted_jobs import C10D, ETCD3, log_of, punctual_cluster, seconds_until_training, start
 
-from rallypoint.impl.job import monitor
+from rallypoint.model.job import limits
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 
 pytestmark = pytest.mark.ci
@@ -26,7 +26,7 @@ def seconds_until_all_stop(backend, fault):
     for phase in range(PHASES):
         with job(backend, phase) as cluster:
             start(cluster, "ABC")
-            cluster.advance(phase / PHASES * monitor.MIN_POLL_INTERVAL_S)
+            cluster.advance(phase / PHASES * limits.MIN_POLL_INTERVAL_S)
             began = cluster.now
             cluster.inject(fault)
             cluster.advance(1)
@@ -43,7 +43,7 @@ def test_all_nodes_stop_their_workers_as_soon_as_one_has_failed(backend):
 
 @with_bell
 def test_only_the_deadline_of_the_probe_passes_after_a_node_is_killed(backend):
-    probe_s = monitor.MIN_POLL_INTERVAL_S + monitor.PROBE_TIMEOUT_S
+    probe_s = limits.MIN_POLL_INTERVAL_S + limits.Limits.probe_s
     assert probe_s < seconds_until_all_stop(backend, Fault(FaultKind.KILL, "B")) < probe_s + 2 * REQUESTS_S
 
 
@@ -72,5 +72,5 @@ def test_a_bell_whose_connection_keeps_breaking_causes_no_flood_of_requests():
         cluster.network.before_send = break_bell_soon
         cluster.inject(Fault(FaultKind.RESET, "B"))
         cluster.advance(5)
-        assert 1 < (cluster.requests - before) / (5 / monitor.MIN_POLL_INTERVAL_S) < 6
+        assert 1 < (cluster.requests - before) / (5 / limits.MIN_POLL_INTERVAL_S) < 6
         assert cluster.training_nodes() == ["A", "B", "C"]

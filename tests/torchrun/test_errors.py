@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from rallypoint.impl.job.story import without_traceback
+from rallypoint.impl.agent.output import without_traceback
 from rallypoint.live.processes.network import isolated
 from rallypoint.live.processes.torchrun_agents import ENDPOINT
 

@@ -13,7 +13,20 @@ from typing import NamedTuple
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.job import node, planning
 from rallypoint.model.job.codec import decode
-from rallypoint.model.job.events import FORMAT, KINDS, Decided, Event, Opened, Planned, Sent, Started, Written
+from rallypoint.model.job.events import (
+    FORMAT,
+    KINDS,
+    Began,
+    Decided,
+    Event,
+    Opened,
+    Planned,
+    Sent,
+    Started,
+    Stepped,
+    Written,
+)
+from rallypoint.model.job.machine import recording
 from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.job.record import Record, RollCall
 from rallypoint.model.job.rules import Rules
@@ -55,7 +68,8 @@ class Validation:
     @property
     def size(self) -> str:
         counts = ", ".join(f"{self.checked[kind]:,} {kind}s" for kind in _PROBLEMS)
-        return f"{counts}; {self.outside:,} plans are outside the specification"
+        replayed = f"{self.checked['step']:,} steps replayed in the node's machine"
+        return f"{counts}; {self.outside:,} plans are outside the specification; {replayed}"
 
 
 def parse_trace(name: str, text: bytes) -> AgentTrace:
@@ -114,7 +128,19 @@ def validate_jobs(jobs: Sequence[Sequence[AgentTrace]], timeout_s: float = 600.0
     in_order = list(places.values())
     wrong = (in_order[int(line.split()[1]) - 1] for line in result.printed if line.startswith("wrong "))
     problems = tuple(f"{place}: {_PROBLEMS[kind]}" for place, kind in wrong)
+    problems += tuple(problem for traces in jobs for trace in traces if (problem := replay_steps(trace, checked)))
     return Validation(VIOLATED if problems else HOLDS, checked, outside, problems)
+
+
+def replay_steps(trace: AgentTrace, checked: Counter[str]) -> str:
+    """Count the steps as checked, and return the first difference. The steps of another machine are left out."""
+    began = next((event for _, event in trace.events if isinstance(event, Began)), None)
+    if began is None or began.version != recording.VERSION:
+        return ""
+    steps = [(number, event) for number, event in trace.events if isinstance(event, Stepped)]
+    checked["step"] += len(steps)
+    difference = recording.replay(began, steps)
+    return "" if difference is None else f"{trace.name}, line {difference[0]}: {difference[1]}"
 
 
 def count_versions(events: Sequence[Event]) -> tuple[Counter[Record], Counter[Record]]:

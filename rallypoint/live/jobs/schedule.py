@@ -23,7 +23,7 @@ STEPS = {
     "report": "rallypoint.impl.job.record:JobStore.write_report",
     "stop": f"{_AGENT}._stop_workers",
     "barrier": "rallypoint.impl.agent.elastic_agent:RallypointAgent._exit_barrier",
-    "close": "rallypoint.impl.job.ending:JobEnding.close_run",
+    "close": "rallypoint.impl.core.handler:Handler.end_job",
 }
 """The named steps of an agent, and the method that begins each. Random timing would miss these windows."""
 FAULTS = {"kill": signal.SIGKILL, "terminate": signal.SIGTERM, "pause": signal.SIGSTOP}

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from types import FrameType
 from typing import Any, TypeVar
 
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
@@ -33,6 +31,7 @@ from rallypoint.testing.simulation.etcd import EtcdServer
 from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import Cut, Firewall, Network, NetworkProcess, Server, Socket
+from rallypoint.testing.simulation.places import is_within
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
 from rallypoint.testing.simulation.training import Agent, Training
 
@@ -299,7 +298,7 @@ class SimulatedCluster(Cluster):
         sender = connection.process
         sender.request_times.append(self.now)
         for trap in tuple(self._traps):
-            if trap.fault.node in ("", sender.name) and sender.name in self.agents and _is_within(trap.fault.within):
+            if trap.fault.node in ("", sender.name) and sender.name in self.agents and is_within(trap.fault.within):
                 trap.requests_left -= 1
                 if not trap.requests_left:
                     self._traps.remove(trap)
@@ -424,10 +423,3 @@ def _kill(agent: Agent) -> None:
 
 def _delay_replies(server: Server, seconds: float) -> None:
     server.reply_delay = round(server.reply_delay + seconds, 3)
-
-
-def _is_within(function: str) -> bool:
-    frame: FrameType | None = sys._getframe()
-    while function and frame is not None and frame.f_code.co_name != function:
-        frame = frame.f_back
-    return frame is not None

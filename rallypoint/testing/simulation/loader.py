@@ -29,7 +29,7 @@ from rallypoint.testing.simulation.kernel import Process, Variable
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
     "rallypoint.impl.workers.processes": {"Guard": workers.Guard, "WorkerProcesses": workers.WorkerProcesses},
-    "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file},
+    "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
     # Earlier releases have these two modules in another folder.
     "rallypoint.impl.agent.processes": {"Guard": workers.Guard, "WorkerProcesses": workers.WorkerProcesses},
     "rallypoint.impl.agent.trace": {"open_trace_file": workers.open_trace_file},
@@ -49,7 +49,7 @@ class _Definition(NamedTuple):
 class Program:
     """The ``impl/`` and ``model/`` in ``folder``, ready to run in simulated processes.
 
-    ``sources`` replaces the text of single files, such as "impl/job/monitor.py", to plant a bug.
+    ``sources`` replaces the text of single files, such as "impl/job/driver.py", to plant a bug.
     """
 
     def __init__(self, folder: Path = PACKAGE, sources: Mapping[str, str] | None = None) -> None:

@@ -1,8 +1,7 @@
-"""Finds the functions from which agents send requests when a round changes, so that faults can aim at each of them."""
+"""Finds the places from which agents send requests when a round changes, so that faults can aim at each of them."""
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Mapping
 from functools import cache
 
@@ -10,15 +9,16 @@ from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation.cluster import SimulatedCluster
 from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import Socket
+from rallypoint.testing.simulation.places import current_places
 
 MAX_REQUESTS = 24
 
 
 @cache
 def request_sites(backend: str, program: Program | None) -> Mapping[str, int]:
-    """Return the names of these functions, and about how many requests are sent below each in one change.
+    """Return the names of these places, and about how many requests are sent below each in one change.
 
-    Of several functions that always appear together, only the innermost is named.
+    Of several places that always appear together, only the innermost is named.
     """
     requests: dict[str, list[int]] = {}
     job = JobSpec(backend, min_nodes=2, max_nodes=3, max_restarts=1, conf={"last_call_timeout": "1"})
@@ -27,9 +27,8 @@ def request_sites(backend: str, program: Program | None) -> Mapping[str, int]:
 
         def note_stack(connection: Socket) -> None:
             before_send(connection)
-            for frame, _ in traceback.walk_stack(None):
-                if ".rallypoint.impl." in frame.f_globals["__name__"] and frame.f_code.co_name.isidentifier():
-                    requests.setdefault(frame.f_code.co_name, []).append(cluster.requests)
+            for place in dict.fromkeys(current_places()):
+                requests.setdefault(place, []).append(cluster.requests)
 
         cluster.network.before_send = note_stack
         for name in "ABC":

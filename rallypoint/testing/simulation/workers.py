@@ -30,6 +30,10 @@ def _raise_signal_exception(number: int, frame: object) -> None:
     raise SignalException(f"process {current_process().pid} has received signal {number}", signal.Signals(number))
 
 
+def is_tracing_on() -> bool:
+    return _current_agent().training.traces is not None
+
+
 def open_trace_file() -> Callable[[Event], None]:
     """The function of this name in ``impl/job/trace.py``. The trace stays in memory."""
     agent = _current_agent()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from whole_jobs import Job
 
-from rallypoint.impl.job.supervisor import Supervisor
+from rallypoint.impl.agent.elastic_agent import RallypointAgent
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.job import codec
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
@@ -20,19 +20,19 @@ FIRST, ROUNDS, SAMPLES = MAX_HISTORY_ROUNDS + 2, 70, 6
 
 
 def count_before_each_round():
-    join = Supervisor.join
+    join = RallypointAgent._join
 
-    def counted(supervisor):
+    def counted(agent):
         codec._parse.cache_clear()  # It is bounded, but which texts it holds depends on the timing.
         gc.collect()
         sys._clear_type_cache()  # CPython keeps up to 4,096 names of attributes there.
         with Path(f"{os.environ['JOB_NODE']}.counts").open("a") as file:
             print(sys.getallocatedblocks(), len(os.listdir("/proc/self/fd")), file=file)
-        return join(supervisor)
+        return join(agent)
 
     logging.disable()  # pytest keeps every record.
     gc.freeze()
-    Supervisor.join = counted
+    RallypointAgent._join = counted
 
 
 @isolated(300)

@@ -7,9 +7,9 @@ import pytest
 from whole_jobs import Job
 
 from rallypoint.impl.etcd3 import bell
-from rallypoint.impl.job import monitor
 from rallypoint.live.processes.network import isolated
 from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy
+from rallypoint.model.job import limits
 
 pytestmark = pytest.mark.ci
 NEVER_S = 600
@@ -44,7 +44,7 @@ def restart(job):
 
 @isolated(300)
 def test_an_idle_member_does_not_read_the_record_and_yet_learns_of_a_change():
-    monitor.IDLE_POLL_INTERVAL_S = NEVER_S
+    limits.IDLE_POLL_INTERVAL_S = NEVER_S
     job, proxy = job_behind_proxy()
     before = requests_for_record(job, proxy, "/v3/kv/range")
     time.sleep(3)
@@ -57,7 +57,7 @@ def test_an_idle_member_does_not_read_the_record_and_yet_learns_of_a_change():
 @pytest.mark.parametrize("is_lost_for_good", [False, True])
 @isolated(300)
 def test_a_member_whose_watch_is_cut_does_not_wait_for_a_timer(is_lost_for_good):
-    monitor.IDLE_POLL_INTERVAL_S = bell.MAX_WATCH_AGE_S = NEVER_S
+    limits.IDLE_POLL_INTERVAL_S = bell.MAX_WATCH_AGE_S = NEVER_S
     job, proxy = job_behind_proxy()
     if is_lost_for_good:
         proxy.order(Fault.DROP_REQUEST, lambda one: one.path == V3_WATCH and is_about_record(one), times=10**6)
@@ -68,7 +68,7 @@ def test_a_member_whose_watch_is_cut_does_not_wait_for_a_timer(is_lost_for_good)
 @pytest.mark.parametrize(("poll_interval", "watch_age"), [(3, NEVER_S), (NEVER_S, 3)])
 @isolated(300)
 def test_a_watch_that_has_gone_silent_only_delays(poll_interval, watch_age):
-    monitor.IDLE_POLL_INTERVAL_S, bell.MAX_WATCH_AGE_S = poll_interval, watch_age
+    limits.IDLE_POLL_INTERVAL_S, bell.MAX_WATCH_AGE_S = poll_interval, watch_age
     job, proxy = job_behind_proxy()
     proxy.silence()
     restart(job)

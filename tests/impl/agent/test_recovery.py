@@ -5,18 +5,19 @@ import re
 import select
 import signal
 import socket
+from functools import partial
 
 import pytest
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
-from rallypoint.impl.job import monitor
 from rallypoint.impl.job.liveness import LivenessSocket
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.health import UnhealthyNodeError, check_health
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.processes.network import isolated
 from rallypoint.live.processes.torchrun_agents import FORK, PORT, wait_until
+from rallypoint.model.job import limits
 
 pytestmark = pytest.mark.ci
 NO_TIMERS = "last_call_timeout=600,keep_alive_ttl=600,keep_alive_interval=200"
@@ -90,7 +91,7 @@ def test_a_reset_and_a_refusal_do_not_evict_a_node_that_answers():
 
         LivenessSocket.__init__ = remember
 
-    monitor.PROBE_TIMEOUT_S = 3  # The machine may be busy.
+    limits.Limits = partial(limits.Limits, probe_s=3)  # The machine may be busy.
     job = Job(C10D, "1:2", conf="ports=30000-30003").started("AB", prepare=close_socket_on_signal)
     for port in (30002, 30003):
         with socket.create_connection(("127.0.0.1", port)) as stranger:
@@ -236,7 +237,7 @@ def test_a_standby_that_has_become_sick_gets_no_rank(backend):
 
 @isolated(300)
 def test_a_node_whose_wrapped_worker_is_killed_just_before_its_agent_costs_no_restart():
-    monitor.SIGNAL_SETTLE_S = 10  # The machine may be busy.
+    limits.Limits = partial(limits.Limits, signal_settle_s=10)  # The machine may be busy.
     job = Job(C10D, "2:3")
     job.command = ["sh", "-c", '"$@"; exit $?', "sh", *job.command]
     os.kill(job.started("ABC").running_workers("C")[0], signal.SIGKILL)

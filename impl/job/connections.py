@@ -1,0 +1,194 @@
+"""Performs the machine's actions on what a node holds for one round: its rendezvous, its stores and its sockets."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+
+from torch.distributed.elastic.rendezvous import (
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousInfo,
+    RendezvousTimeoutError,
+)
+
+from rallypoint.impl.core.addresses import connect, is_this_host
+from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.rendezvous import rendezvous_errors
+from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.impl.job.exchange import RankExchange
+from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, is_port_free
+from rallypoint.impl.job.progress import progress_logged
+from rallypoint.impl.job.standby import StandbyWatch
+from rallypoint.model.job.assignments import Address
+from rallypoint.model.job.machine.actions import (
+    AgreeWhetherMixed,
+    AwaitAddress,
+    AwaitAssignment,
+    CloseWorkerStore,
+    CollectOffers,
+    Connect,
+    DismissSign,
+    ExchangeAction,
+    InspectMachine,
+    JoinAction,
+    JoinBriefly,
+    OpenExchange,
+    OpenWorkerStore,
+    PublishAddress,
+    PublishAssignments,
+    PublishOffer,
+    Rejoin,
+    SocketAction,
+    WatchAsStandby,
+    WatchNeighbour,
+)
+from rallypoint.model.job.machine.events import (
+    AddressKnown,
+    Assigned,
+    ConnectionFailed,
+    Event,
+    ExchangeOpened,
+    FoundMixed,
+    JoinAbandoned,
+    Joined,
+    MachineInspected,
+    OffersCollected,
+    WorkerStoreOpened,
+)
+from rallypoint.model.job.machine.values import Meeting
+from rallypoint.model.job.rules import Rules
+
+LOOKUP_TIMEOUT_S = 2.0
+
+
+class Connections:
+    """``info`` is the result of the last rendezvous."""
+
+    info: RendezvousInfo
+    _exchange: RankExchange
+
+    def __init__(self, handler: AnyHandler, rules: Rules, name: str) -> None:
+        self._handler = handler
+        self._rendezvous = handler.rendezvous
+        self._name = name
+        self._worker_store: WorkerStore | None = None
+        self.liveness = LivenessSocket(_liveness_ports(handler.options.ports))
+        self.neighbour = LivenessWatcher("", 0, "")
+        self.standby = StandbyWatch(self._rendezvous, rules, name)
+
+    def close(self) -> None:
+        self.standby.stop()
+        self.neighbour.close()
+        self.liveness.drain_backlog(self._name)
+        self.liveness.close()
+
+    def join(self, action: JoinAction) -> Event:
+        if isinstance(action, Rejoin):
+            return self._joined(self._handler.rejoin(action.seconds))
+        self.standby.start()
+        try:
+            with progress_logged(lambda: self._rendezvous.waiting_for):
+                if isinstance(action, JoinBriefly):
+                    return self._join_briefly(action)
+                return self._joined(self._handler.next_rendezvous())
+        finally:
+            self.standby.stop()
+
+    def _join_briefly(self, action: JoinBriefly) -> Event:
+        living_count = None
+
+        def count_living_nodes() -> None:
+            nonlocal living_count
+            with suppress(RendezvousError):
+                living_count = len(self._rendezvous.living_nodes())
+
+        timer = threading.Timer(action.count_after_s, count_living_nodes)
+        timer.start()
+        try:
+            return self._joined(self._handler.next_rendezvous(action.seconds))
+        except (RendezvousTimeoutError, RendezvousConnectionError):
+            return JoinAbandoned(living_count)
+        finally:
+            timer.cancel()
+
+    def _joined(self, info: RendezvousInfo) -> Joined:
+        assert info.bootstrap_store_info is not None
+        self.info = info
+        address = Address(info.bootstrap_store_info.master_addr, info.bootstrap_store_info.master_port)
+        return Joined(Meeting(self._rendezvous.round_number, info.rank, info.world_size, address))
+
+    def perform_exchange(self, action: ExchangeAction) -> Event | None:
+        match action:
+            case OpenExchange(ticket):
+                if not ticket:
+                    ticket, self._worker_store = secrets.token_hex(6), self._rendezvous.take_worker_store()
+                assert self._worker_store is not None
+                self._exchange = RankExchange(self.info, ticket, self._rendezvous.is_round_over)
+                self.liveness.drain_backlog()
+                return ExchangeOpened(ticket, self._worker_store.host())
+            case PublishOffer(application):
+                self._exchange.publish_offer(application)
+            case AgreeWhetherMixed(ranks):
+                return FoundMixed(ranks) if self._exchange.is_mixed() else None
+            case CollectOffers():
+                return OffersCollected(tuple(self._exchange.collect_offers()))
+            case PublishAssignments(assignments):
+                self._exchange.publish_assignments(assignments)
+            case AwaitAssignment():
+                return Assigned(self._exchange.wait_for_assignment())
+            case PublishAddress(address, ports, round_id):
+                self._exchange.publish_address(address, ports, round_id)
+                return AddressKnown(address, ports)
+            case AwaitAddress(round_id):
+                return AddressKnown(*self._exchange.wait_for_address(round_id))
+        return None
+
+    def perform_on_sockets(self, action: SocketAction) -> Event | None:
+        match action:
+            case OpenWorkerStore():
+                with rendezvous_errors(f"run {self._handler.run_id!r}"):
+                    return WorkerStoreOpened(self._open_worker_store(action))
+            case CloseWorkerStore() if self._worker_store is not None:
+                self._worker_store.close()
+            case Connect(address, seconds):
+                try:
+                    connect(*address, seconds).close()
+                except OSError as error:
+                    return ConnectionFailed(str(error))
+            case InspectMachine(members):
+                own_addresses = frozenset(filter(is_this_host, sorted({member.host for member in members})))
+                free_ports = frozenset(filter(is_port_free, sorted({member.liveness_port for member in members})))
+                return MachineInspected(members, own_addresses, free_ports)
+            case WatchNeighbour(neighbour):
+                self.neighbour.close()
+                watched = ("", 0, "") if neighbour is None else (neighbour.host, neighbour.port, neighbour.member.node)
+                self.neighbour = LivenessWatcher(*watched)
+            case DismissSign():
+                self.neighbour.refused.clear()
+            case WatchAsStandby(True):
+                self.standby.start()
+            case WatchAsStandby(False):
+                self.standby.stop()
+        return None
+
+    def _open_worker_store(self, action: OpenWorkerStore) -> Address | None:
+        """A lookup can be slow, so the hosts of the ports in use are looked at only if no other port is free."""
+        store = self._worker_store
+        assert store is not None
+        host, anywhere = store.host(action.peer), {given.port for given in action.in_use}
+        if action.opened is not None and action.opened not in anywhere:
+            return Address(host, action.opened)
+        if (port := store.open_avoiding(anywhere)) is None:
+            here = (
+                given for given in action.in_use if given.host == host or is_this_host(given.host, LOOKUP_TIMEOUT_S)
+            )
+            port = store.open_avoiding({given.port for given in here})
+        return None if port is None else Address(host, port)
+
+
+def _liveness_ports(ports: Sequence[int]) -> Sequence[int]:
+    """Return the upper half of a range, from its end. The lower half stays free for the workers' stores."""
+    return (0,) if 0 in ports else ports[(len(ports) + 1) // 2 :][::-1]

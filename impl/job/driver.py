@@ -1,0 +1,252 @@
+"""Runs the machine of ``model/job/machine`` for one node: it performs the actions, and reports what came of them."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from rallypoint.impl.core import outage
+from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.core.open_files import reserve_open_files
+from rallypoint.impl.core.options import DEFAULTS
+from rallypoint.impl.core.policy import Watchdog
+from rallypoint.impl.job.connections import Connections
+from rallypoint.impl.job.problems import EXPECTED_ERRORS, Problems
+from rallypoint.impl.job.record import JobStore
+from rallypoint.impl.job.requests import perform_on_keys, perform_on_run
+from rallypoint.impl.job.trace import JobTrace
+from rallypoint.model.job import FAILED
+from rallypoint.model.job.admission import LastCall
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.limits import compute_limits
+from rallypoint.model.job.machine import life
+from rallypoint.model.job.machine.actions import (
+    Action,
+    AwaitNews,
+    BestEffort,
+    ExchangeAction,
+    Handover,
+    JoinAction,
+    KeyAction,
+    Log,
+    LogOutage,
+    Reply,
+    Retried,
+    RetriedOnce,
+    RunAction,
+    SocketAction,
+    Trace,
+    WorkerAction,
+    unwrap,
+)
+from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
+from rallypoint.model.job.machine.phases import Phase, StandingAside
+from rallypoint.model.job.machine.state import Ready, Setup
+from rallypoint.model.job.machine.values import Link, Problem, Topic
+from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.state import STOPPED
+
+_runs_of_this_process: set[str] = set()
+
+
+class NodeSpec(NamedTuple):
+    """What PyTorch's agent knows about its node."""
+
+    launch: Launch
+    workers: int
+    max_restarts: int
+    barrier_timeout: float
+    stop_timeout: float
+    monitor_interval: float
+
+
+class Agent(Protocol):
+    """The side of a node that has the processes."""
+
+    def perform_on_workers(self, action: WorkerAction) -> Event | None:
+        """Return the answer, or None for Done."""
+
+    def wait_for_workers(self, seconds: float, alarms: Sequence[int], *, is_job_ending: bool) -> str:
+        """Wait until a worker ends or a descriptor is readable, and return RUNNING, SUCCEEDED or FAILED."""
+
+    def has_guard_struck(self) -> bool: ...
+
+
+class Driver:
+    """It is also the ``JoinPolicy`` of its rendezvous, whose questions become events. Raises ValueError."""
+
+    def __init__(self, handler: AnyHandler, spec: NodeSpec, agent: Agent) -> None:
+        self._handler = handler
+        self._rendezvous = rendezvous = handler.rendezvous
+        self._agent = agent
+        rules = Rules(*rendezvous.bounds, handler.options.node_unit)
+        reserve_open_files(rules.max_nodes, spec.workers, hosts_store=rendezvous.hosts_store)
+        self.name = secrets.token_hex(6)
+        self.connections = Connections(handler, rules, self.name)
+        self.problems = Problems()
+        setup = self._describe_setup(rules, spec)
+        _runs_of_this_process.add(handler.run_id)
+        self._trace = JobTrace(setup)
+        self._job = JobStore(rendezvous.job_store(), rendezvous.job_bell(), self._trace)
+        self._ready = life.begin(setup)
+        self.watchdog = Watchdog(setup.limits.blocked_s, self._is_awaited)
+        handler.attach_agent(self)
+
+    def run(self, event: Event) -> Handover:
+        """Tell the machine of the event, and go on until it has an action for the caller."""
+        is_inside_join = isinstance(event, Asked)  # The protocol's driver feeds the watchdog, and knows its own waits.
+        while True:
+            last, link, now = self._ready, self._read_link(), time.monotonic()
+            self._ready = ready = life.advance(last, event, link, now)
+            self._trace.record_step(last, event, now, ready)
+            if not is_inside_join or isinstance(ready.phase, StandingAside):
+                self.watchdog.feed()
+            if isinstance(result := self._carry_out(ready, now), Handover):
+                return result
+            event = result
+
+    def close(self) -> None:
+        try:
+            self._rendezvous.close()
+        finally:
+            self.connections.close()
+
+    def _carry_out(self, ready: Ready, now: float) -> Event | Handover:
+        answer: Event = Woken()
+        for action in ready.actions:
+            if isinstance(action, Handover):
+                return action
+            try:
+                answer = self._perform_action(ready.phase, action) or Done(unwrap(action))
+            except EXPECTED_ERRORS as error:
+                return Failed(self.problems.from_error(error), unwrap(action), now)
+        if ready.wake_at is not None:
+            time.sleep(max(0.0, ready.wake_at - time.monotonic()))
+            return Woken()
+        return ready.event or answer
+
+    def _perform_action(self, phase: Phase, action: Action) -> Event | None:
+        """The simulation aims its faults by the two arguments of this method."""
+        match action:
+            case AwaitNews():
+                return self._await_news(action)
+            case RunAction():
+                return perform_on_run(action, self._handler)
+            case KeyAction():
+                return perform_on_keys(action, self._job, self._rendezvous)
+            case JoinAction():
+                return self.connections.join(action)
+            case ExchangeAction():
+                return self.connections.perform_exchange(action)
+            case SocketAction():
+                return self.connections.perform_on_sockets(action)
+            case WorkerAction():
+                return self._agent.perform_on_workers(action)
+            case Trace(decision):
+                self._trace.record(decision)
+            case Log(line, level):
+                tell(line, getattr(logging, level))
+            case LogOutage(line):
+                outage.logger.warning("%s", line)
+            case BestEffort(inner):
+                with suppress(*EXPECTED_ERRORS):
+                    self._perform_action(phase, inner)
+            case Retried(inner, seconds):
+                request = partial(self._perform_action, phase, inner)
+                return outage.retry_during_outage(request, seconds, self._rendezvous.where)
+            case RetriedOnce(inner, until):
+                return outage.retry_once(partial(self._perform_action, phase, inner), until)
+        return None
+
+    def _await_news(self, wait: AwaitNews) -> News:
+        neighbour, workers = self.connections.neighbour, STOPPED
+        if wait.has_workers:
+            descriptors = neighbour.descriptor(), self._job.change_descriptor() if wait.heeds_notifications else None
+            alarms = [descriptor for descriptor in descriptors if descriptor is not None]
+            workers = self._agent.wait_for_workers(wait.seconds, alarms, is_job_ending=wait.is_job_ending)
+        elif wait.seconds:
+            time.sleep(wait.seconds)
+        sign = neighbour.sign if neighbour.refused.is_set() else None
+        return News(workers, workers == FAILED and self._agent.has_guard_struck(), sign, self._job.may_have_changed())
+
+    def _read_link(self) -> Link:
+        rendezvous = self._rendezvous
+        return Link(
+            rendezvous.node_id,
+            rendezvous.is_member,
+            rendezvous.hosts_store,
+            self._handler.has_joined,
+            rendezvous.slack,
+            rendezvous.had_outage_recently(),
+            rendezvous.has_outlived_store,
+            rendezvous.standby_until,
+            self.connections.standby.witness,
+        )
+
+    def _describe_setup(self, rules: Rules, spec: NodeSpec) -> Setup:
+        handler, rendezvous, options = self._handler, self._rendezvous, self._handler.options
+        limits = compute_limits(
+            join_s=rendezvous.timeout,
+            last_call_s=options.last_call_timeout,
+            heartbeat_s=rendezvous.heartbeat_timeout,
+            health_check_s=options.health_timeout if options.health_command else 0.0,
+            stop_s=spec.stop_timeout,
+            barrier_s=spec.barrier_timeout,
+            outage_s=options.outage_timeout,
+            is_outage_timeout_set=options.outage_timeout != DEFAULTS.outage_timeout,
+        )
+        return Setup(
+            rules=rules,
+            limits=limits,
+            name=self.name,
+            label=handler.local_addr or socket.gethostname(),
+            launch=spec.launch,
+            workers=spec.workers,
+            max_restarts=spec.max_restarts,
+            node_rank=options.node_rank,
+            run_id=handler.run_id,
+            store_name=rendezvous.where,
+            store_outlives_job=rendezvous.store_outlives_job,
+            serves_worker_store=handler.use_agent_store,
+            monitor_interval_s=spec.monitor_interval,
+            pid=os.getpid(),
+            liveness_port=self.connections.liveness.port,
+            ran_before=handler.run_id in _runs_of_this_process,
+            started_at=time.monotonic(),
+            wall_time=time.time(),
+        )
+
+    def _is_awaited(self) -> bool:
+        """Do other nodes wait for this one? The heartbeat's thread asks this when the machine no longer gets to run."""
+        rendezvous = self._rendezvous
+        return not rendezvous.is_member or self._agent.has_guard_struck() or rendezvous.membership_status().stale
+
+    def judge_last_call(self, joined: int) -> LastCall:
+        return LastCall(self._ask(Asked(Topic.LAST_CALL, joined, self._rendezvous.joined_nodes())))
+
+    def awaits_members(self, joined: int) -> bool:
+        return bool(self._ask(Asked(Topic.MEMBERS, joined, self._rendezvous.joined_nodes())))
+
+    def awaits_waiting_nodes(self, joined: int) -> bool:
+        return bool(self._ask(Asked(Topic.WAITING_NODES, joined)))
+
+    def wait_for_turn(self) -> None:
+        self._ask(Asked(Topic.TURN))
+
+    def must_give_way(self) -> bool:
+        return bool(self._ask(Asked(Topic.GIVING_WAY)))
+
+    def _ask(self, question: Asked) -> LastCall | bool | None:
+        reply = self.run(question)
+        assert isinstance(reply, Reply)
+        if isinstance(reply.answer, Problem):
+            raise self.problems.to_error(reply.answer)
+        return reply.answer

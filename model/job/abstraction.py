@@ -1,0 +1,178 @@
+"""Asks the machine that runs in every agent for the steps of ``system.py``, so that no rule exists twice.
+
+**The abstraction of time.** ``system.py`` has no clock, so the machine is asked at the extremes of each time limit:
+
+* A limit that only saves requests or gathers evidence has always run out. The step can still come at any later moment.
+* The grace period and the exit barrier have either just begun (``Decide``), or have run out (``TimeOut``).
+* A doubt is looked at in the last moment in which the guard may still let workers run, or infinitely late. So a machine
+  that waits too briefly, or that trusts a hint, takes over from running workers, and the explorer finds two groups.
+
+The reads of one step all see the same state of the store. The defaults stand for all options, because the relations
+between the limits are tested over all their values.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from functools import cache, lru_cache
+
+from rallypoint.model.job.assignments import Neighbour
+from rallypoint.model.job.evidence import Evidence, Failure
+from rallypoint.model.job.fencing import Sign
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.limits import DEFAULT_LIMITS
+from rallypoint.model.job.machine import life
+from rallypoint.model.job.machine.actions import (
+    Action,
+    CallRoll,
+    ExamineWorkers,
+    Join,
+    JoinBriefly,
+    MarkDead,
+    MarkStopped,
+    ReadMembership,
+    ReadRecord,
+    ReadRound,
+    ReturnResult,
+)
+from rallypoint.model.job.machine.events import (
+    Event,
+    Failed,
+    JoinAbandoned,
+    MachineInspected,
+    MembershipRead,
+    News,
+    ProbeEnded,
+    RecordRead,
+    RollCalled,
+    RoundRead,
+    WorkersExamined,
+)
+from rallypoint.model.job.machine.phases import (
+    Arriving,
+    Departing,
+    Doubting,
+    Hosting,
+    Inspecting,
+    Joining,
+    Phase,
+    Regrouping,
+    Reporting,
+    Round,
+    Running,
+    ShutOut,
+    Timers,
+)
+from rallypoint.model.job.machine.running import FINISHING_PROBES
+from rallypoint.model.job.machine.state import NodeState, Ready, Setup
+from rallypoint.model.job.machine.values import Link, Problem, SignOfLife, Trouble
+from rallypoint.model.job.node import Node
+from rallypoint.model.job.record import RUNNING, Member, Record, RollCall
+from rallypoint.model.job.roster import Roster
+from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.state import NO_RECORD
+
+NOW = 0.0
+LONG_AGO = -math.inf
+_MEMBER = Member("member", "ticket", "lease", lifetime=DEFAULT_LIMITS.lifetime_s)
+_NEIGHBOUR = Neighbour(0, _MEMBER, "", 0)
+_SIGNALLED = Problem(Trouble.ABORTED)
+
+
+@cache
+def _node(rules: Rules) -> NodeState:
+    link = Link(is_member=True, has_joined=True)
+    return NodeState(
+        Setup(rules, DEFAULT_LIMITS, "self"), link, has_inspected_machine=True, tickets=("",), renewed_at=NOW
+    )
+
+
+def _feed(phase: Phase, node: NodeState, *events: Event, now: float = NOW) -> Ready:
+    ready = Ready(phase, node)
+    for event in events:
+        ready = life.step(ready.phase, event, ready.node, now)
+    return ready
+
+
+@cache
+def joins(rules: Rules, record: Record) -> bool:
+    return _feed(Joining(), _node(rules), RecordRead(record, NOW)).actions == (Join(),)
+
+
+def gives_up_joining(rules: Rules, record: Record, max_restarts: int, living: int) -> bool:
+    """Does a member of the recorded round give up before ``join_timeout``, if only so many nodes live?"""
+    node = _node(rules)._replace(known=record, setup=_node(rules).setup._replace(max_restarts=max_restarts))
+    if not isinstance(_feed(Joining(), node, RecordRead(NO_RECORD, NOW)).actions[-1], JoinBriefly):
+        return False
+    return _feed(Joining(), node, JoinAbandoned(living)).actions != (Join(),)
+
+
+@cache
+def takes_over(rules: Rules, *, may_still_run: bool) -> bool:
+    """Does a doubting node count a member as stopped, of which it has no proof?"""
+    doubted = Record("job", "round", 1, RUNNING, doubt="doubt")
+    now = DEFAULT_LIMITS.kill_s if may_still_run else math.inf
+    events = RecordRead(doubted, now), RoundRead(doubted, Roster((_MEMBER,)))
+    return MarkStopped(_MEMBER.ticket) in _feed(Doubting(doubted, since=NOW), _node(rules), *events, now=now).actions
+
+
+@cache
+def counts_as_stopped(rules: Rules, sign: Sign) -> bool:
+    """Does the node that finds this sign of a member's end record it as proof?"""
+    if sign is Sign.PORT_FREE:
+        found = MachineInspected((_MEMBER,), frozenset({_MEMBER.host}), frozenset({_MEMBER.liveness_port}))
+        ready = _feed(Inspecting(Arriving()), _node(rules), found)
+    else:
+        running = Running(Round(Node("self", "round", 1), 2, _NEIGHBOUR, NO_RECORD), NOW)
+        ready = _feed(running, _node(rules), News(RUNNING, sign=sign), ProbeEnded(SignOfLife.MISSING))
+    return MarkDead(_MEMBER.ticket, is_proved=True) in ready.actions
+
+
+def regroups_again(rules: Rules, record: Record, round_id: str, workers: str) -> bool:
+    """Does a member of this round keep its workers and join once more, after its exchange has broken off?"""
+    node = _node(rules)._replace(known=Record(round_id=round_id))
+    ready = _feed(Regrouping(workers, deadline=math.inf), node, Failed(Problem(Trouble.INTERRUPTED)))
+    if isinstance(ready.phase, Regrouping):
+        ready = _feed(ready.phase, node, WorkersExamined(Evidence(), was_killed=False), RecordRead(record, NOW))
+    return isinstance(ready.phase, Regrouping)
+
+
+def keeps_hosting(rules: Rules, record: Record, living: frozenset[str]) -> bool:
+    ready = _feed(Hosting(), _node(rules), RecordRead(record, NOW))
+    if isinstance(ready.phase, Hosting):
+        ready = _feed(ready.phase, ready.node, RoundRead(record, Roster(), living))
+    return isinstance(ready.phase, Hosting)
+
+
+def is_not_needed(rules: Rules, record: Record, launch: Launch, launches: tuple[Launch, ...]) -> bool:
+    """Does a node that has come too late for this job exit with 0?"""
+    node = _node(rules)._replace(came_late=True, setup=_node(rules).setup._replace(launch=launch))
+    ready = _feed(ShutOut(Problem(Trouble.CLOSED)), node, RoundRead(record, Roster(launches=launches)))
+    return ready.phase == Reporting(ReturnResult(was_needed=False))
+
+
+@lru_cache(maxsize=1 << 16)
+def look(
+    rules: Rules, me: Node, record: Record, membership: MembershipRead, call: RollCall, *, time_is_up: bool
+) -> Action | Phase:
+    """Answer a member's reads, and return its first other action, or the phase for which it leaves its round."""
+    since = LONG_AGO if time_is_up else NOW
+    timers = Timers(
+        finished=since, suspected=since, missing=since, roll_call_wanted=LONG_AGO, evidence_awaited=LONG_AGO
+    )
+    round = Round(me._replace(failure=Failure()), len(call.members), _NEIGHBOUR, record)
+    phase = Departing(round, NOW, problem=_SIGNALLED) if me.leaving else Running(round, NOW)
+    answers: dict[type[Action], Event] = {
+        ReadRecord: RecordRead(record, NOW),
+        ReadMembership: membership,
+        ReadRound: RoundRead(record, Roster(call.members)),
+        CallRoll: RollCalled(call),
+        ExamineWorkers: WorkersExamined(Evidence(), was_killed=False),
+    }
+    ready = _feed(replace(phase, timers=timers, failed_probes=FINISHING_PROBES), _node(rules), News(me.workers))
+    while isinstance(ready.phase, Running):
+        if (answer := answers.get(type(ready.actions[-1]))) is None:
+            return ready.actions[-1]
+        ready = _feed(ready.phase, ready.node, answer)
+    return ready.phase

@@ -1,0 +1,188 @@
+"""What a coordinator makes of its plan: the roster of the next round, and one assignment for every node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rallypoint.model.job import messages
+from rallypoint.model.job.fates import Fate, Fates, group_by_fate
+from rallypoint.model.job.fencing import GivenPort
+from rallypoint.model.job.identity import Launch, host_of, merge_launches
+from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
+from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
+from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
+from rallypoint.model.job.record import WORKER_FAILURE, Member, Record, RollCall
+from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
+from rallypoint.model.job.rules import Rules
+
+
+class Application(NamedTuple):
+    """A node's offer, with the facts that the plan does not depend on.
+
+    ``down_s`` is how long it has had no workers, and ``joining_s`` how long it has known that its last round is over.
+    ``ports`` are those that were in use in that round.
+    """
+
+    offer: Offer
+    pid: int
+    host: str
+    liveness_port: int
+    down_s: float
+    joining_s: float = 0.0
+    ports: tuple[GivenPort, ...] = ()
+
+
+class Address(NamedTuple):
+    """The workers' MASTER_ADDR and MASTER_PORT."""
+
+    host: str
+    port: int
+
+
+class Neighbour(NamedTuple):
+    """The member whose process a node watches."""
+
+    rank: int
+    member: Member
+    host: str
+    port: int
+
+
+class Assignment(NamedTuple):
+    """One node's part of the plan. ``ranks`` is set for START and RESUME, and ``refusal`` for REFUSE."""
+
+    action: str
+    record: Record
+    ranks: Ranks | None = None
+    neighbour: Neighbour | None = None
+    summary: RoundSummary = RoundSummary()
+    refusal: str = ""
+    launches: tuple[Launch, ...] = ()
+    attempt: int | None = None
+    """How often the job's workers were restarted. It is None if the round has an agent that counts only failures."""
+    lifetime: float = 0.0
+    """The longest ``lifetime`` of the round's members."""
+    stopped_round: str = ""
+    """The id of the last round, if all its members are known to have stopped their workers."""
+    ticket: str = ""
+    """The ticket of the offer that this answers. It is empty if the coordinator is of an earlier release."""
+    runs_other_command: bool = False
+    """Whether that is the reason for the refusal."""
+
+
+class LastRound(NamedTuple):
+    """What a coordinator has read about the recorded round."""
+
+    record: Record
+    roster: Roster
+    living: frozenset[str]
+    call: RollCall | None
+    """The roll call, if that round is still active."""
+    stopped: tuple[int, ...]
+    """The ranks of the members that are known to have stopped their workers."""
+    fates: Fates
+    """What has become of the members that have made no offer."""
+
+
+def with_distinct_labels(applications: Sequence[Application]) -> tuple[Application, ...]:
+    """Add the process id to the labels of nodes that share a host."""
+    counts = Counter(application.offer.member.label for application in applications)
+    labelled = []
+    for application in applications:
+        member = application.offer.member
+        if counts[member.label] > 1:
+            member = member._replace(label=f"{member.label}[{application.pid}]")
+        labelled.append(application._replace(offer=application.offer._replace(member=member)))
+    return tuple(labelled)
+
+
+def complete_plan(
+    rules: Rules, last: LastRound, plan: Plan, applications: Sequence[Application], heartbeat_s: float, wall_time: float
+) -> tuple[Plan, Roster]:
+    """Charge the hosts that keep being lost, and return the plan with the roster of its round."""
+    if plan.action != START:
+        return plan, last.roster._replace(members=tuple(offer.member for offer in plan.nodes))
+    before = last.roster if plan.record.job_id == last.record.job_id else Roster()
+    present = {application.offer.member.node for application in applications}
+    lost = [member for member in before.members if member.node not in present and member.ticket not in last.fates.left]
+    losses = update_losses(before.losses, lost, present, wall_time)
+    plan = charge_returning_nodes(rules, last.record, plan, losses, wall_time)
+    members = tuple(offer.member for offer in plan.nodes)
+    staying = {member.node for member in members}
+    absent = [member for member in before.members if member.node not in staying]
+    by_fate = group_by_fate(last.record, absent, last.fates, present, last.living)
+    changes = messages.describe_changes(last.record, before, members, by_fate)
+    if before.members and plan.record.restarts > last.record.restarts:
+        changes += (f"that uses up a restart, because the same host keeps being lost (restart {plan.record.restarts})",)
+    survivors = [it for it in applications if it.offer.known.round == plan.record.round - 1]
+    down_s = max((survivor.down_s for survivor in survivors), default=0.0)
+    if survivors and Fate.SILENT in by_fate:  # A silent node had stopped the training before anybody noticed it.
+        unnoticed_s = 0.0 if last.record.cause == WORKER_FAILURE else heartbeat_s
+        down_s = max(down_s, unnoticed_s + max(survivor.joining_s for survivor in survivors))
+    summary = RoundSummary(
+        round=plan.record.round,
+        started=wall_time,
+        nodes=len(members),
+        previous_nodes=len(before.members),
+        restarts=plan.record.restarts,
+        changes=changes,
+        down_s=down_s,
+    )
+    return plan, Roster(
+        members,
+        merge_launches(application.offer.launch for application in applications),
+        (*before.history, summary)[-MAX_HISTORY_ROUNDS:],
+        max(before.largest_size, len(members)),
+        before.total_down_s + down_s,
+        losses=losses,
+    )
+
+
+def _explain_refusal(plan: Plan, roster: Roster, offers: Sequence[Offer], wall_time: float) -> str | None:
+    """Return None if only their command speaks against the refused nodes."""
+    if (conflict := find_rank_conflict(offers)) is not None:
+        names = " and ".join(offer.member.label for offer in conflict)
+        return f"{names} both have --node-rank={conflict[0].node_rank}: give every node its own rank"
+    if (conflict := find_unit_conflict(offers)) is not None:
+        units = " and ".join(f"{offer.member.label} has node_unit={offer.node_unit}" for offer in conflict)
+        return f"{units}: give all nodes the same value"
+    for offer in plan.nodes:
+        if keeps_being_lost(offer.member.label, roster.losses, wall_time):
+            return messages.describe_rejected_host(host_of(offer.member.label))
+    return None
+
+
+def assign(
+    rules: Rules, last: LastRound, plan: Plan, roster: Roster, applications: Sequence[Application], wall_time: float
+) -> tuple[Assignment, ...]:
+    """Return one assignment for each application."""
+    has_stopped = bool(last.roster.members) and rules.frees_port(last.stopped, len(last.roster.members))
+    by_node = {application.offer.member.node: application for application in applications}
+    offers = [application.offer for application in applications]
+    refusal = _explain_refusal(plan, roster, offers, wall_time) if plan.action == REFUSE else ""
+    text = messages.OTHER_COMMAND if refusal is None else refusal
+    outsider = Assignment("", plan.record, refusal=text, runs_other_command=refusal is None)
+    lifetimes = [offer.member.lifetime for offer in plan.nodes]
+    attempt = plan.record.round - plan.record.first_round if all(lifetimes) else None
+    lifetime = max(lifetimes, default=0.0)
+    assignments = {}
+    for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
+        rank = (ranks.group_rank + 1) % ranks.group_world_size
+        other = by_node[plan.nodes[rank].member.node]
+        neighbour = Neighbour(rank, other.offer.member, other.host, other.liveness_port if len(plan.nodes) > 1 else 0)
+        assignments[offer.member.node] = Assignment(
+            action=plan.action,
+            record=plan.record,
+            ranks=ranks,
+            neighbour=neighbour,
+            summary=roster.history[-1],
+            launches=roster.launches,
+            attempt=attempt,
+            lifetime=lifetime,
+            stopped_round=last.record.round_id if has_stopped else "",
+        )
+    for offer in offers:
+        assignments.setdefault(offer.member.node, outsider._replace(action=plan.action_of(offer)))
+    return tuple(assignments[offer.member.node]._replace(ticket=offer.member.ticket) for offer in offers)

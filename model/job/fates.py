@@ -1,0 +1,57 @@
+"""What has become of the members that a round has lost."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from enum import Enum
+from typing import NamedTuple
+
+from rallypoint.model.job.identity import process_of
+from rallypoint.model.job.record import Member, Record
+from rallypoint.model.job.roster import Roster
+
+
+class Fate(Enum):
+    REPLACED = "{} gave its place to a standby"
+    BENCHED = "{} became a standby"
+    LEFT = "{} left"
+    DEAD = "lost {} (connection reset)"
+    LATE = "lost {} (not back in time)"
+    SILENT = "lost {} (no heartbeat)"
+
+
+class Fates(NamedTuple):
+    """The tickets of the members that have reported their exit, and of those whose process seems to have ended."""
+
+    left: frozenset[str] = frozenset()
+    dead: frozenset[str] = frozenset()
+
+
+NO_FATES = Fates()
+
+
+def group_by_fate(
+    record: Record, absent: Iterable[Member], fates: Fates, present: Collection[str] = (), living: Iterable[str] = ()
+) -> dict[Fate, list[Member]]:
+    """``present`` names all nodes that have joined, and ``living`` holds the rendezvous ids that have a heartbeat."""
+    processes = set(map(process_of, living))
+    by_fate: dict[Fate, list[Member]] = {}
+    for member in absent:
+        if record.replace_suspect and member.node == record.suspect:
+            fate = Fate.REPLACED
+        elif member.node in present:
+            fate = Fate.BENCHED
+        elif member.ticket in fates.left:
+            fate = Fate.LEFT
+        elif member.ticket in fates.dead:
+            fate = Fate.DEAD
+        elif process_of(member.rendezvous_id) in processes:
+            fate = Fate.LATE
+        else:
+            fate = Fate.SILENT
+        by_fate.setdefault(fate, []).append(member)
+    return by_fate
+
+
+def find_missing(record: Record, roster: Roster) -> list[Member]:
+    return [member for rank, member in enumerate(roster.members) if rank in record.missing]

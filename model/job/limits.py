@@ -1,0 +1,148 @@
+"""The time limits of a node's life, computed once from its options. The manual's table is generated from ``Limits``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
+from rallypoint.model.job.record import Member
+
+GRACE_S = 60.0
+KILL_DELAY_S = 1.0  # The guard leaves it to the agent to kill workers that have not stopped in time.
+KILL_MARGIN_S = 1.0  # The guard and the kernel have this long to end the workers.
+STOP_MARGIN_S = 10.0  # For an agent to notice that its round is over, and to kill the workers that have not stopped.
+MAX_SHARE_OF_JOIN_TIMEOUT = 0.9
+IDLE_POLL_INTERVAL_S = 10.0
+MIN_POLL_INTERVAL_S = 0.1
+MAX_POLL_INTERVAL_S = 1.0
+POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the bounds above.
+
+
+@dataclass(frozen=True)
+class Limits:
+    """All values are in seconds."""
+
+    join_s: float
+    """A node waits for a round, or for an unreachable store (``join_timeout``)."""
+    last_call_s: float
+    """A round that has its minimum of nodes waits for more (``last_call_timeout``)."""
+    heartbeat_s: float
+    """A silent node still counts as living."""
+    health_check_s: float
+    """The health command may run (``health_timeout``). It is 0 without a command."""
+    stop_s: float
+    """Workers get to stop (``--shutdown-timeout``)."""
+    barrier_s: float
+    """A node whose workers have finished waits for the others."""
+    outage_s: float
+    """Workers go on after their node's last contact with the store (``outage_timeout``)."""
+    kill_s: float
+    """After that contact, the guard kills the workers."""
+    lifetime_s: float
+    """After that contact, all workers have surely ended. A takeover waits 1 % longer."""
+    max_outage_s: float
+    """A node with healthy workers stays without its store. If you set ``outage_timeout``, that is added."""
+    idle_poll_s: float
+    """A member reads the record even without a notification, because one can get lost."""
+    blocked_s: float
+    """An agent that is blocked keeps its heartbeat while others wait for it."""
+    survivors_s: float
+    """A job with no restart left waits for the members that it has counted on."""
+    grace_s: float = GRACE_S
+    """Healthy workers keep running without a node that nobody could replace."""
+    store_grace_s: float = 10.0
+    """A node that is ready to exit waits for an unreachable store."""
+    probe_s: float = 0.2
+    """A member whose liveness connection has ended may take to answer, beyond one poll."""
+    finishing_probe_s: float = 5.0
+    """A member without a heartbeat may take to answer, once other members have finished."""
+    signal_settle_s: float = 0.5
+    """A node whose worker was killed delays its answer to the roll call, in case the agent is killed next."""
+    evidence_s: float = 2.0
+    """Workers that wait for a failed peer get to fail, too, before their node answers the roll call."""
+    traceback_s: float = 1.5
+    """Once the job has failed, workers get to fail with their own error."""
+    settle_s: float = 2.0
+    """A living node may be without a lease between two rounds. A slow store adds to this."""
+    return_s: float = 15.0
+    """After an outage, the other members get to follow the first one that is back."""
+    connect_s: float = 3.0
+    """One attempt to reach the workers' store may take."""
+    own_address_s: float = 10.0
+    """Rank 0 tries its own address, because the name in ``--local-addr`` may appear after its node."""
+    partition_s: float = 20.0
+    """A node that has never reached rank 0 tries, before it takes the address for wrong."""
+    late_reader_s: float = 3.0
+    """The store's host stays after a success, if a node of the last round had lost its heartbeat."""
+    cut_off_reader_s: float = 30.0
+    """The store's host waits for a finished node that has not yet learnt the outcome."""
+
+    def takeover_s(self, members: Iterable[Member]) -> float:
+        """Return how long a doubt must last until the workers of all these members have ended.
+
+        Members of early releases state no lifetime, and are assumed to have this node's.
+        """
+        return CLOCK_RATE_MARGIN * max((member.lifetime or self.lifetime_s for member in members), default=0.0)
+
+    def rejoin_s(self, members: Iterable[Member], slack_s: float) -> float:
+        """Return how long these members may take to join again, as far as this node can wait for them."""
+        seconds = max((member.stop_timeout for member in members), default=0.0) + STOP_MARGIN_S + self.health_check_s
+        return min(seconds + slack_s, MAX_SHARE_OF_JOIN_TIMEOUT * self.join_s)
+
+
+def compute_limits(
+    *,
+    join_s: float,
+    last_call_s: float,
+    heartbeat_s: float,
+    health_check_s: float,
+    stop_s: float,
+    barrier_s: float,
+    outage_s: float,
+    is_outage_timeout_set: bool,
+) -> Limits:
+    """If the user has set only ``join_timeout``, a node gives up after that time, even before ``outage_timeout``."""
+    kill_s = outage_s + stop_s + KILL_DELAY_S
+    return Limits(
+        join_s=join_s,
+        last_call_s=last_call_s,
+        heartbeat_s=heartbeat_s,
+        health_check_s=health_check_s,
+        stop_s=stop_s,
+        barrier_s=barrier_s,
+        outage_s=outage_s,
+        kill_s=kill_s,
+        lifetime_s=kill_s + KILL_MARGIN_S,
+        max_outage_s=outage_s + join_s if is_outage_timeout_set else join_s,
+        idle_poll_s=min(IDLE_POLL_INTERVAL_S, outage_s / 10),
+        blocked_s=stop_s + STOP_MARGIN_S,
+        survivors_s=silence_s(stop_s) + last_call_s + health_check_s,
+    )
+
+
+def silence_s(stop_s: float) -> float:
+    """Return how long a member may stay silent. It may have been told to leave, and wait for its workers to stop."""
+    return max(GRACE_S, stop_s + GRACE_S / 2)
+
+
+def poll_interval_s(nodes: int) -> float:
+    return min(MAX_POLL_INTERVAL_S, max(MIN_POLL_INTERVAL_S, nodes / POLLS_PER_SECOND))
+
+
+def roll_call_delay_s(rank: int, nodes: int) -> float:
+    """A roll call reads a key of every node. Low ranks take it first, so that the others seldom have to."""
+    return poll_interval_s(nodes) * min(rank**2, 2 + nodes / 20)
+
+
+DEFAULT_LIMITS = compute_limits(
+    join_s=600.0,
+    last_call_s=30.0,
+    heartbeat_s=9.0,
+    health_check_s=0.0,
+    stop_s=30.0,
+    barrier_s=300.0,
+    outage_s=120.0,
+    is_outage_timeout_set=False,
+)
+"""The limits of a node of ``rallypoint-c10d`` without any option."""

@@ -1,0 +1,118 @@
+"""The end of a job as one node sees it, and the exit code that follows from it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rallypoint.model.job import FAILED, SUCCEEDED, messages
+from rallypoint.model.job.limits import poll_interval_s
+from rallypoint.model.job.machine.actions import (
+    Action,
+    AwaitNews,
+    Log,
+    RaiseError,
+    ReadRecord,
+    ReadRound,
+    Retried,
+    RetriedOnce,
+    ReturnResult,
+)
+from rallypoint.model.job.machine.common import close_run, end_work, order_stop, reconsider_predecessor
+from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, News, RecordRead, RoundRead, Woken
+from rallypoint.model.job.machine.phases import Concluding, Reporting, ShutOut, Stopping
+from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
+from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
+from rallypoint.model.job.record import ENDED, RUNNING
+from rallypoint.model.job.roster import Roster
+
+
+def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float) -> Ready | None:
+    round, record = phase.round, phase.round.record
+    match event:
+        case Entered():
+            return perform(phase, node, ReadRound(record, fates=True))
+        case RoundRead(roster=roster, fates=fates):
+            return _announce_end(phase, node, messages.describe_end(record, roster, fates))
+        case Failed(Problem(Trouble.UNREACHABLE)):
+            return _announce_end(phase, node, f"the job has {record.phase}")
+        case Done() if record.phase == SUCCEEDED and round.was_broken and node.link.hosts_store:
+            return sleep(phase, node, now + node.limits.late_reader_s, "a node without a heartbeat may read the end")
+        case Done() | Woken() if record.phase == SUCCEEDED:
+            return end_work(round, node, "the job has succeeded")
+        case Done() if round.me.workers == RUNNING:
+            phase = replace(phase, deadline=now + node.limits.traceback_s)
+            return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
+        case News(workers) if workers == RUNNING and now < phase.deadline:
+            return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
+        case Done() | News():
+            problem = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed: {phase.summary}")
+            reporting = Reporting(RaiseError(problem, has_failed_elsewhere=True))
+            return enter(Stopping(order_stop(round, Sequel.END_OF_WORK), reporting, round), node, "the job has failed")
+    return None
+
+
+def _announce_end(phase: Concluding, node: NodeState, summary: str) -> Ready:
+    outcome = phase.round.record.phase
+    line = Log(summary, "INFO" if outcome == SUCCEEDED else "ERROR")
+    return perform(replace(phase, summary=summary), node, line, close_run(node, outcome))
+
+
+def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> Ready | None:
+    def read(action: Action) -> Ready:
+        is_worth_waiting = node.setup.store_outlives_job
+        return perform(phase, node, Retried(action, node.limits.join_s) if is_worth_waiting else RetriedOnce(action))
+
+    match event:
+        case Entered() if phase.problem.kind is Trouble.JOB_ENDED:  # The members may have failed to close the run.
+            return perform(phase, node, close_run(node, phase.problem.outcome))
+        case Entered() | Done():
+            return read(ReadRecord() if node.final_record is None else ReadRound(node.final_record, fates=True))
+        case RecordRead(record):
+            return read(ReadRound(record, fates=True))
+        case RoundRead(record):
+            return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
+        case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
+            return Ready(phase, node, event=RoundRead(node.final_record, Roster()))
+        case Failed(problem):
+            return enter(Reporting(RaiseError(problem)), node, "the job's outcome is unknown")
+    return None
+
+
+def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> Ready:
+    """A node exits with 0 only if the job that has succeeded is its own."""
+
+    def reject(why: str, reason: str) -> Ready:
+        closed = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed{why}")
+        return enter(Reporting(RaiseError(closed)), node, reason)
+
+    record = found.record
+    is_stale = record.job_id == node.predecessor.job_id and not node.came_late and node.final_record is None
+    outcome = record.phase if record.phase in ENDED and not is_stale else ""
+    if outcome == FAILED:
+        advice = ". A new job needs its own --rdzv-id" if node.came_late else ""
+        return reject(f": {messages.describe_end(record, found.roster, found.fates)}{advice}", "the job has failed")
+    if not outcome and problem.kind is not Trouble.CLOSED_AS_SUCCESS:
+        return enter(Reporting(RaiseError(problem)), node, "nothing says that the job has succeeded")
+    if not outcome and node.had_workers_failed:
+        return reject(", and the workers of this node have failed", "its own workers have failed")
+    why = node.rules.why_another_job(
+        node.setup.launch,
+        found.roster.launches if outcome else (),
+        came_late=node.came_late,
+        ran_before=node.setup.ran_before,
+        finished_before=node.finished_before,
+    )
+    if why:
+        advice = "Give this job its own --rdzv-id (run_id in a LaunchConfig)"
+        return reject(f": a job has succeeded under this id, but {why}. {advice}", "it belongs to another job")
+    line = "the job has succeeded; this node is not needed. A new job needs its own --rdzv-id"
+    return enter(Reporting(ReturnResult(was_needed=False)), node, "its job has succeeded").after(Log(line, "WARNING"))
+
+
+def step_reporting(phase: Reporting, event: Event, node: NodeState, now: float) -> Ready | None:
+    match event, phase.result:
+        case Entered(), RaiseError(has_failed_elsewhere=True) if node.had_workers_failed:
+            return perform(phase, node, ReturnResult(), reason="its own workers have failed, too")
+        case Entered(), result:
+            return perform(phase, node, result)
+    return None

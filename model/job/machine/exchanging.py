@@ -1,0 +1,175 @@
+"""The rank exchange that follows a rendezvous.
+
+1. Every node writes its offer, and then takes part in PyTorch's own exchange, which all kinds of nodes understand.
+2. After that, a missing offer means a node of PyTorch or of an early release. Such a round is *mixed*, and keeps
+   PyTorch's ranks. Otherwise the coordinator plans the round and writes an assignment for every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from rallypoint.model.job import planning
+from rallypoint.model.job.assignments import (
+    Application,
+    Assignment,
+    LastRound,
+    assign,
+    complete_plan,
+    with_distinct_labels,
+)
+from rallypoint.model.job.events import Planned
+from rallypoint.model.job.machine.actions import (
+    Action,
+    AgreeWhetherMixed,
+    AwaitAssignment,
+    BestEffort,
+    CloseWorkerStore,
+    CollectOffers,
+    DeleteRound,
+    ExchangeAsPyTorch,
+    OpenExchange,
+    PublishAssignments,
+    PublishOffer,
+    ReadLastRound,
+    ReplaceRecord,
+    RetriedOnce,
+    Trace,
+    WriteRoster,
+)
+from rallypoint.model.job.machine.events import (
+    Assigned,
+    Done,
+    Entered,
+    Event,
+    ExchangeOpened,
+    FoundMixed,
+    LastRoundRead,
+    OffersCollected,
+    RanksExchanged,
+    RecordReplaced,
+    Returned,
+)
+from rallypoint.model.job.machine.phases import Coordinating, Exchanging
+from rallypoint.model.job.machine.queuing import may_be_kept_out, owns_place
+from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, finish, perform
+from rallypoint.model.job.machine.values import Trouble
+from rallypoint.model.job.ranks import Offer
+from rallypoint.model.job.record import Member
+
+
+def step_exchanging(phase: Exchanging, event: Event, node: NodeState, now: float) -> Ready | None:
+    keeps_workers = phase.regroup_until is not None
+    match event:
+        case Entered():
+            return perform(phase, node, OpenExchange(node.member_ticket if keeps_workers else ""))
+        case ExchangeOpened(ticket, host):
+            if not keeps_workers:
+                node = node._replace(tickets=(*node.tickets, ticket))
+            offer = PublishOffer(_application(node, now, host, keeps_workers))
+            return perform(phase, node, _request(phase, offer), _request(phase, ExchangeAsPyTorch()))
+        case RanksExchanged(ranks):
+            return perform(phase, node, _request(phase, AgreeWhetherMixed(ranks)))
+        case Done() if phase.is_coordinator:
+            return enter(Coordinating(phase), node, "it has rank 0 in the rendezvous")
+        case Done() | Returned():
+            return perform(phase, node, _request(phase, AwaitAssignment()))
+        case FoundMixed() | Assigned():
+            return finish(phase, node, event)
+    return None
+
+
+def _request(phase: Exchanging, action: Action) -> Action:
+    return action if phase.regroup_until is None else RetriedOnce(action, phase.regroup_until)
+
+
+def _application(node: NodeState, now: float, host: str, keeps_workers: bool) -> Application:
+    setup = node.setup
+    member = Member(
+        node=setup.name,
+        ticket=node.tickets[-1],
+        rendezvous_id=node.link.node_id,
+        max_restarts=setup.max_restarts,
+        label=setup.label,
+        stop_timeout=node.limits.stop_s,
+        lifetime=node.limits.lifetime_s,
+        host=host,
+        liveness_port=setup.liveness_port,
+    )
+    offer = Offer(
+        member=member,
+        role=setup.launch.role,
+        workers=setup.workers,
+        hosts_store=node.link.hosts_store,
+        node_rank=setup.node_rank,
+        known=node.known,
+        last_rank=node.last_rank,
+        workers_running=keeps_workers,
+        predecessor=node.predecessor.job_id,
+        launch=setup.launch,
+        known_launches=node.known_launches,
+        witnessed_round=node.witnessed_round,
+        node_unit=node.rules.node_unit,
+    )
+    down_s = 0.0 if node.down_since is None else now - node.down_since
+    return Application(offer, setup.pid, host, setup.liveness_port, down_s, now - node.joining_since, node.ports.in_use)
+
+
+def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: float) -> Ready | None:
+    match event:
+        case Entered():
+            return perform(phase, node, _request(phase.caller, CollectOffers()))
+        case OffersCollected(applications):
+            return _read_last_round(replace(phase, applications=with_distinct_labels(applications)), node)
+        case LastRoundRead(last):
+            if may_be_kept_out(node, last.record):  # The record may be newer than the rendezvous.
+                node = node.with_place(may_have_to_give_way=True)
+                if not owns_place(node, last.record, last.roster):
+                    return fail(phase, node, Trouble.INTERRUPTED, "the members of the last round need their places")
+            if any(application.offer.member.rendezvous_id not in last.living for application in phase.applications):
+                return fail(phase, node, Trouble.INTERRUPTED, "a node was lost after it had made its offer")
+            return _plan(phase, event, node)
+        case RecordReplaced(is_written):
+            return perform(phase, node, *phase.publication) if is_written else _read_last_round(phase, node)
+        case Done():
+            return finish(phase, node)
+    return None
+
+
+def _read_last_round(phase: Coordinating, node: NodeState) -> Ready:
+    offers = tuple(application.offer for application in phase.applications)
+    return perform(phase, node, _request(phase.caller, ReadLastRound(offers)))
+
+
+def _plan(phase: Coordinating, read: LastRoundRead, node: NodeState) -> Ready:
+    last, offers = read.last, tuple(application.offer for application in phase.applications)
+    plan = planning.plan_round(node.rules, last.record, last.call, offers, read.new_id, last.roster, last.stopped)
+    actions: list[Action] = [Trace(Planned(last.record, last.roster.members, last.call, last.stopped, offers, plan))]
+    plan, roster = complete_plan(node.rules, last, plan, phase.applications, node.limits.heartbeat_s, read.wall_time)
+    assignments = assign(node.rules, last, plan, roster, phase.applications, read.wall_time)
+    publication = tuple(_publication(phase.caller, last, plan, assignments))
+    if plan.action in (planning.START, planning.RESUME):
+        actions.append(_request(phase.caller, WriteRoster(plan.record.round_id, roster)))
+    write = ReplaceRecord(last.record, plan.record)
+    if plan.record == last.record:
+        actions += publication
+    elif plan.action == planning.RESUME:
+        # After a lost reply, a second plan would find that the round has resumed, and would stop its workers.
+        actions.append(RetriedOnce(write))
+    else:
+        actions.append(_request(phase.caller, write))
+    return perform(replace(phase, publication=publication), node, *actions, reason=f"the plan is to {plan.action}")
+
+
+def _publication(
+    exchange: Exchanging, last: LastRound, plan: planning.Plan, assignments: tuple[Assignment, ...]
+) -> Iterator[Action]:
+    if plan.action == planning.START and last.record.round_id:
+        staying = {offer.member.node for offer in plan.nodes}  # These nodes delete their own keys.
+        gone = tuple(member.ticket for member in last.roster.members if member.node not in staying)
+        yield BestEffort(DeleteRound(last.record.round_id, gone))
+    own = assignments[0].ranks
+    if exchange.regroup_until is None and (own is None or own.group_rank != 0):
+        yield CloseWorkerStore()  # The node that gets rank 0 may need the same port on the same host.
+    yield _request(exchange, PublishAssignments(assignments))

@@ -1,0 +1,89 @@
+"""Records the steps of the machine as JSON values, and replays them."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterable
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from typing import Any
+
+from rallypoint.model.job import assignments, evidence, fencing, node, roster
+from rallypoint.model.job.events import Began, Stepped
+from rallypoint.model.job.machine import actions, events, life, state, updates, values
+from rallypoint.model.job.machine.actions import AwaitNews, ReadMembership, Trace, unwrap
+from rallypoint.model.job.machine.events import Event
+from rallypoint.model.job.machine.state import Ready
+
+VERSION = 1
+"""Raise it when the machine decides otherwise than in the last release, whose steps can then not be replayed."""
+
+_CLASSES: dict[str, Any] = {
+    name: value
+    for module in (actions, events, updates, state, values, assignments, fencing, node, roster, evidence)
+    for name, value in vars(module).items()
+    if isinstance(value, type) and "rallypoint.model." in value.__module__
+}
+
+
+def to_json(value: Any) -> Any:
+    """An instance becomes an object with one key, which is the name of its class."""
+    name = type(value).__name__
+    if isinstance(value, Enum):
+        return {name: value.name}
+    if is_dataclass(value):
+        return {name: [to_json(getattr(value, each.name)) for each in fields(value)]}
+    if isinstance(value, frozenset):
+        return {name: sorted(value)}
+    if isinstance(value, tuple):
+        items = list(map(to_json, value))
+        return items if type(value) is tuple else {name: items}
+    return value
+
+
+def from_json(value: Any) -> Any:
+    if isinstance(value, list):
+        return tuple(map(from_json, value))
+    if not isinstance(value, dict):
+        return value
+    [(name, content)] = value.items()
+    if name == "frozenset":
+        return frozenset(content)
+    return _CLASSES[name][content] if isinstance(content, str) else _CLASSES[name](*from_json(content))
+
+
+def name_actions(ready: Ready) -> tuple[str, ...]:
+    return tuple(type(unwrap(action)).__name__ for action in ready.actions if not isinstance(action, Trace))
+
+
+def is_idle_poll(last: Ready, ready: Ready) -> bool:
+    only_polls = all(isinstance(action, AwaitNews | ReadMembership) for action in ready.actions)
+    return only_polls and (last.phase, last.node) == (ready.phase, ready.node)
+
+
+def describe_step(last: Ready, event: Event, now: float, ready: Ready) -> Stepped:
+    link = None if ready.node.link == last.node.link else ready.node.link
+    checksum = zlib.crc32(json.dumps(to_json((ready.actions, ready.wake_at))).encode())
+    return Stepped(
+        now, to_json(event), type(ready.phase).__name__, name_actions(ready), ready.reason, checksum, to_json(link)
+    )
+
+
+def replay(began: Began, steps: Iterable[tuple[int, Stepped]]) -> tuple[int, str] | None:
+    """Make these numbered steps again, and return the first one that the machine makes differently, and how."""
+    number = 0
+    try:
+        last = life.begin(from_json(began.setup))
+        for number, recorded in steps:
+            event, link = from_json(recorded.event), from_json(recorded.link) or last.node.link
+            ready = life.advance(last, event, link, recorded.time)
+            expected = describe_step(last, event, recorded.time, ready)
+            if expected._replace(reason=recorded.reason) != recorded:
+                return number, f"the node's machine makes another step: {expected.phase}, {list(expected.actions)}"
+            if not life.may_follow(last.phase, ready.phase):
+                return number, f"the table of phases has no way from {type(last.phase).__name__} to {expected.phase}"
+            last = ready
+    except (life.UnexpectedEventError, AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
+        return number, f"the node's machine cannot take this event: {error}"
+    return None

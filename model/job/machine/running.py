@@ -1,0 +1,388 @@
+"""A member in its round. ``node.py`` decides from an observation, and this module says when it observes what.
+
+Each *look* begins with news of the workers, reads the record and the rendezvous, and decides. After a write or a report
+the member looks again at once. Otherwise it waits for the next news, or its round is over.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from rallypoint.model.job import FAILED, SUCCEEDED, messages
+from rallypoint.model.job.events import Decided
+from rallypoint.model.job.evidence import Evidence, Failure, needs_more_evidence
+from rallypoint.model.job.limits import poll_interval_s, roll_call_delay_s, silence_s
+from rallypoint.model.job.machine.actions import (
+    AwaitNews,
+    CallRoll,
+    EnterExitBarrier,
+    ExamineWorkers,
+    Listen,
+    Log,
+    RaiseError,
+    ReadEvidence,
+    ReadMembership,
+    ReadRecord,
+    ReadRound,
+    ReplaceRecord,
+    Trace,
+    UpdateRecord,
+    WatchNeighbour,
+    WriteEvidence,
+    WriteReport,
+)
+from rallypoint.model.job.machine.common import (
+    depart_finished,
+    end_outage,
+    remember_round,
+    renew_lifetime,
+    restart,
+    ride_out,
+)
+from rallypoint.model.job.machine.events import (
+    Done,
+    Entered,
+    Event,
+    Failed,
+    MembershipRead,
+    News,
+    ProbeEnded,
+    RecordRead,
+    RecordReplaced,
+    Returned,
+    RollCalled,
+    RoundRead,
+    Woken,
+    WorkersExamined,
+)
+from rallypoint.model.job.machine.phases import (
+    Concluding,
+    Departing,
+    Evicting,
+    Look,
+    Probing,
+    Regrouping,
+    Reporting,
+    Returning,
+    Round,
+    Running,
+)
+from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
+from rallypoint.model.job.machine.updates import NoteSignal
+from rallypoint.model.job.machine.values import Problem, SignOfLife, Trouble
+from rallypoint.model.job.node import (
+    CALL_ROLL,
+    DEPART,
+    EXIT,
+    REGROUP,
+    REPORT,
+    STAND_DOWN,
+    WAIT,
+    WRITE,
+    Node,
+    Observation,
+    decide,
+    gives_up_without_store,
+    succeeds_without_store,
+)
+from rallypoint.model.job.node import Action as Decision
+from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, RUNNING, SUSPECTED, Record, RollCall
+from rallypoint.model.job.state import STOPPED
+
+FINISHING_PROBES = 2  # They are spread over the grace period, so that no short outage hits them all.
+MIN_ROLL_CALL_INTERVAL_S = 0.005
+MAX_FALSE_ALARMS = 2  # After so many in a row, notifications are ignored. A broken connection sends them endlessly.
+
+
+def step_running(phase: Running, event: Event, node: NodeState, now: float) -> Ready | None:
+    match event:
+        case News():
+            return _take_news(phase, event, node, now)
+        case MembershipRead(_, has_waiting_nodes) if phase.look is Look.IDLE:
+            return _look(phase, node) if has_waiting_nodes else _end_look(phase, node, now)
+        case RecordRead(record):
+            node, renewal = renew_lifetime(node, event, phase.round.me.round_id)
+            if phase.look is Look.RENEWING:
+                return end_outage(_wait(phase, node, now), now).after(*renewal)
+            return _take_record(phase, node, now, record).after(*renewal)
+        case MembershipRead():
+            return _observe(phase, node, now, event)
+        case RoundRead(_, roster, living):
+            if not node.link.is_member:  # The run was closed from outside. Its members send no more heartbeats.
+                living = frozenset(member.rendezvous_id for member in roster.members)
+            return perform(phase, node, CallRoll(roster.members, living))
+        case RollCalled(RollCall() as call):
+            return _take_roll_call(phase, node, now, call)
+        case RollCalled():
+            return _act(phase, node, now, Decision(DEPART if phase.round.me.leaving else WAIT))
+        case WorkersExamined(evidence) if _lacks_failure(phase.round.me):
+            return _look_again(_with_me(phase, failure=evidence.failure or Failure()), node)
+        case WorkersExamined():
+            return _answer_roll_call(phase, event, node, now)
+        case Woken():
+            return perform(phase, node, ExamineWorkers())
+        case Done(WriteReport(report=report)):
+            return _look(_with_me(phase, report=report), node)
+        case Done(EnterExitBarrier()):
+            return _look_again(phase, node)
+        case RecordReplaced() | Returned():
+            return _look(phase, node)
+        case ProbeEnded(answer):
+            return _end_look(_count_probe(phase, answer, now), node, now)
+        case Entered():
+            return _await_news(phase, node, now)
+        case Failed(Problem(Trouble.UNREACHABLE)):
+            return _go_on_without_store(phase, event, node, now)
+    return None
+
+
+def step_departing(phase: Departing, event: Event, node: NodeState, now: float) -> Ready | None:
+    """A node that has finished, and whose store the others need, stays in this phase until they have finished, too."""
+    me = phase.round.me
+    match event:
+        case Entered():
+            workers = STOPPED if me.workers == RUNNING else me.workers
+            ready = _look_again(_with_me(phase, workers=workers, leaving=True), node)
+            if phase.signal and workers == STOPPED:
+                return ready.after(UpdateRecord(NoteSignal(me.round_id, phase.signal)))
+            return ready
+        case Failed():
+            return step_running(phase, event, node, now) or _end_departure(phase, node)
+    return step_running(phase, event, node, now)
+
+
+def _end_departure(phase: Departing, node: NodeState) -> Ready:
+    return enter(Reporting(RaiseError(phase.problem)), node, "the others need nothing more from it")
+
+
+def _with_me(phase: Running, **changes: Any) -> Running:
+    return replace(phase, round=replace(phase.round, me=phase.round.me._replace(**changes)))
+
+
+def _with_timers(phase: Running, **changes: float | None) -> Running:
+    return replace(phase, timers=replace(phase.timers, **changes))
+
+
+def _start(since: float | None, now: float) -> float:
+    return now if since is None else since
+
+
+def _elapsed(since: float | None, now: float) -> float:
+    return now - _start(since, now)
+
+
+def _lacks_failure(me: Node) -> bool:
+    return me.workers == FAILED and me.failure is None
+
+
+def _is_suspect(round: Round) -> bool:
+    return round.record.phase == SUSPECTED and round.record.suspect == round.me.name
+
+
+def _is_barrier_over(phase: Running, node: NodeState, now: float) -> bool:
+    return _elapsed(phase.timers.finished, now) > node.limits.barrier_s
+
+
+def _take_news(phase: Running, news: News, node: NodeState, now: float) -> Ready:
+    round = phase.round
+    if round.me.workers == RUNNING and news.workers == FAILED:
+        node = node._replace(down_since=node.down_since or now)
+        if news.has_guard_struck:
+            return _cut_off(phase, node, now)
+        return perform(_with_me(phase, workers=FAILED), node, ExamineWorkers(), reason="its workers have failed")
+    if round.me.workers == RUNNING and news.workers == SUCCEEDED:
+        phase = _with_timers(_with_me(phase, workers=SUCCEEDED), finished=now)
+        return perform(phase, node, EnterExitBarrier(), reason="its workers have succeeded")
+    if news.sign is not None:
+        return enter(Evicting(phase, news.sign, now), node, "the neighbour's socket is gone")
+    if news.may_have_changed:
+        return _look(phase, node, alarms=1)
+    if phase.false_alarms or phase.look is not Look.IDLE:
+        phase = replace(phase, false_alarms=0, look=Look.IDLE)
+    is_idle = now < phase.idle_until and round.neighbour_lost_at is None
+    if is_idle and decide(node.rules, round.me, Observation(round.record)).kind == WAIT:
+        return perform(phase, node, ReadMembership())
+    return _look(phase, node)
+
+
+def _look_again(phase: Running, node: NodeState) -> Ready:
+    return perform(phase, node, AwaitNews(0.0, has_workers=False))
+
+
+def _look(phase: Running, node: NodeState, alarms: int = 0) -> Ready:
+    phase = replace(phase, look=Look.OBSERVING, idle_until=0.0, false_alarms=phase.false_alarms + alarms)
+    return perform(phase, node, Listen(), ReadRecord())
+
+
+def _take_record(phase: Running, node: NodeState, now: float, record: Record) -> Ready:
+    round = phase.round
+    if record.round_id != round.me.round_id:
+        phase = replace(phase, round=replace(round, later_record=record))
+    elif record != round.record:
+        phase = replace(phase, round=replace(round, record=record), changed_at=now, false_alarms=0)
+    if record.round_id == round.me.round_id and record.phase in ACTIVE:
+        return perform(phase, node, ReadMembership())
+    return _observe(phase, node, now, MembershipRead(is_stale=False, has_waiting_nodes=False))
+
+
+def _observe(phase: Running, node: NodeState, now: float, membership: MembershipRead) -> Ready:
+    round = phase.round
+    has_evicted = round.neighbour_lost_at is not None
+    is_broken = membership.is_stale or has_evicted
+    if is_broken:
+        round = replace(round, was_broken=True)
+    seen = Observation(
+        round.later_record or round.record,
+        is_broken,
+        newcomers=membership.has_waiting_nodes and not is_broken,
+        barrier_over=_is_barrier_over(phase, node, now),
+        settling=node.link.had_outage and not has_evicted,
+    )
+    decision = decide(node.rules, round.me, seen)
+    idle_until = now + node.limits.idle_poll_s if decision.kind == WAIT else 0.0
+    phase = replace(phase, round=round, seen=seen, idle_until=idle_until)
+    if decision.kind == CALL_ROLL:
+        return _call_roll_when_due(phase, node, now)
+    return _act(phase, node, now, decision).after(Trace(Decided(round.me, seen, decision)))
+
+
+def _call_roll_when_due(phase: Running, node: NodeState, now: float) -> Ready:
+    round, wanted = phase.round, phase.timers.roll_call_wanted
+    is_urgent = _is_suspect(round) or round.neighbour_lost_at is not None or round.me.leaving
+    if not is_urgent and _elapsed(wanted, now) < roll_call_delay_s(round.me.rank, round.size):
+        return _end_look(_with_timers(phase, roll_call_wanted=_start(wanted, now)), node, now)
+    read = ReadRound(round.record, living=node.link.is_member)
+    return perform(_with_timers(phase, roll_call_wanted=None), node, read, reason="it calls the roll")
+
+
+def _take_roll_call(phase: Running, node: NodeState, now: float, call: RollCall) -> Ready:
+    me, record, grace_s = phase.round.me, phase.seen.record, node.limits.grace_s
+    is_suspected, is_new_loss = record.phase == SUSPECTED, bool(call.missing) and phase.timers.missing is None
+    if is_suspected and node.rules.is_worker_failure(call) and not call.evidence:
+        return perform(phase, node, ReadEvidence(call))
+    phase = _with_timers(
+        phase,
+        suspected=_start(phase.timers.suspected, now) if is_suspected else None,
+        missing=_start(phase.timers.missing, now) if call.missing else None,
+    )
+    missing_s = _elapsed(phase.timers.missing, now)
+    is_probe_due = missing_s > grace_s * (phase.failed_probes + 1) / FINISHING_PROBES
+    if record.phase == FINISHING and is_probe_due and phase.failed_probes < FINISHING_PROBES:
+        others = tuple(rank for rank in call.missing if rank != me.rank)
+        probing = Probing(phase, me.round_id, others, node.limits.finishing_probe_s)
+        return enter(probing, node, "a round with finished nodes cannot regroup")
+    is_grace_over = missing_s > grace_s
+    if is_suspected:
+        stop_s = max((call.members[rank].stop_timeout for rank in call.silent), default=0.0)
+        is_grace_over = _elapsed(phase.timers.suspected, now) > silence_s(stop_s)
+    seen = phase.seen._replace(call=call, grace_over=is_grace_over)
+    decision = decide(node.rules, me, seen)
+    ready = _act(phase, node, now, decision)
+    goes_on_alone = decision.kind == WAIT and not is_suspected and not node.rules.can_form_round(call)
+    if is_new_loss and goes_on_alone and me.rank not in call.missing:
+        lost = messages.list_nodes([call.members[rank] for rank in call.missing])
+        line = f"lost {lost}, and too few nodes remain for a new round; the workers go on for {grace_s:g} s"
+        ready = ready.after(Log(line))
+    return ready.after(Trace(Decided(me, seen, decision)))
+
+
+def _count_probe(phase: Running, answer: SignOfLife, now: float) -> Running:
+    """The grace period begins anew if all missing members have answered."""
+    if answer is SignOfLife.GIVEN:
+        return replace(_with_timers(phase, missing=now), failed_probes=0)
+    return replace(phase, failed_probes=phase.failed_probes + 1) if answer is SignOfLife.MISSING else phase
+
+
+def _act(phase: Running, node: NodeState, now: float, decision: Decision) -> Ready:
+    if decision.kind == WAIT:
+        return _end_look(phase, node, now)
+    if decision.kind == WRITE:
+        return perform(phase, node, ReplaceRecord(phase.seen.record, decision.record))
+    if decision.kind == REPORT and decision.report == PRESENT:
+        return perform(phase, node, ExamineWorkers(), reason="it answers the roll call")
+    if decision.kind == REPORT:
+        return perform(phase, node, WriteReport(node.member_ticket, decision.report))
+    return end_outage(_leave_round(phase, node, now, decision.kind), now)
+
+
+def _answer_roll_call(phase: Running, examined: WorkersExamined, node: NodeState, now: float) -> Ready:
+    me, record, evidence = phase.round.me, phase.seen.record, examined.evidence
+    may_fail_too = me.workers == RUNNING and not phase.seen.broken and evidence == Evidence()
+    if may_fail_too and needs_more_evidence(record.root_cause, record.streak):
+        since = _start(phase.timers.evidence_awaited, now)
+        if now - since < node.limits.evidence_s:
+            return _end_look(_with_timers(phase, evidence_awaited=since), node, now)
+    if examined.was_killed and not phase.has_settled:
+        until = now + node.limits.signal_settle_s
+        return sleep(replace(phase, has_settled=True), node, until, "whoever has killed a worker may kill the agent")
+    evidence = evidence._replace(failure=evidence.failure or me.failure)
+    return perform(phase, node, WriteEvidence(node.member_ticket, evidence), WriteReport(node.member_ticket, PRESENT))
+
+
+def _leave_round(phase: Running, node: NodeState, now: float, decision: str) -> Ready:
+    round = phase.round
+    if isinstance(phase, Departing):
+        return _end_departure(phase, node)
+    if decision == EXIT:
+        return enter(Concluding(round), node, f"the job has {round.record.phase}")
+    if decision == DEPART:
+        return depart_finished(round, node)
+    if decision == REGROUP and _is_lifetime_over(phase, node, now):
+        return _cut_off(phase, node, now)
+    if decision == REGROUP:
+        ready = enter(Regrouping(round.me.workers), remember_round(node, round), "the rendezvous has broken")
+        return ready.after(WatchNeighbour(None))
+    if round.neighbour_lost_at is not None:
+        node = node._replace(down_since=min(round.neighbour_lost_at, node.down_since or now))
+    return restart(Returning(round, stands_down=decision == STAND_DOWN), node, now, "the round is over")
+
+
+def _end_look(phase: Running, node: NodeState, now: float) -> Ready:
+    """On a slow store, the requests of one look can outlast a short ``outage_timeout``. That is no outage."""
+    if now >= node.stop_time:
+        return perform(replace(phase, look=Look.RENEWING), node, ReadRecord())
+    return end_outage(_wait(phase, node, now), now)
+
+
+def _is_lifetime_over(phase: Running, node: NodeState, now: float) -> bool:
+    return phase.round.me.workers == RUNNING and now >= node.stop_time
+
+
+def _wait(phase: Running, node: NodeState, now: float) -> Ready:
+    return _cut_off(phase, node, now) if _is_lifetime_over(phase, node, now) else _await_news(phase, node, now)
+
+
+def _await_news(phase: Running, node: NodeState, now: float) -> Ready:
+    round = phase.round
+    seconds = poll_interval_s(round.size)
+    if isinstance(phase, Departing):
+        ready = perform(replace(phase, has_told=True), node, AwaitNews(seconds, has_workers=False))
+        line = "the other nodes still need this node's store; send the signal again to exit now"
+        return ready if phase.has_told else ready.after(Log(line))
+    if _is_suspect(round):  # Nobody is notified of the answers to a roll call, so it looks often at first.
+        seconds = min(seconds, max(MIN_ROLL_CALL_INTERVAL_S, (now - phase.changed_at) / 2))
+    heeds_notifications = phase.false_alarms <= MAX_FALSE_ALARMS and round.record.phase in ACTIVE
+    return perform(phase, node, AwaitNews(seconds, heeds_notifications, round.record.phase == FINISHING))
+
+
+def _cut_off(phase: Running, node: NodeState, now: float) -> Ready:
+    line = (
+        f"no contact with {node.setup.store_name} for {node.limits.outage_s:g} s (outage_timeout), "
+        "so the job may go on elsewhere: the workers of this node stop, and it joins again when the store is back"
+    )
+    ready = restart(Returning(phase.round, withdraws=True), node, now, "the workers' lifetime is over")
+    return ready.after(Log(line, "WARNING"))
+
+
+def _go_on_without_store(phase: Running, failed: Failed, node: NodeState, now: float) -> Ready | None:
+    round, me = phase.round, phase.round.me
+    limit_s = node.limits.max_outage_s if me.workers == RUNNING else node.limits.join_s
+    if gives_up_without_store(me, node.setup.max_restarts - round.record.restarts, _is_barrier_over(phase, node, now)):
+        is_needed = me.serves and me.workers == SUCCEEDED
+        limit_s = 0.0 if me.leaving and not is_needed else node.limits.store_grace_s
+    ready = ride_out(failed, _wait(phase, node, now), now, limit_s)
+    if ready is None and succeeds_without_store(me, round.record):
+        line = f"the workers of this node have succeeded, but the job's outcome is unknown: {failed.problem.text}"
+        return depart_finished(round, node).after(Log(line, "WARNING"))
+    return ready

@@ -1,0 +1,197 @@
+"""What outlives the phases of a node, and the result of one step."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+from rallypoint.model.job.fencing import GivenPort
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.limits import Limits
+from rallypoint.model.job.machine.actions import Action
+from rallypoint.model.job.machine.events import Entered, Event, Failed, Returned
+from rallypoint.model.job.machine.phases import Errand, Phase
+from rallypoint.model.job.machine.values import Link, Problem, Trouble, Witness
+from rallypoint.model.job.record import Member, Record
+from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.state import NO_RECORD
+
+
+class Setup(NamedTuple):
+    """What never changes in the life of an agent."""
+
+    rules: Rules
+    limits: Limits
+    name: str
+    label: str = ""
+    launch: Launch = Launch("", ())
+    workers: int = 1
+    max_restarts: int = 0
+    node_rank: int | None = None
+    run_id: str = ""
+    store_name: str = "the store"
+    store_outlives_job: bool = True
+    serves_worker_store: bool = True
+    """Whether the agent with rank 0 serves the workers' store, and not its first worker."""
+    monitor_interval_s: float = 0.1
+    pid: int = 0
+    liveness_port: int = 0
+    ran_before: bool = False
+    """Whether this process has already run a job under this id."""
+    started_at: float = 0.0
+    wall_time: float = 0.0
+    """The Unix time at ``started_at``."""
+
+
+class Place(NamedTuple):
+    """What a node knows about its claim to a place in the next round."""
+
+    round_id: str = ""
+    """The round in which it has a place to keep."""
+    may_have_to_give_way: bool = False
+    waited_out: tuple[str, str] = ("", "")
+    """The round and the phase of the record in which it has stayed out for as long as it had to."""
+    seen_alive: str = ""
+    """The last round of which it has seen a living member."""
+    yielded: str = ""
+    """The last round to whose members it has given a place back."""
+
+
+class LastCallWatch(NamedTuple):
+    """What the owner of a last call has seen so far."""
+
+    record: Record | None = None
+    members: tuple[Member, ...] = ()
+    since: float = 0.0
+    living: frozenset[str] = frozenset()
+    changed_at: float = 0.0
+    was_extended: bool = False
+    awaits_members_until: float = 0.0
+    """After an outage, it holds the round open for the other members until then."""
+    limit: float = math.inf
+    """While it regroups, it gives up on newcomers at this time."""
+
+
+class Ports(NamedTuple):
+    """What a node remembers about the ports that workers were given."""
+
+    in_use: tuple[GivenPort, ...] = ()
+    """The list as of its last round."""
+    known_since: tuple[tuple[GivenPort, float], ...] = ()
+    stopped_rounds: tuple[str, ...] = ()
+    """The last rounds whose members have all stopped. A round may break before it has updated the list."""
+
+
+class NodeState(NamedTuple):
+    setup: Setup
+    link: Link = Link()
+
+    came_late: bool = False
+    """Whether the run was closed when this node started."""
+    finished_before: bool = False
+    """Whether an earlier agent on this machine had finished its part of the job."""
+    has_inspected_machine: bool = False
+    predecessor: Record = NO_RECORD
+    """The job that had ended or had no living node when this node started."""
+    job_id: str = ""
+    """The last job that this node has seen running."""
+    final_record: Record | None = None
+    """The end of that job, if the node has read it. The store may not be there much longer."""
+
+    place: Place = Place()
+    last_call: LastCallWatch = LastCallWatch()
+    ports: Ports = Ports()
+    dismissed_witness: Witness = Witness()
+    """A witnessed round whose workers must have stopped."""
+    store_lost_at: float = -math.inf
+
+    tickets: tuple[str, ...] = ()
+    """Its attempts to run a round whose keys are not yet deleted. The last one is current."""
+    member_ticket: str = ""
+    """The last ticket that has got ranks."""
+    known: Record = NO_RECORD
+    """The record of its last round."""
+    known_launches: tuple[Launch, ...] = ()
+    last_rank: int | None = None
+    restarts: int = 0
+    has_had_workers: bool = False
+    had_workers_failed: bool = False
+    """Whether its last workers had failed before they were stopped."""
+
+    renewed_at: float = -math.inf
+    """When the workers' lifetime was last renewed."""
+    guard_told_at: float = -math.inf
+    outage_since: float | None = None
+    down_since: float | None = None
+    joining_since: float = 0.0
+
+    @property
+    def rules(self) -> Rules:
+        return self.setup.rules
+
+    @property
+    def limits(self) -> Limits:
+        return self.setup.limits
+
+    @property
+    def settle_s(self) -> float:
+        return self.limits.settle_s + self.link.slack_s
+
+    @property
+    def stop_time(self) -> float:
+        """When the agent must stop its workers, unless their lifetime is renewed."""
+        return self.renewed_at + self.limits.outage_s
+
+    @property
+    def kill_time(self) -> float:
+        return self.renewed_at + self.limits.kill_s
+
+    @property
+    def witnessed_round(self) -> str:
+        return "" if self.link.witness == self.dismissed_witness else self.link.witness.round_id
+
+    def with_place(self, **changes: Any) -> NodeState:
+        return self._replace(place=self.place._replace(**changes))
+
+    def with_last_call(self, **changes: Any) -> NodeState:
+        return self._replace(last_call=self.last_call._replace(**changes))
+
+
+class Ready(NamedTuple):
+    """The result of a step. The driver performs the ``actions`` in order, and then makes the next step.
+
+    That step's event is ``Failed`` if an action fails. Otherwise it is ``event`` if there is one, or ``Woken`` at
+    the time ``wake_at``, or else the answer to the last action.
+    """
+
+    phase: Phase
+    node: NodeState
+    actions: tuple[Action, ...] = ()
+    wake_at: float | None = None
+    event: Event | None = None
+    reason: str = ""
+    """It is for the trace, and no decision reads it."""
+
+    def after(self, *actions: Action) -> Ready:
+        """Return this result with further actions that come first."""
+        return self._replace(actions=actions + self.actions) if actions else self
+
+
+def perform(phase: Phase, node: NodeState, *actions: Action, reason: str = "") -> Ready:
+    return Ready(phase, node, actions, reason=reason)
+
+
+def sleep(phase: Phase, node: NodeState, until: float, reason: str) -> Ready:
+    return Ready(phase, node, wake_at=until, reason=reason)
+
+
+def enter(phase: Phase, node: NodeState, reason: str) -> Ready:
+    return Ready(phase, node, event=Entered(), reason=reason)
+
+
+def finish(errand: Errand, node: NodeState, result: Event | None = None) -> Ready:
+    return Ready(errand.caller, node, event=result or Returned())
+
+
+def fail(phase: Phase, node: NodeState, kind: Trouble, text: str) -> Ready:
+    return Ready(phase, node, event=Failed(Problem(kind, text)), reason=kind.value)

@@ -1,0 +1,104 @@
+"""The end of a node's round: its workers stop, and it returns to the rendezvous or gives up."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rallypoint.model.job import FAILED
+from rallypoint.model.job.machine.actions import (
+    BestEffort,
+    CloseWorkerStore,
+    Leave,
+    Log,
+    MarkStopped,
+    RaiseError,
+    RestartWorkers,
+    Retried,
+    StopWorkers,
+    WatchNeighbour,
+    WriteReport,
+)
+from rallypoint.model.job.machine.common import end_work, fail_as_ended, order_stop, queue, remember_round
+from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, WorkersStopped
+from rallypoint.model.job.machine.phases import (
+    NO_TIMERS,
+    Concluding,
+    Departing,
+    Errand,
+    InRound,
+    Mixed,
+    Phase,
+    Reporting,
+    Returning,
+    Running,
+    ShutOut,
+    Stopping,
+)
+from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform
+from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
+from rallypoint.model.job.record import WITHDRAWN, has_ended_since
+
+
+def step_stopping(phase: Stopping, event: Event, node: NodeState, now: float) -> Ready | None:
+    match event:
+        case Entered() if phase.order.sequel is Sequel.NEXT_ROUND:
+            return perform(phase, node, RestartWorkers(phase.order))
+        case Entered():
+            return perform(phase, node, StopWorkers(phase.order))
+        case WorkersStopped(had_failed):
+            return enter(phase.then, node._replace(had_workers_failed=had_failed), "its workers have ended")
+        case Failed(problem):
+            return enter(Reporting(RaiseError(problem)), node, "its workers could not be stopped")
+    return None
+
+
+def step_returning(phase: Returning, event: Event, node: NodeState, now: float) -> Ready | None:
+    match event:
+        case Entered():
+            node = node._replace(outage_since=None)
+            closing = WatchNeighbour(None), CloseWorkerStore()
+            if (round := phase.round) is not None:
+                node = remember_round(node, round)
+                if (later := round.later_record) is not None and has_ended_since(round.record, later):
+                    return fail_as_ended(phase, node._replace(final_record=later), later).after(*closing)
+            if phase.withdraws:
+                report = Retried(WriteReport(node.member_ticket, WITHDRAWN), node.limits.join_s)
+                return perform(phase, node, *closing, report)
+            if phase.stands_down:
+                line = "the workers of this node keep causing failures, so it gives its place to a standby"
+                mark = BestEffort(MarkStopped(node.member_ticket))
+                return perform(phase, node.with_place(round_id=""), *closing, Log(line), mark, Leave())
+            return perform(phase, node, *closing)
+        case Done():
+            return queue(node, "it wants to be in the next round", is_standby=False)
+    return None
+
+
+def give_up(phase: Phase, problem: Problem, node: NodeState, now: float, signal: int = 0) -> Ready:
+    """Leave the job because of a problem that no phase can handle.
+
+    A member stops its workers before it tells the others, because they take a node that has left for one without any.
+    """
+    while isinstance(phase, Errand):
+        phase = phase.caller
+    if problem.kind in (Trouble.JOB_ENDED, Trouble.CLOSED, Trouble.CLOSED_AS_SUCCESS):
+        return enter(ShutOut(problem), node, problem.kind.value)
+    round = phase.round if isinstance(phase, InRound | Stopping) else None
+    if problem.kind is Trouble.UNREACHABLE and _have_workers_failed(phase):
+        line = f"the workers have failed, and the store is lost: {problem.text}"
+        return end_work(round, node, "the workers' error says more").after(Log(line, "ERROR"))
+    has_ended = isinstance(phase, Concluding) or (
+        isinstance(phase, Stopping) and phase.order.sequel is Sequel.END_OF_WORK
+    )
+    order = replace(order_stop(round, Sequel.END_OF_WORK if has_ended else Sequel.ERROR), received_signal=signal)
+    then: Phase = Reporting(RaiseError(problem))
+    if round is not None and problem.kind is not Trouble.UNREACHABLE:
+        timers = phase.timers if isinstance(phase, Running) else NO_TIMERS
+        then = Departing(round, changed_at=now, timers=timers, problem=problem, signal=signal)
+    return enter(Stopping(order, then, round), node, problem.kind.value)
+
+
+def _have_workers_failed(phase: Phase) -> bool:
+    if isinstance(phase, Running):
+        return phase.round.me.workers == FAILED
+    return isinstance(phase, Mixed) and phase.workers == FAILED

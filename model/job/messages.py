@@ -1,0 +1,94 @@
+"""The sentences that tell a user why a round or a job has ended. No decision reads them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from rallypoint.model.job import SUCCEEDED
+from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.fates import Fate, Fates, find_missing, group_by_fate
+from rallypoint.model.job.losses import LOSS_WINDOW_S, LOSSES_BEFORE_FAILURE
+from rallypoint.model.job.record import (
+    ADDRESS_UNREACHABLE,
+    REPEATED_LOSS,
+    STORE_HOST_LEFT,
+    WORKER_FAILURE,
+    Member,
+    Record,
+)
+from rallypoint.model.job.roster import Roster
+from rallypoint.model.text import list_names
+
+TOO_FEW_NODES = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
+OTHER_COMMAND = (
+    "a job with another command is running under this id: give this job its own --rdzv-id, "
+    "or this node its own --role if it belongs to that job"
+)
+
+
+def list_nodes(members: Sequence[Member]) -> str:
+    """Return the names of the first few nodes, and how many more there are."""
+    return list_names([member.label for member in members])
+
+
+def describe_changes(
+    record: Record, roster: Roster, members: Sequence[Member], absent: Mapping[Fate, Sequence[Member]]
+) -> tuple[str, ...]:
+    """Say why the round of ``record`` and ``roster`` is followed by one with these ``members``."""
+    before = {member.node for member in roster.members}
+    changes = [
+        _root_cause(record, member).describe(f" (restart {record.restarts} of {member.max_restarts})")
+        for member in roster.members
+        if record.cause == WORKER_FAILURE and member.node == record.suspect
+    ]
+    changes += _describe_absent(absent)
+    if joined := [member for member in members if member.node not in before]:
+        changes.append(f"{list_nodes(joined)} joined")
+    return tuple(changes)
+
+
+def describe_end(record: Record, roster: Roster, fates: Fates) -> str:
+    """Say how a job has ended, and what to do if it has failed."""
+    figures = f"in round {record.round} (restarts: {record.restarts}; down {roster.total_down_s:.1f} s in total)"
+    if record.phase == SUCCEEDED:
+        return f"the job has succeeded {figures}"
+    if record.cause == STORE_HOST_LEFT:
+        why = "the node that hosts the store has left. To survive that, use an etcd backend"
+    elif record.cause == ADDRESS_UNREACHABLE:
+        why = "a node cannot reach MASTER_ADDR. Set --local-addr on the node with rank 0, or --rdzv-conf=ports=..."
+    elif record.cause == WORKER_FAILURE:
+        suspect = next((member for member in roster.members if member.node == record.suspect), None)
+        why = _root_cause(record, suspect).describe(", and --max-restarts is exhausted")
+    elif record.cause == REPEATED_LOSS:
+        why = f"{describe_repeated_loss(record.suspect)}, and too few nodes remain without it"
+    else:
+        missing = group_by_fate(record, find_missing(record, roster), fates)
+        why = "; ".join([*_describe_absent(missing), TOO_FEW_NODES])
+    if record.first_failure is not None and record.first_failure != record.root_cause:
+        why += f". The first failure was in round {record.first_failure.round}, when {record.first_failure}"
+    return f"the job has failed {figures}: {why}"
+
+
+def describe_repeated_loss(host: str) -> str:
+    """Say why the agents of this host are no longer taken back."""
+    return (
+        f"the agent on {host} was lost {LOSSES_BEFORE_FAILURE} times or more within {LOSS_WINDOW_S / 60:g} minutes "
+        "(is it out of memory?), and --max-restarts is exhausted"
+    )
+
+
+def describe_rejected_host(host: str) -> str:
+    return f"{describe_repeated_loss(host)}; the job goes on without this node"
+
+
+def describe_missing_survivors(members: Sequence[Member], seconds: float) -> str:
+    return f"rendezvous timed out after {seconds:g} s: not all of {list_nodes(members)} have come back; {TOO_FEW_NODES}"
+
+
+def _root_cause(record: Record, suspect: Member | None) -> Failure:
+    """An agent of an earlier release records no root cause."""
+    return record.root_cause or Failure(host=suspect.label if suspect else "a node")
+
+
+def _describe_absent(by_fate: Mapping[Fate, Sequence[Member]]) -> list[str]:
+    return [fate.value.format(list_nodes(members)) for fate, members in by_fate.items()]
