@@ -18,12 +18,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import torch
 from torch.distributed.elastic.agent.server.api import RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.metrics.api import put_metric
 from torch.distributed.elastic.multiprocessing import api as multiprocessing_api
 from torch.distributed.elastic.multiprocessing.api import SignalException
-from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import (
     RendezvousError,
     RendezvousInfo,
@@ -36,23 +37,26 @@ from torch.distributed.launcher import api as launcher
 
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
-from rallypoint.impl.agent.patches import replaced, starting_from, why_no_spares
+from rallypoint.impl.agent.patches import read_failure, replaced, starting_from, why_no_spares
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.job.driver import Driver, NodeSpec
 from rallypoint.impl.workers.failures import with_root_cause
-from rallypoint.impl.workers.hangs import HangDetector
+from rallypoint.impl.workers.fencing import Guard
+from rallypoint.impl.workers.hangs import WorkerWatch, recorder_variables
 from rallypoint.impl.workers.health import check_health
 from rallypoint.impl.workers.hooks import HookedFunction, startup_path
 from rallypoint.impl.workers.log_folders import LogFolders
-from rallypoint.impl.workers.processes import Guard, WorkerProcesses
+from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.impl.workers.spares import Command, Spares
-from rallypoint.impl.workers.workers import LocalWorkers, Stop
+from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
+from rallypoint.impl.workers.workers import LocalWorkers
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.machine.actions import (
+    CheckDevices,
     CheckHealth,
     EnterExitBarrier,
     ExamineWorkers,
@@ -69,6 +73,7 @@ from rallypoint.model.job.machine.actions import (
 )
 from rallypoint.model.job.machine.events import (
     Aborted,
+    DevicesChecked,
     Done,
     Entered,
     Event,
@@ -80,6 +85,7 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import RUNNING
+from rallypoint.model.workers.stopping import Stop
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +129,7 @@ class RallypointAgent(_AgentSelector):
     """A ``LocalElasticAgent`` for a handler of rallypoint, with the same arguments."""
 
     _workers: LocalWorkers | None = None
+    _last_workers: LocalWorkers | None = None
     _result = RunResult(WorkerState.INIT)
     _stop_order = StopOrder(Sequel.ERROR)
     """How ``_shutdown`` stops the workers."""
@@ -141,6 +148,7 @@ class RallypointAgent(_AgentSelector):
         tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
         self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_STOP_TIMEOUT_S)
         self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
+        self._told_of_hangs: set[str] = set()
         self._log_folders = LogFolders()
         self._spares = Spares(self._handler.options.preload, self._spare_commands(spec))
         with without_traceback(ValueError):
@@ -240,6 +248,8 @@ class RallypointAgent(_AgentSelector):
                 self._stop_order = replace(order, received_signal=0)
                 self._stop(order)
                 return WorkersStopped(self._result.is_failed())
+            case CheckDevices():
+                return DevicesChecked(self._last_workers.why_devices_are_busy() if self._last_workers else "")
             case CheckHealth() if options.health_command:
                 self._driver.watchdog.feed(options.health_timeout)
                 check_health(options.health_command, options.health_timeout)
@@ -295,8 +305,9 @@ class RallypointAgent(_AgentSelector):
         self._signals.check()
         with self._signals.deferred(), ExitStack() as replacements:
             processes = WorkerProcesses(self._guard)
-            hangs = HangDetector(hang_timeout, *self._round.address) if hang_timeout else None
-            self._workers = LocalWorkers(processes, self._round.ranks.first_rank, hangs)
+            watch = WorkerWatch(processes, hang_timeout, self._round.address, self._told_of_hangs)
+            self._workers = LocalWorkers(processes, self._round.ranks.first_rank, watch)
+            self._last_workers = None
             self._result = RunResult(WorkerState.HEALTHY)
             processes.limit_lifetime(_seconds_until(self._round.kill_time))
             if self._signals.is_active:  # PyTorch installs this handler whenever it starts workers.
@@ -322,10 +333,18 @@ class RallypointAgent(_AgentSelector):
             environment[ROUND_VARIABLE] = str(self._round.number)
             environment[ATTEMPT_VARIABLE] = str(self._round.attempt)
             environment[FAILURES_VARIABLE] = str(self._round.failures)
-            environment.update(self._workers.processes.environment(local_rank))
-            if isinstance(self.get_worker_group().spec.entrypoint, str):
+            environment.update(self._workers.processes.environment(local_rank), **self._recorder_variables())
+            if not self._handler.options.hook:
+                environment.pop(HOOK_VARIABLE, None)
+            if isinstance(self.get_worker_group().spec.entrypoint, str) and (
+                self._handler.options.hook or self._spares.is_enabled
+            ):
                 environment["PYTHONPATH"] = startup_path()
         super()._setup_local_watchdog(envs)
+
+    def _recorder_variables(self) -> dict[str, str]:
+        version = tuple(map(int, torch.__version__.split(".")[:2]))
+        return recorder_variables(version) if self._handler.options.hang_timeout else {}
 
     def _spare_commands(self, spec: WorkerSpec) -> list[Command]:
         if not self._handler.options.preload:
@@ -343,6 +362,7 @@ class RallypointAgent(_AgentSelector):
                 "TORCHELASTIC_RUN_ID": self._handler.get_run_id(),
                 "TORCHELASTIC_USE_AGENT_STORE": str(self._handler.use_agent_store),
                 "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
+                **self._recorder_variables(),
             }
             if select_device := getattr(self, "_set_local_rank_env", None):
                 select_device(variables, local_rank, spec)
@@ -372,7 +392,8 @@ class RallypointAgent(_AgentSelector):
     def _poll_pytorch(self, *, has_failed: bool = False) -> None:
         group = self.get_worker_group()
         if self._result.state == WorkerState.HEALTHY:
-            result = self._monitor_workers(group)
+            with replaced(multiprocessing_api, "ProcessFailure", read_failure):
+                result = self._monitor_workers(group)
             self._result = RunResult(WorkerState.FAILED, failures=result.failures) if has_failed else result
             group.state = self._result.state
             put_metric(f"workers.{group.spec.role}.remaining_restarts", self._remaining_restarts)
@@ -414,13 +435,12 @@ class RallypointAgent(_AgentSelector):
 
         stop = Stop(
             number=number,
-            timeout=self._stop_timeout,
+            timeout_s=self._stop_timeout,
             is_forwarded=received is not None,
             is_final=order.sequel is not Sequel.NEXT_ROUND,
-            has_lost_peer=order.has_lost_peer,
-            root_cause=order.root_cause,
+            has_anything_failed=order.has_lost_peer or order.root_cause is not None or self._workers.has_failed,
         )
-        self._workers.stop(stop, attend)
+        self._workers.stop(stop, order.root_cause, attend)
         if not received or order.sequel is Sequel.END_OF_WORK:
             self._collect_failures(self._workers, order.root_cause)
 
@@ -435,7 +455,7 @@ class RallypointAgent(_AgentSelector):
             local_rank = first.rank - self._round.ranks.first_rank
             pid: Any = self.get_worker_group().workers[local_rank].id
             error_file = self._environments[local_rank].get("TORCHELASTIC_ERROR_FILE", "")
-            failures = {first.rank: ProcessFailure(local_rank, pid, first.exit_code or 1, error_file)}
+            failures = {first.rank: read_failure(local_rank, pid, first.exit_code or 1, error_file)}
         notes = [first.message] if first.message and isinstance(failures[first.rank].message, str) else []
         if cause is not None and cause.rank != first.rank:
             notes.append(f"The root cause in the whole job: {cause}")
@@ -450,7 +470,7 @@ class RallypointAgent(_AgentSelector):
 
     def _release_workers(self) -> None:
         if (workers := self._workers) is not None:
-            self._workers = None
+            self._workers, self._last_workers = None, workers
             workers.close()
 
 

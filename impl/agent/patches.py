@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import os
 import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
+from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
 from rallypoint.impl.workers.spares import Spares
@@ -63,3 +67,15 @@ def starting_from(spares: Spares) -> Iterator[None]:
         start_cold: Any = SubprocessHandler._popen
         with replaced(SubprocessHandler, "_popen", start):
             yield
+
+
+def read_failure(local_rank: int, pid: int, exitcode: int, error_file: str) -> ProcessFailure:
+    """Stands for ``ProcessFailure``, which raises if a full disk has left the error file incomplete."""
+    try:
+        if os.path.isfile(error_file):
+            json.loads(Path(error_file).read_bytes())  # PyTorch would log this error with a traceback.
+        return ProcessFailure(local_rank, pid, exitcode, error_file)
+    except (OSError, ValueError, LookupError, TypeError):
+        with suppress(OSError):
+            os.replace(error_file, f"{error_file}.broken")
+        return ProcessFailure(local_rank, pid, exitcode, "")

@@ -63,6 +63,7 @@ class Options:
     hang_timeout: float | None = None
     preload: tuple[str, ...] = ()
     node_unit: int = 1
+    hook: bool = True
 
 
 DEFAULTS = Options()
@@ -210,6 +211,7 @@ OPTION_TABLE = {
         ),
         ("hang_timeout", parse_duration, "s", "restarts the workers if no collective advances for this long"),
         ("preload", _parse_modules, "true, or A+B", "keeps a warm interpreter for each worker, with modules imported"),
+        ("hook", _parse_flag, "true, false", "whether a thread in each worker tells the agent of errors and hangs"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
     ),
     **_rows(

@@ -1,20 +1,19 @@
-"""Tells from a worker's exit code and exception whether it has failed by itself, or because of another worker."""
+"""Reads and writes the text of failures. No other module looks at what another library's exception says."""
 
 from __future__ import annotations
 
+import builtins
 import re
-import signal
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, OWN, PEER, UNKNOWN, WAITED, Failure
+from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.status import WorkerStatus
 
-SHELL_SIGNAL_BASE = 128  # A wrapper script exits with this plus the number of the signal that ended its worker.
-
-_COMMUNICATION = re.compile(r"gloo|[nhrx]ccl|Dist\w*Error|collective|monitored_?barrier", re.IGNORECASE)
-_TIMEOUT = re.compile(r"timed? ?out|failed to pass monitoredBarrier", re.IGNORECASE)
+_COMMUNICATION = re.compile(r"gloo|[nhrx]ccl|Dist\w*Error|collective|monitored_?barrier|507048", re.IGNORECASE)
+_TIMEOUT = re.compile(r"time[ds]? ?out|507048|failed to pass monitoredBarrier", re.IGNORECASE)
 _BROKEN_CONNECTION = re.compile(
     r"connection ?(\w+ )?(closed|reset|refused|aborted|error)|broken ?pipe|socket closed|remote ?(error|process)"
     r"|DistNetworkError",
@@ -22,41 +21,28 @@ _BROKEN_CONNECTION = re.compile(
 )
 
 
-def killing_signal(exit_code: int | None) -> int:
-    """Return the signal that has ended a worker, or 0."""
-    if exit_code is not None and exit_code < 0:
-        return -exit_code
-    if exit_code is not None and SHELL_SIGNAL_BASE < exit_code < SHELL_SIGNAL_BASE + signal.NSIG:
-        return exit_code - SHELL_SIGNAL_BASE
-    return 0
+def read_symptom(errors: Sequence[str]) -> Symptom:
+    """``errors`` are a worker's exception and those that led to it, each as "Type: text"."""
+    text = "\n".join(error for error in errors if not error.startswith("SystemExit"))
+    if not text:
+        return Symptom.NONE
+    if not _COMMUNICATION.search(text):
+        return Symptom.CONNECTION_ERROR if _BROKEN_CONNECTION.search(text) else Symptom.OTHER
+    if _TIMEOUT.search(text):
+        return Symptom.COLLECTIVE_TIMEOUT
+    return Symptom.PEER_LOST if _BROKEN_CONNECTION.search(text) else Symptom.COLLECTIVE_ERROR
 
 
-def classify_failure(rank: int, exit_code: int | None, errors: Sequence[str]) -> Failure:
-    """Describe a failure. ``errors`` are the worker's exception and those that led to it, each as "Type: text"."""
-    text = "\n".join(errors)
-    is_communication = _COMMUNICATION.search(text)
-    if is_communication and _TIMEOUT.search(text):
-        kind = WAITED
-    elif _BROKEN_CONNECTION.search(text):
-        kind = PEER
-    elif is_communication or text.startswith("SystemExit"):
-        kind = UNKNOWN
-    elif errors or killing_signal(exit_code) not in (0, signal.SIGABRT):  # NCCL's watchdog aborts a rank that waits.
-        kind = OWN
-    else:
-        kind = UNKNOWN
-    return Failure(kind, rank, exit_code, text.partition("\n")[0][:MAX_MESSAGE_LENGTH])
+def status_from_traceback(status: WorkerStatus, traceback: str) -> WorkerStatus:
+    """Put in the exceptions that ``@record`` has written. Any type that Python lacks may be a RuntimeError."""
+    errors = errors_in_traceback(traceback)
+    kinds = (getattr(builtins, error.partition(":")[0], RuntimeError) for error in errors)
+    return status._replace(errors=errors, has_runtime_error=RuntimeError in kinds)
 
 
 def errors_in_traceback(traceback: str) -> tuple[str, ...]:
     """Return the exceptions in a formatted traceback, the last one first."""
     return tuple(reversed(re.findall(r"(?m)^  .*\n(\w[\w.]*(?::.*)?)$", traceback)))
-
-
-def most_telling(failures: Iterable[Failure]) -> Failure | None:
-    """Return the failure that most likely has caused the others. Among equals, it is the first."""
-    order = (OWN, UNKNOWN, WAITED, PEER)
-    return min(failures, key=lambda each: (order.index(each.kind), not killing_signal(each.exit_code)), default=None)
 
 
 def with_root_cause(failures: Mapping[int, ProcessFailure], rank: int, *notes: str) -> dict[int, ProcessFailure]:

@@ -22,9 +22,11 @@ import sys
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 GUARD_VARIABLE = "RALLYPOINT_GUARD"
 RLIMIT_LOCKS = 10
+PF_FORKNOEXEC = 0x40
 CHECK_INTERVAL_S = 0.25  # The timeout of ``select`` stands still while the machine is suspended.
 KILL_TIMEOUT_S = 5.0  # A process that hangs in a device driver does not end on SIGKILL.
 KILL_INTERVAL_S = 0.01
@@ -36,38 +38,62 @@ def now() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
+class Process(NamedTuple):
+    pid: int
+    name: bytes
+    parent: int
+    group: int
+    session: int
+    is_alive: bool
+    is_fork: bool
+    """Whether it still runs the program of the process that has forked it."""
+    cpu_ticks: int
+
+
 class ProcessFamily:
     """The workers of one round, and all processes that descend from them.
 
-    A process can leave its session, clear its environment and outlive its parent. But it inherits its resource limits,
-    so the family is marked by a unique value of RLIMIT_LOCKS, a limit that Linux does not enforce. ``token`` is that
-    value. Until a worker is marked, its environment identifies it.
+    A process can leave its session, clear its environment and outlive its parent. But it stays below the agent, which
+    is a subreaper. The agent has other descendants, too, so the family has a mark: a value of RLIMIT_LOCKS, which is
+    inherited and which Linux does not enforce. Until a worker is marked, its environment identifies it. A mark alone
+    proves nothing, because a batch system copies both into the jobs that it starts.
     """
 
     def __init__(self, token: int, agent_pid: int) -> None:
         self._token = token
         self._agent_pid = agent_pid
+        self._hard_limit = resource.getrlimit(RLIMIT_LOCKS)[1]
 
     def mark(self, pid: int) -> None:
         with suppress(AttributeError, OSError, ValueError):
-            resource.prlimit(pid, RLIMIT_LOCKS, (self._token, resource.RLIM_INFINITY))
+            resource.prlimit(pid, RLIMIT_LOCKS, (self._token, self._hard_limit))
+
+    def list_members(self, workers: Collection[int]) -> list[Process]:
+        """Return the members, including zombies. ``workers`` are those that are known not to have been reaped."""
+        children: dict[int, list[Process]] = {}
+        for process in list_processes():
+            children.setdefault(process.parent, []).append(process)
+        pending = [
+            (it, True) for some in children.values() for it in some if it.pid in workers or it.session in workers
+        ]
+        pending += [(orphan, True) for orphan in self._find_orphans_of_agent(children)]
+        pending += [(child, False) for child in children.get(self._agent_pid, ())]
+        members: dict[int, Process] = {}
+        for process, is_known in pending:
+            if process.pid not in members:
+                if is_member := is_known or self._is_marked(process.pid):
+                    members[process.pid] = process
+                pending += [(child, is_member) for child in children.get(process.pid, ())]
+        return list(members.values())
 
     def find(self, workers: Collection[int]) -> set[int]:
-        """Return the members that are alive. ``workers`` are those that are known not to have been reaped."""
-        processes = list(_list_processes())
-        began = min((started for pid, _, _, started in processes if pid == self._agent_pid), default=0)
-        children: dict[int, list[int]] = {}
-        found = []
-        for pid, parent, session, started in processes:
-            children.setdefault(parent, []).append(pid)
-            is_known = pid in workers or session in workers or self._is_marked(pid)
-            if is_known or (started >= began and self._has_variable(pid)):
-                found.append(pid)
-        members = set()
-        while found:
-            members.add(pid := found.pop())
-            found += children.pop(pid, ())
-        return members
+        return {process.pid for process in self.list_members(workers) if process.is_alive}
+
+    def _find_orphans_of_agent(self, children: Mapping[int, list[Process]]) -> list[Process]:
+        """The children of a dead agent get the same new parent as its guard."""
+        if self._agent_pid in (os.getpid(), os.getppid()):
+            return []
+        return [process for process in children.get(os.getppid(), ()) if self._is_marked(process.pid)]
 
     def doom(self, workers: Collection[int]) -> None:
         """Send SIGKILL to all members. They then do no more work, although they may take seconds to end."""
@@ -92,13 +118,21 @@ class ProcessFamily:
 
     def _is_marked(self, pid: int) -> bool:
         with suppress(AttributeError, OSError):
-            return resource.prlimit(pid, RLIMIT_LOCKS)[0] == self._token
-        return False
-
-    def _has_variable(self, pid: int) -> bool:
+            if resource.prlimit(pid, RLIMIT_LOCKS) == (self._token, self._hard_limit):
+                return True
         with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as environment:
             return f"{GUARD_VARIABLE}={self._token}".encode() in environment.read().split(b"\0")
         return False
+
+
+def create_token() -> int:
+    """Return a mark for a new round. It must fit below the hard limit, and differ from the agent's own soft limit."""
+    own, hard_limit = resource.getrlimit(RLIMIT_LOCKS)
+    token = 2**61 + int.from_bytes(os.urandom(7), "big")
+    if hard_limit < 2:  # There is no limit, or no room for a mark.
+        return token
+    token = 1 + token % (hard_limit - 1)
+    return hard_limit if token == own else token
 
 
 def mark_by_environment(pid: int, environment: Mapping[str, str]) -> None:
@@ -125,19 +159,24 @@ def tell_watchers(listener: socket.socket, word: bytes) -> None:
                     connection.sendall(word)
 
 
-def _list_processes() -> Iterator[tuple[int, int, int, int]]:
-    """Yield the id, parent, session and start time of each living process."""
+def read_process(pid: int) -> Process | None:
+    with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+        name, _, rest = file.read().partition(b"(")[2].rpartition(b") ")
+        fields = rest.split()
+        is_alive = fields[0] not in b"ZX" or int(fields[17]) > 1
+        is_fork = bool(int(fields[6]) & PF_FORKNOEXEC)
+        parent, group, session = map(int, fields[1:4])
+        return Process(pid, name, parent, group, session, is_alive, is_fork, int(fields[11]) + int(fields[12]))
+    return None
+
+
+def list_processes() -> Iterator[Process]:
     try:
         if os.readlink("/proc/self") != str(os.getpid()):  # The ids are those of another namespace.
             return
     except OSError:
         return
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb", buffering=0) as file:
-            fields = file.read().rpartition(b") ")[2].split()
-            state, threads = fields[0], int(fields[17])
-            if state not in b"ZX" or threads > 1:
-                yield int(name), int(fields[1]), int(fields[3]), int(fields[19])
+    yield from filter(None, (read_process(int(name)) for name in os.listdir("/proc") if name.isdigit()))
 
 
 def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:

@@ -1,88 +1,104 @@
-"""Notices that no collective of this node's workers has advanced for ``hang_timeout``."""
+"""Samples the workers of one round, and performs what ``model/workers/hangs.py`` decides."""
 
 from __future__ import annotations
 
 import logging
+import math
+import os
 import time
-from collections.abc import Mapping
+from contextlib import suppress
 from datetime import timedelta
 
 from torch.distributed import DistError
 
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.impl.workers.hooks import WorkerStatus
+from rallypoint.impl.workers.interface import Processes
+from rallypoint.model.workers import hangs
+from rallypoint.model.workers.hangs import Counters, HangWatch
+from rallypoint.model.workers.status import Track, follow
 
-logger = logging.getLogger(__name__)
-
-STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
-PATIENCE_WITHOUT_WAITER = 10  # While nobody waits, all workers may be compiling or saving. It multiplies the timeout.
-HOOK_TIMEOUT_S = 60.0
-LONG_PHASE_KEY = "rallypoint/long_phase"
+PROGRESS_KEY = "rallypoint/long_phase"  # Earlier releases raise it during a long phase.
+ACTIVITY_KEY = "rallypoint/activity"
+WATCHDOG_KEY = "exception_dump"  # NCCL's watchdog sets it before it aborts a rank.
 STORE_TIMEOUT = timedelta(seconds=1)
+HOOK_TIMEOUT_S = 10.0
+GROUP_TIMEOUT_S = 60.0
+RECORDER_ENTRIES = "100"
 
 
-class HangDetector:
-    """Follows the workers of one round. ``host`` and ``port`` are those of the workers' store.
+def recorder_variables(torch_version: tuple[int, ...]) -> dict[str, str]:
+    """Return the variables that turn on the flight recorders that are off by default, unless the user has chosen."""
+    names = ["TORCH_HCCL_TRACE_BUFFER_SIZE"]
+    if torch_version < (2, 11) and "TORCH_FR_BUFFER_SIZE" not in os.environ:
+        names.append("TORCH_NCCL_TRACE_BUFFER_SIZE")
+    return {name: RECORDER_ENTRIES for name in names if name not in os.environ}
 
-    A long phase of one worker makes the workers of all nodes wait. So its node keeps raising a counter in that store,
-    and a node whose workers stand still counts that as progress.
+
+class WorkerWatch:
+    """``timeout`` is ``hang_timeout``, and the address is that of the workers' store.
+
+    ``tracks`` has each worker's samples up to the last one before its exception or its end.
     """
 
-    def __init__(self, timeout: float, host: str, port: int) -> None:
-        self.poll_interval = min(timeout / 10, 0.25)
+    def __init__(self, processes: Processes, timeout: float | None, address: tuple[str, int], told: set[str]) -> None:
+        self.tracks: dict[int, Track] = {}
+        self._processes = processes
         self._timeout = timeout
-        self._store = TcpStore(host, port, STORE_TIMEOUT)
-        self._counts: dict[tuple[int, str], int] = {}
-        self._started_at = self._advanced_at = time.monotonic()
-        self._counter: int | None = None
-        self._counter_due = 0.0
-        self._has_warned = False
+        self._store = TcpStore(*address, STORE_TIMEOUT)
+        self._told = told
+        self._watch = HangWatch(timeout or math.inf)
+        self._current: dict[int, Track] = {}
+        self._sampled_at = time.monotonic()
+        self._clock = self._complete_at = 0.0
 
-    def find_hang(self, workers: Mapping[int, WorkerStatus], *, is_ending: bool) -> tuple[int, float] | None:
-        """If the workers hang, return the local rank of one of them, and for how many seconds they have stood still.
-
-        ``is_ending`` says that a worker of the job has finished.
-        """
+    def sample_when_due(self, *, is_ending: bool) -> tuple[int, float] | None:
+        """If the job hangs, return the local rank of a worker that has noticed it, and for how many seconds."""
         now = time.monotonic()
-        counts = {
-            (local_rank, group): count
-            for local_rank, status in workers.items()
-            for group, count in (status.collectives or {}).items()
-        }
-        in_long_phase = any(status.in_long_phase for status in workers.values())
-        if counts != self._counts or in_long_phase or is_ending or not self._is_training(workers):
-            self._counts, self._advanced_at, self._counter = counts, now, None
-        waiting = [local_rank for local_rank, status in workers.items() if status.is_waiting]
-        limit = self._timeout if waiting else self._timeout * PATIENCE_WITHOUT_WAITER
-        still_s = now - self._advanced_at
-        is_counter_needed = in_long_phase or still_s > self._timeout / 4
-        if still_s > limit or (is_counter_needed and now >= self._counter_due):
-            self._counter_due = now + self._timeout / 4
-            if self._has_counter_risen(1 if in_long_phase else 0):
-                self._advanced_at = now
-                return None
-        return (min(waiting or workers), still_s) if still_s > limit else None
+        if now - self._sampled_at < hangs.sample_interval_s(self._timeout):
+            return None
+        self._clock += hangs.count_time(now - self._sampled_at, self._timeout)
+        self._sampled_at, samples = now, self._processes.read_samples()
+        self._current = {rank: follow(self._current.get(rank), sample, self._clock) for rank, sample in samples.items()}
+        self.tracks |= {rank: it for rank, it in self._current.items() if not it.sample.status.has_runtime_error}
+        if self._timeout is None:
+            return None
+        is_complete = self._processes.running <= samples.keys()
+        self._tell_coverage(is_complete)
+        self._watch, amounts = hangs.observe(
+            self._watch, self._current, self._clock, is_ending=is_ending or not is_complete
+        )
+        if amounts is not None:
+            with suppress(DistError):
+                counters = Counters(*map(self._store.add, (PROGRESS_KEY, ACTIVITY_KEY), amounts))
+                self._watch = hangs.take_counters(self._watch, counters, self._clock)
+        local_rank = hangs.find_hang(self._watch, self._current, self._clock)
+        return None if local_rank is None else (local_rank, self._clock - self._watch.progress_at)
+
+    def has_watchdog_fired(self) -> bool:
+        with suppress(DistError):
+            return self._store.check([WATCHDOG_KEY])
+        return False
 
     def close(self) -> None:
         self._store.close()
 
-    def _is_training(self, workers: Mapping[int, WorkerStatus]) -> bool:
-        """Have the workers finished their start-up, and not yet destroyed their process groups?"""
-        problem = ""
-        if any(status.collectives is None for status in workers.values()):
-            problem = "the workers' process groups do not tell their sequence numbers"
-        elif not workers and time.monotonic() > self._started_at + HOOK_TIMEOUT_S:
-            problem = "no worker has started Python with the PYTHONPATH that it was given"
-        if problem and not self._has_warned:
-            self._has_warned = True
-            logger.warning("hang_timeout has no effect: %s", problem)
-        totals = [sum((status.collectives or {}).values()) for status in workers.values()]
-        return bool(totals) and min(totals) > 0 and max(totals) > STARTUP_COLLECTIVES
-
-    def _has_counter_risen(self, amount: int) -> bool:
-        before = self._counter
-        try:
-            self._counter = self._store.add(LONG_PHASE_KEY, amount)
-        except DistError:
-            return False
-        return before is not None and self._counter != before
+    def _tell_coverage(self, is_complete: bool) -> None:
+        """``told`` outlives the round, so that each line appears once."""
+        if is_complete:
+            self._complete_at = self._clock
+        assert self._timeout is not None
+        if is_complete and hangs.is_training(self._current):
+            line, level = f"hangs are watched from now on, with a timeout of {self._timeout:g} s", logging.INFO
+        elif self._clock > self._complete_at + HOOK_TIMEOUT_S:
+            line, level = "hangs are not watched, because a worker runs without the agent's hook", logging.WARNING
+        elif self._current and all(self._clock > it.advanced_at + GROUP_TIMEOUT_S for it in self._current.values()):
+            line, level = (
+                "hangs are not watched while no process group counts the workers' collectives",
+                logging.WARNING,
+            )
+        else:
+            return
+        if line not in self._told:
+            self._told.add(line)
+            tell(line, level)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import math
 import os
 import secrets
 import select
@@ -10,37 +11,27 @@ import signal
 import socket
 import struct
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from types import MappingProxyType
-from typing import NamedTuple
 
 from rallypoint.impl.workers import startup
 from rallypoint.impl.workers.guard import mark_by_environment
-from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE, STACKS_SIGNAL, start
+from rallypoint.impl.workers.startup.rallypoint_hook import (
+    HOOK_VARIABLE,
+    MODULES_QUESTION,
+    STACKS_SIGNAL,
+    STATUS_QUESTION,
+    start,
+)
+from rallypoint.model.workers.status import WorkerStatus
 
 ANSWER_TIMEOUT_S = 0.1
+SILENCE_S = 0.9
+MODULES_TIMEOUT_S = 0.5
 STACKS_TIMEOUT_S = 0.5
 STACKS_PAUSE_S = 0.03  # The stacks have no end mark, so they are complete after such a pause.
 MAX_STACKS_LINES = 1000
 CREDENTIALS = struct.Struct("iII")
-
-
-class WorkerStatus(NamedTuple):
-    """What a worker was doing when it last answered."""
-
-    errors: tuple[str, ...] = ()
-    """The exception that it is handling or that has ended its script, followed by those that led to it."""
-    is_uncaught: bool = False
-    is_exiting: bool = False
-    """The script and its exit handlers have ended."""
-    collectives: Mapping[str, int] | None = MappingProxyType({})
-    """The sequence number of each of its process groups, or None if its torch does not tell them."""
-    position: str | None = None
-    """The instruction that its main thread is at."""
-    is_waiting: bool = False
-    """Whether that instruction is one that waits for a collective."""
-    in_long_phase: bool = False
 
 
 def startup_path() -> str:
@@ -72,12 +63,19 @@ class _Connection:
         self.stacks: list[str] = []
         self.is_open = True
         self.owes_answer = False
+        self.modules: tuple[str, ...] = ()
+        self._unanswered_since = math.inf
         self._unread = b""
 
     def ask(self) -> None:
         with suppress(OSError):
-            self.socket.send(b"?", socket.MSG_NOSIGNAL)
+            self.socket.send(STATUS_QUESTION, socket.MSG_NOSIGNAL)
             self.owes_answer = True
+            self._unanswered_since = min(self._unanswered_since, time.monotonic())
+
+    def note_silence(self) -> None:
+        if self.is_open and time.monotonic() > self._unanswered_since + SILENCE_S:
+            self.status = self.status._replace(is_silent=True)
 
     def receive(self) -> None:
         data = b""
@@ -99,9 +97,15 @@ class _Connection:
         if self.local_rank is None:
             self.local_rank = int(line)
         elif line.startswith("{"):
-            self.owes_answer = False
+            self.owes_answer, self._unanswered_since = False, math.inf
             if not self.status.is_exiting:
                 self.status = WorkerStatus(**ast.literal_eval(line))
+        elif line == "None":
+            self.owes_answer = False
+        elif line.startswith("!"):
+            self.status = self.status._replace(**ast.literal_eval(line[1:]))
+        elif line.startswith("["):
+            self.modules = tuple(map(str, ast.literal_eval(line)))
         elif len(self.stacks) < MAX_STACKS_LINES:
             self.stacks.append(line)
 
@@ -128,7 +132,23 @@ class WorkerHooks:
         for connection in asked:
             connection.ask()
         self._receive_until(lambda: not any(each.owes_answer for each in asked), ANSWER_TIMEOUT_S)
+        for connection in self._connections:
+            connection.note_silence()
         return {local_rank: connection.status for local_rank, connection in self._by_local_rank().items()}
+
+    def read_modules(self) -> tuple[str, ...]:
+        if (first := self._by_local_rank().get(0)) is None:
+            return ()
+        with suppress(OSError):
+            if not first.owes_answer and not first.status.is_exiting:
+                first.socket.send(MODULES_QUESTION, socket.MSG_NOSIGNAL)
+                known = first.modules
+                self._receive_until(lambda: first.modules is not known or not first.is_open, MODULES_TIMEOUT_S)
+        return first.modules
+
+    def pids(self) -> set[int]:
+        """Return the id of each worker's last Python process, even if that has ended."""
+        return {connection.pid for connection in self._by_local_rank().values()}
 
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
         """Return the stacks of all threads of these workers, as far as they tell them."""

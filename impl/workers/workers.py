@@ -1,81 +1,92 @@
-"""The workers of this node in one round: whether and why they have failed, and how they are stopped.
-
-This module touches the machine only through ``WorkerProcesses``.
-"""
+"""The workers of this node in one round. It gathers the facts for ``model/workers``, and performs what that decides."""
 
 from __future__ import annotations
 
 import logging
+import math
 import signal
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
 
 from rallypoint.impl.core.log import tell
-from rallypoint.impl.workers.failures import classify_failure, errors_in_traceback, killing_signal, most_telling
-from rallypoint.impl.workers.hangs import HangDetector
-from rallypoint.impl.workers.hooks import WorkerStatus
-from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.model.job.evidence import HUNG, OWN, PEER, WAITED, Evidence, Failure, Progress
+from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
+from rallypoint.impl.workers.hangs import WorkerWatch
+from rallypoint.impl.workers.interface import Processes
+from rallypoint.model.job.evidence import (
+    ABORT_CODES,
+    HUNG,
+    MAX_MESSAGE_LENGTH,
+    OWN,
+    PEER,
+    SUDDEN,
+    WAITED,
+    Evidence,
+    Failure,
+    Progress,
+)
+from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
+from rallypoint.model.workers.failures import (
+    classify_failure,
+    describe_progress,
+    has_waited_to_the_end,
+    killing_signal,
+    most_telling,
+)
+from rallypoint.model.workers.saves import QUIET_S, may_be_checkpoint
+from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.workers.stopping import (
+    KillAll,
+    LivingWorker,
+    SignalWorkers,
+    Stop,
+    StopAction,
+    StopState,
+    Survey,
+    TellOfWait,
+    TerminateLeftovers,
+    step_stop,
+)
 
-STOP_POLL_INTERVAL_S = 0.05
-CLEAN_UP_SHARE = 0.9  # A worker that has raised gets its signal after this share of the stop's timeout.
-HUNG_TIMEOUT_S = 0.3  # A hung worker has this long to react to its signal.
-SLOW_STOP_S = 2.0
 HANDLING_TIME_S = 0.1
-
-
-class Stop(NamedTuple):
-    """Why and how the workers are stopped."""
-
-    number: signal.Signals
-    """The signal that they get."""
-    timeout: float
-    """After so many seconds, all that is left of the round is killed."""
-    is_forwarded: bool = False
-    """The agent has received this signal, so all workers get it at once."""
-    is_final: bool = False
-    """No round follows, so a worker that is exiting need not be hurried."""
-    has_lost_peer: bool = False
-    root_cause: Failure | None = None
 
 
 class LocalWorkers:
     """``first_rank`` is the RANK of the worker with local rank 0."""
 
-    def __init__(self, processes: WorkerProcesses, first_rank: int, hangs: HangDetector | None) -> None:
+    def __init__(self, processes: Processes, first_rank: int, watch: WorkerWatch) -> None:
         self.processes = processes
         self._first_rank = first_rank
-        self._hangs = hangs
+        self._watch = watch
         self._hang: Failure | None = None
-        self._next_hang_check = 0.0
         self._signalled: set[int] = set()
-        self._killed: set[int] = set()
+        self._forewarned: set[int] = set()
+        """The workers that have got the signal of a node that leaves."""
         self._reported: set[int] = set()
+        self._saving_at = -math.inf
+        self._last = LastWorkers()
         self.is_stopped = False
 
     @property
     def has_failed(self) -> bool:
-        return bool(self._failed_exits()) or self._hang is not None
+        return (
+            bool(self._failed_exits() or self._forewarned & self.processes.exit_codes.keys()) or self._hang is not None
+        )
 
     @property
     def was_killed(self) -> bool:
         """Whether a signal has ended a worker, which came neither from the agent nor from its guard."""
         return any(map(killing_signal, self._failed_exits().values())) and not self.processes.has_expired
 
-    def wait(self, seconds: float, alarms: Collection[int] = (), *, is_job_ending: bool = False) -> None:
-        """Sleep as ``WorkerProcesses.wait`` does. Then look for failures, and log them."""
+    def wait(self, seconds: float, alarms: Sequence[int] = (), *, is_job_ending: bool = False) -> None:
+        """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""
         self.processes.wait(seconds, alarms)
         self._log_failures()
-        if self._hangs is not None and not self.has_failed and time.monotonic() >= self._next_hang_check:
-            self._next_hang_check = time.monotonic() + self._hangs.poll_interval
-            workers = self.processes.read_status()
-            is_ending = is_job_ending or bool(self.processes.exit_codes)
-            if (hang := self._hangs.find_hang(workers, is_ending=is_ending)) is not None:
-                local_rank, seconds = hang
-                message = f"no collective has advanced for {seconds:.1f} s"
-                self._hang = Failure(WAITED, self._first_rank + local_rank, None, message)
-                tell(f"{message}, which exceeds hang_timeout", logging.ERROR)
+        is_ending = is_job_ending or bool(self.processes.exit_codes or self._forewarned)
+        if not self.has_failed and (hang := self._watch.sample_when_due(is_ending=is_ending)) is not None:
+            local_rank, seconds = hang
+            message = f"no collective has advanced for {seconds:.1f} s"
+            self._hang = Failure(WAITED, self._first_rank + local_rank, None, message)
+            tell(f"{message}, which exceeds hang_timeout", logging.ERROR)
 
     def note_failures(self, exit_codes: Mapping[int, int]) -> None:
         """Take note of failed workers that PyTorch has reaped before ``wait`` could see their exit codes."""
@@ -92,56 +103,96 @@ class LocalWorkers:
         failures += self._failures_in_progress(workers)
         if self._hang is not None:
             failures.append(self._hang)
-        collectives = tuple(
-            Progress(group, self._first_rank + local_rank, count)
-            for local_rank, status in workers.items()
-            for group, count in (status.collectives or {}).items()
-        )
-        return Evidence(most_telling(failures), collectives)
+        failures += [Failure(PEER, self._first_rank + rank) for rank in self._forewarned - self.processes.running]
+        victims = {failure.rank for failure in failures if failure.kind in (PEER, WAITED) and failure != self._hang}
+        collectives: list[Progress] = []
+        for local_rank, status in workers.items():
+            rank, track = self._first_rank + local_rank, self._watch.tracks.get(local_rank)
+            collectives += describe_progress(rank, status, track, is_victim=rank in victims)
+        return Evidence(most_telling(failures), tuple(collectives))
 
     def first_failure(self) -> Failure | None:
         """Return the most telling failure of a worker that has ended by itself, or else the hang."""
         workers = self.processes.read_status()
         return most_telling(self._describe_exit(rank, workers) for rank in self._failed_exits()) or self._hang
 
-    def stop(self, stop: Stop, new_signals: Callable[[], Sequence[signal.Signals]]) -> None:
+    def find_exit(self, exit_codes: Collection[int]) -> Failure | None:
+        """Return the failure of the first worker that has ended with one of these codes, unless it was told to end."""
+        local_rank = next((rank for rank, code in self._failed_exits().items() if code in exit_codes), None)
+        return None if local_rank is None else self._describe_exit(local_rank, self.processes.read_status())
+
+    def is_saving(self) -> bool:
+        """Is a process of the round writing a checkpoint, or was it found doing so a moment ago?"""
+        statuses = self.processes.read_status().values()
+        is_marked = any(status.is_saving and not status.is_exiting for status in statuses)
+        if is_marked or any(map(may_be_checkpoint, self.processes.list_written_files())):
+            self._saving_at = time.monotonic()
+        return time.monotonic() < self._saving_at + QUIET_S
+
+    def forward_signal(self, number: int) -> None:
+        """Signal the workers that have a handler. The others would die, and break the collectives of a save."""
+        local_ranks = {
+            rank for rank in self.processes.running - self._signalled if self.processes.catches(rank, number)
+        }
+        self._forewarned |= local_ranks
+        self._send(local_ranks, number)
+
+    def stop(self, stop: Stop, root_cause: Failure | None, new_signals: Callable[[], Sequence[int]]) -> None:
         """End all processes of the round. ``new_signals`` is called often, and returns signals to forward meanwhile."""
         self.is_stopped = True
         self.processes.wait(0)
-        hung = self._log_stacks(stop.root_cause)
-        began, motion, has_told = time.monotonic(), _Motion(), False
-        is_peer_gone = not stop.is_forwarded and (stop.has_lost_peer or stop.root_cause is not None or self.has_failed)
-        if stop.is_forwarded:
-            self._send(self.processes.running, stop.number)
-        while self.processes.running or self.processes.stop_leftovers():
-            workers, elapsed = self.processes.read_status(), time.monotonic() - began
-            self._send(self._due_for_signal(workers, stop, elapsed, is_peer_gone), stop.number)
-            for number in new_signals():
-                if not number == stop.number == signal.SIGINT:
-                    self._send(self.processes.running, number)
-                elif has_told:  # An earlier one may be the same Ctrl-C, which a wrapper has passed on.
-                    self._send(self.processes.running, signal.SIGKILL)
-            if is_peer_gone:
-                still_s = motion.measure(workers)
-                remaining = self.processes.running | {rank for rank, it in workers.items() if not it.is_exiting}
-                self._send({rank for rank in hung & remaining if still_s.get(rank, 0) > HUNG_TIMEOUT_S}, signal.SIGKILL)
-            if elapsed >= stop.timeout:
-                tell(f"the workers have not ended within --shutdown-timeout={stop.timeout:g}", logging.WARNING)
-                self._signalled |= self.processes.running
-                self.processes.kill()
+        self._log_stacks(root_cause)
+        state = StopState(stop, time.monotonic(), frozenset(self._signalled))
+        while True:
+            state, actions, wake_at = step_stop(state, self._survey(stop, tuple(new_signals())), time.monotonic())
+            for action in actions:
+                self._perform(action, stop)
+            if wake_at is None:
                 break
-            if elapsed > SLOW_STOP_S and not has_told:
-                has_told = True
-                offer = "; another Ctrl-C kills the workers" if stop.number == signal.SIGINT else ""
-                tell(f"waiting up to {stop.timeout:g} s for {self._describe_remaining()}{offer}")
-            self.processes.wait(STOP_POLL_INTERVAL_S, self.processes.exit_alarms())
+            self.processes.wait(max(0.0, wake_at - time.monotonic()), self.processes.exit_alarms())
             self._log_failures()
         self.processes.wait(0)
 
     def close(self) -> None:
+        devices = frozenset(status.device for status in self.processes.read_status().values() if status.device)
         self.processes.close()
-        if self._hangs is not None:
-            self._hangs.close()
+        self._watch.close()
+        self._last = LastWorkers(time.monotonic(), devices, set(self.processes.exit_codes.values()) == {0})
+
+    def why_devices_are_busy(self) -> str:
+        """After ``close``, return what the next workers have to wait for, or ""."""
+        holders = self.processes.find_device_holders(self._last.devices)
+        return why_devices_are_busy(self._last, holders, time.monotonic())
+
+    def _survey(self, stop: Stop, signals: tuple[int, ...]) -> Survey:
+        if not self.processes.running:
+            return Survey((), self.processes.list_leftovers(), signals)
+        workers, statuses = [], {} if stop.is_forwarded else self.processes.read_status()
+        for local_rank in sorted(self.processes.running):
+            status = statuses.get(local_rank, WorkerStatus())
+            is_victim = self._describe(local_rank, None, status).kind in (PEER, WAITED)
+            workers.append(LivingWorker(local_rank, status, is_victim, self.processes.catches(local_rank, stop.number)))
+        return Survey(tuple(workers), (), signals)
+
+    def _perform(self, action: StopAction, stop: Stop) -> None:
+        match action:
+            case SignalWorkers(local_ranks, number):
+                self._send(local_ranks, number)
+            case TerminateLeftovers(pids):
+                for pid in pids:
+                    self.processes.terminate_leftover(pid)
+            case KillAll():
+                tell(f"the workers have not ended within --shutdown-timeout={stop.timeout_s:g}", logging.WARNING)
+                self._signalled |= self.processes.running
+                self.processes.kill()
+            case TellOfWait(cleaning_up, running):
+                awaited = "the processes that the workers have left behind"
+                if cleaning_up:
+                    awaited = f"{self._name_ranks(cleaning_up)} to finish handling an exception"
+                elif running:
+                    awaited = f"{self._name_ranks(running)} to end"
+                offer = "; another Ctrl-C kills the workers" if stop.number == signal.SIGINT else ""
+                tell(f"waiting up to {stop.timeout_s:g} s for {awaited}{offer}")
 
     def _failed_exits(self) -> dict[int, int]:
         exit_codes = self.processes.exit_codes.items()
@@ -149,18 +200,27 @@ class LocalWorkers:
 
     def _describe_exit(self, local_rank: int, workers: Mapping[int, WorkerStatus]) -> Failure:
         status = workers.get(local_rank, WorkerStatus())
-        errors = status.errors if status.is_uncaught else errors_in_traceback(self.processes.read_traceback(local_rank))
-        return classify_failure(self._first_rank + local_rank, self.processes.exit_codes[local_rank], errors)
+        if not status.is_uncaught:
+            status = status_from_traceback(status, self.processes.read_traceback(local_rank))
+        return self._describe(local_rank, self.processes.exit_codes[local_rank], status)
+
+    def _describe(self, local_rank: int, exit_code: int | None, status: WorkerStatus) -> Failure:
+        may_have_waited = has_waited_to_the_end(self._watch.tracks.get(local_rank), status)
+        if exit_code in ABORT_CODES and not may_have_waited:
+            may_have_waited = self._watch.has_watchdog_fired()
+        kind = classify_failure(exit_code, read_symptom(status.errors), status, may_have_waited=may_have_waited)
+        message = status.errors[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if status.errors else ""
+        return Failure(kind, self._first_rank + local_rank, exit_code, message)
 
     def _failures_in_progress(self, workers: Mapping[int, WorkerStatus]) -> list[Failure]:
         """Return the failures of the workers that have raised, and have not ended yet."""
         failures, doubtful = [], {}
         for local_rank, status in workers.items():
             if status.errors and local_rank in self.processes.running:
-                failure = classify_failure(self._first_rank + local_rank, None, status.errors)
+                failure = self._describe(local_rank, None, status)
                 if status.is_uncaught or failure.kind in (PEER, WAITED):
                     failures.append(failure)
-                elif failure.kind == OWN and status.collectives == {}:  # It may have destroyed its groups.
+                elif failure.kind in (OWN, SUDDEN) and not status.collectives:  # It may have destroyed its groups.
                     doubtful[local_rank] = failure
         if doubtful:  # A healthy program handles exceptions, too, but only for a moment.
             time.sleep(HANDLING_TIME_S)
@@ -181,68 +241,24 @@ class LocalWorkers:
                     line += f": {failure.message}"
                 tell(line, logging.ERROR)
 
-    def _log_stacks(self, root_cause: Failure | None) -> set[int]:
-        """Log the stacks of the worker that the others wait for, and return its local rank if it is on this node.
-
-        If that worker is unknown, every node that has noticed the hang logs all its stacks.
-        """
-        hung, shown = set(), set()
+    def _log_stacks(self, root_cause: Failure | None) -> None:
+        """Log the stacks of the worker that the others wait for. If the cause is unknown, log those of all workers."""
+        shown = set()
         if root_cause is not None and root_cause.kind == HUNG and root_cause.rank is not None:
-            hung = shown = {root_cause.rank - self._first_rank} & self.processes.running
-        elif self._hang is not None or (root_cause is not None and root_cause.kind == HUNG):
+            shown = {root_cause.rank - self._first_rank} & self.processes.running
+        elif self._hang is not None or (root_cause is not None and root_cause.is_only_noticed):
             shown = self.processes.running
         if shown:
             for local_rank, stacks in self.processes.read_stacks(shown).items():
                 tell(f"the stacks of rank {self._first_rank + local_rank}:\n{stacks}", logging.ERROR)
-        return hung
 
-    def _due_for_signal(
-        self, workers: Mapping[int, WorkerStatus], stop: Stop, elapsed: float, is_peer_gone: bool
-    ) -> set[int]:
-        """A worker that has raised is left alone, so that it can finish its ``except`` and ``finally`` blocks.
-
-        While nothing has failed, an exception that is being handled is no reason: a script can train in that block.
-        """
-        due = self.processes.running - self._signalled
-        if elapsed >= CLEAN_UP_SHARE * stop.timeout:
-            return due
-        for local_rank, status in workers.items():
-            kind = classify_failure(local_rank, None, status.errors).kind
-            has_raised = bool(status.errors) and (is_peer_gone or status.is_uncaught or kind in (PEER, WAITED))
-            if has_raised and (not status.is_exiting or stop.is_final or kind == OWN):
-                due.discard(local_rank)
-        return due
-
-    def _send(self, local_ranks: set[int], number: signal.Signals) -> None:
-        if local_ranks := local_ranks - self._killed:
-            self._signalled |= local_ranks
-            if number == signal.SIGKILL:
-                self._killed |= local_ranks
+    def _send(self, local_ranks: Collection[int], number: int) -> None:
+        if local_ranks:
+            self._signalled.update(local_ranks)
             for local_rank in local_ranks:
                 self.processes.send_signal(local_rank, number)
-            tell(f"sent {number.name} to {self._name_ranks(local_ranks)}", logging.WARNING)
+            tell(f"sent {signal.Signals(number).name} to {self._name_ranks(local_ranks)}", logging.WARNING)
 
-    def _describe_remaining(self) -> str:
-        if cleaning_up := self.processes.running - self._signalled:
-            return f"{self._name_ranks(cleaning_up)} to finish handling an exception"
-        if self.processes.running:
-            return f"{self._name_ranks(self.processes.running)} to end"
-        return "the processes that the workers have left behind"
-
-    def _name_ranks(self, local_ranks: set[int]) -> str:
+    def _name_ranks(self, local_ranks: Collection[int]) -> str:
         ranks = ", ".join(str(self._first_rank + local_rank) for local_rank in sorted(local_ranks))
         return f"rank {ranks}" if len(local_ranks) == 1 else f"ranks {ranks}"
-
-
-class _Motion:
-    """Measures for how long each worker's status has not changed."""
-
-    def __init__(self) -> None:
-        self._seen: dict[int, tuple[WorkerStatus, float]] = {}
-
-    def measure(self, workers: Mapping[int, WorkerStatus]) -> dict[int, float]:
-        now = time.monotonic()
-        for local_rank, status in workers.items():
-            if local_rank not in self._seen or self._seen[local_rank][0] != status:
-                self._seen[local_rank] = status, now
-        return {local_rank: now - since for local_rank, (_, since) in self._seen.items()}

@@ -11,13 +11,21 @@ from typing import Final, NamedTuple
 
 from rallypoint.model.text import printable
 
-OWN: Final = "own"  # The worker was killed, or it had an error of its own.
+OWN: Final = "own"  # The worker was killed, or it has raised an error that no collective raises.
+SUDDEN: Final = "sudden"  # The worker has failed while it was not waiting for another one.
 UNKNOWN: Final = "unknown"  # The worker has failed, and nothing tells why.
 PEER: Final = "peer"  # The worker's connection to a peer broke.
-WAITED: Final = "waited"  # A collective of the worker timed out, or none has advanced for ``hang_timeout``.
+WAITED: Final = "waited"  # The worker has failed after a wait for a collective, or waits beyond ``hang_timeout``.
 HUNG: Final = "hung"  # The others waited for this worker. No node reports this; it is a conclusion.
 
+# The posture of a worker.
+WAITING: Final = "waiting"  # It has a collective pending, or has failed in one.
+IDLE: Final = "idle"  # It has completed all that it has enqueued, and does nothing.
+BUSY: Final = "busy"  # It has completed all that it has enqueued, and works or spins.
+UNCLEAR: Final = "unclear"
+
 MAX_MESSAGE_LENGTH = 200
+ABORT_CODES = (-6, 134)  # A watchdog ends a worker by SIGABRT, and so does a failed assertion.
 
 
 class Failure(NamedTuple):
@@ -34,6 +42,8 @@ class Failure(NamedTuple):
     """The label of the worker's node. The roll call adds it."""
     round: int = 0
     """The round in which it happened. The roll call adds it."""
+    is_only_noticed: bool = False
+    """Whether the roll call has found that this worker may be a victim of an unknown cause."""
 
     def describe(self, remark: str = "") -> str:
         """Say what has happened. ``remark`` follows the host's name."""
@@ -45,6 +55,9 @@ class Failure(NamedTuple):
         if self.message:
             details.append(printable(self.message[:MAX_MESSAGE_LENGTH]))
         headline = f"a worker {'hung' if self.kind == HUNG else 'failed'} on {self.host}{remark}"
+        if self.is_only_noticed:
+            details.append("and the log of each node has the stacks of its remaining workers")
+            headline = f"the cause is unknown, but a worker on {self.host} has noticed a failure{remark}"
         return f"{headline}: {', '.join(details)}" if details else headline
 
     def __str__(self) -> str:
@@ -52,11 +65,12 @@ class Failure(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """How many collectives the worker with this RANK has entered in one process group."""
+    """How many collectives the worker with this RANK has enqueued in one process group."""
 
     group: str
     rank: int
     collectives: int
+    posture: str = UNCLEAR
 
 
 class Evidence(NamedTuple):
@@ -87,22 +101,27 @@ def find_root_cause(evidence: Sequence[Evidence | None], first: int) -> Finding:
     order = [first, *(node for node in range(len(evidence)) if node != first)]
     known = {node: report for node in order if (report := evidence[node]) is not None}
     failures = {node: report.failure for node, report in known.items() if report.failure is not None}
-    still_running = [node for node in known if node not in failures]
 
-    if own := [node for node, failure in failures.items() if failure.kind == OWN]:
-        node = next((node for node in own if _was_killed(failures[node])), own[0])
-        return Finding(failures[node], node, is_certain=True)
-    if any(failure.kind == WAITED for failure in failures.values()):
-        if (awaited := _find_awaited_worker(known)) is not None:
-            node, rank = awaited
-            return Finding(Failure(HUNG, rank), node, is_certain=True)
-        if len(still_running) == 1 and len(known) == len(evidence):
-            return Finding(Failure(HUNG), still_running[0], is_certain=True)
-    unexplained = [node for node, failure in failures.items() if failure.kind == UNKNOWN]
-    node = next(iter(unexplained or failures), first)
-    # If the workers of all nodes have ended, none was hanging, and the first unexplained failure is the cause.
-    is_certain = bool(unexplained) and len(failures) == len(evidence)
-    return Finding(failures.get(node, Failure()), node, is_certain)
+    def nodes_with(*kinds: str) -> list[int]:
+        return [node for node, failure in failures.items() if failure.kind in kinds]
+
+    if own := nodes_with(OWN):  # An error that several nodes have, such as a loss of NaN, says nothing against one.
+        suspects = [node for node in own if _was_killed(failures[node])] or own
+        return Finding(failures[suspects[0]], suspects[0], is_certain=len(suspects) == 1)
+    is_complete, unexplained = len(known) == len(evidence), nodes_with(SUDDEN) + nodes_with(UNKNOWN)
+    if is_complete and nodes_with(WAITED) and not nodes_with(SUDDEN):
+        is_explicit = any(failures[node].message for node in nodes_with(WAITED))
+        if (awaited := _find_awaited_worker(known, (IDLE, BUSY) if is_explicit else (IDLE,))) is not None:
+            return Finding(Failure(HUNG, awaited[1]), awaited[0], is_certain=True)
+    node = next(iter(unexplained or nodes_with(WAITED) or failures), first)
+    failure = failures.get(node, Failure())
+    if is_complete and unexplained == [node] and not _is_another_node_awaited(known, node):
+        has_broken_all = len(nodes_with(PEER)) == len(evidence) - 1 and not failure.message
+        if failure.kind == SUDDEN or (has_broken_all and failure.exit_code not in ABORT_CODES):
+            return Finding(failure, node, is_certain=True)
+    is_plain_exit = failure.kind in (SUDDEN, UNKNOWN) and failure.exit_code not in ABORT_CODES
+    may_be_victim = not is_plain_exit or (bool(failure.message) and (failure.kind == UNKNOWN or len(unexplained) > 1))
+    return Finding(failure._replace(is_only_noticed=may_be_victim and len(evidence) > 1), node, is_certain=False)
 
 
 def needs_more_evidence(first: Failure | None, streak: int) -> bool:
@@ -117,18 +136,32 @@ def _was_killed(failure: Failure) -> bool:
     return failure.exit_code is not None and failure.exit_code < 0
 
 
-def _find_awaited_worker(evidence: dict[int, Evidence]) -> tuple[int, int] | None:
-    """Return the node and the rank of a worker that is behind in one of its groups, and that waits in no other."""
-    groups: dict[str, list[tuple[int, Progress]]] = {}
-    for node, report in evidence.items():
-        for progress in report.collectives:
-            groups.setdefault(progress.group, []).append((node, progress))
-    behind, waiting = set(), set()
-    for members in groups.values():
-        counts = [progress.collectives for _, progress in members]
-        for node, progress in members:
-            if progress.collectives < max(counts):
-                behind.add((node, progress.rank))
-            elif progress.collectives > min(counts):
-                waiting.add((node, progress.rank))
-    return min(behind - waiting, default=None)
+def _is_another_node_awaited(evidence: dict[int, Evidence], node: int) -> bool:
+    """Has this node entered a collective that an idle worker of another node has not?"""
+    entered = {it.group: it.collectives for it in sorted(evidence[node].collectives, key=lambda it: it.collectives)}
+    others = (progress for other, report in evidence.items() if other != node for progress in report.collectives)
+    return any(it.posture == IDLE and it.collectives < entered.get(it.group, 0) for it in others)
+
+
+def _ranks_ahead(worker: Progress, evidence: dict[int, Evidence]) -> set[int]:
+    everyone = (progress for report in evidence.values() for progress in report.collectives)
+    return {it.rank for it in everyone if it.group == worker.group and it.collectives > worker.collectives}
+
+
+def _find_awaited_worker(evidence: dict[int, Evidence], postures: tuple[str, ...]) -> tuple[int, int] | None:
+    """Return the node and the rank of a worker that waits for nobody, while all workers of other nodes wait.
+
+    A stalled device leaves no such worker, and neither does a backend without a flight recorder.
+    """
+    everyone = [(node, progress) for node, report in evidence.items() for progress in report.collectives]
+    free = [(node, progress) for node, progress in everyone if progress.posture in (IDLE, BUSY)]
+    if len({node for node, _ in free}) != 1:
+        return None
+    if any(not report.collectives and report.failure is None for report in evidence.values()):
+        return None
+    for node, worker in free:
+        ahead = _ranks_ahead(worker, evidence)
+        unclear = {progress.rank for other, progress in everyone if progress.posture == UNCLEAR and other != node}
+        if worker.posture in postures and ahead and unclear <= ahead:
+            return node, worker.rank
+    return None

@@ -34,7 +34,6 @@ SCRIPT = """
         with long_phase():
             time.sleep(3)
     train(5)
-    signal.signal(signal.SIGTERM, lambda *_: None)
     say("trained", is_warm=is_warm)
     if RANK == 1:
         read_a_damaged_disk()

@@ -398,6 +398,11 @@ class WorkerAction(Action):
 
 
 @dataclass(frozen=True)
+class CheckDevices(WorkerAction):
+    """It is answered by ``DevicesChecked``."""
+
+
+@dataclass(frozen=True)
 class CheckHealth(WorkerAction):
     pass
 

@@ -241,6 +241,12 @@ class WorkersExamined(Event):
 
 
 @dataclass(frozen=True)
+class DevicesChecked(Event):
+    why_busy: str
+    """It is empty if new workers can use them."""
+
+
+@dataclass(frozen=True)
 class WorkersStopped(Event):
     had_failed: bool
 

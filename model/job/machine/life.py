@@ -38,6 +38,7 @@ from rallypoint.model.job.machine.mixed import step_mixed
 from rallypoint.model.job.machine.phases import (
     Advising,
     Arriving,
+    AwaitingDevices,
     AwaitingReaders,
     Benched,
     CheckingAddress,
@@ -76,6 +77,7 @@ from rallypoint.model.job.machine.queuing import step_queuing, step_standing_asi
 from rallypoint.model.job.machine.regrouping import step_regrouping
 from rallypoint.model.job.machine.running import step_departing, step_running
 from rallypoint.model.job.machine.starting import (
+    step_awaiting_devices,
     step_checking_address,
     step_choosing_port,
     step_confirming,
@@ -106,15 +108,16 @@ TABLE: Mapping[type[Phase], Row] = {
     Coordinating: Row(step_coordinating),
     Withdrawing: Row(step_withdrawing, (Joining,)),
     Benched: Row(step_benched, (Queuing,)),
-    Starting: Row(step_starting, (ChoosingPort, CheckingAddress, Confirming, Withdrawing, Running)),
+    Starting: Row(step_starting, (ChoosingPort, CheckingAddress, AwaitingDevices, Confirming, Withdrawing, Running)),
     ChoosingPort: Row(step_choosing_port, (Confirming,)),
     CheckingAddress: Row(step_checking_address, (Confirming, Probing)),
+    AwaitingDevices: Row(step_awaiting_devices, (Confirming,)),
     Confirming: Row(step_confirming),
     Running: Row(step_running, (Evicting, Probing, Regrouping, Concluding, Stopping)),
     Evicting: Row(step_evicting, (Probing,)),
     Probing: Row(step_probing),
     Regrouping: Row(step_regrouping, (Advising, Queuing, Exchanging, Running, Stopping)),
-    Mixed: Row(step_mixed, (Stopping,)),
+    Mixed: Row(step_mixed, (AwaitingDevices, Stopping)),
     Stopping: Row(step_stopping, (Returning, Departing, Reporting)),
     Returning: Row(step_returning, (Queuing,)),
     Departing: Row(step_departing, (Evicting, Probing, Reporting)),

@@ -16,9 +16,9 @@ from rallypoint.model.job.machine.actions import (
     StartWorkers,
 )
 from rallypoint.model.job.machine.common import depart_finished, end_work, restart
-from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, HandlerAnswered, News
-from rallypoint.model.job.machine.phases import Mixed, Returning
-from rallypoint.model.job.machine.state import NodeState, Ready, perform
+from rallypoint.model.job.machine.events import DevicesChecked, Done, Entered, Event, Failed, HandlerAnswered, News
+from rallypoint.model.job.machine.phases import AwaitingDevices, Mixed, Returning
+from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform
 from rallypoint.model.job.machine.values import Problem, Trouble
 from rallypoint.model.job.node import EXIT, RESTART, WAIT, decide_in_mixed_round
 
@@ -26,6 +26,8 @@ from rallypoint.model.job.node import EXIT, RESTART, WAIT, decide_in_mixed_round
 def step_mixed(phase: Mixed, event: Event, node: NodeState, now: float) -> Ready | None:
     match event:
         case Entered():
+            return enter(AwaitingDevices(phase), node, "it has its ranks")
+        case DevicesChecked():
             return perform(phase, node._replace(down_since=None, has_had_workers=True), StartWorkers(phase.start))
         case Done(StartWorkers()):
             return perform(phase, node, AwaitNews(node.setup.monitor_interval_s))

@@ -185,6 +185,13 @@ class CheckingAddress(Errand):
 
 
 @dataclass(frozen=True)
+class AwaitingDevices(Errand):
+    """The node waits until its last workers have freed their devices. The workers of the others wait for it."""
+
+    has_told: bool = False
+
+
+@dataclass(frozen=True)
 class Confirming(Errand):
     """The node makes sure that the round which it is about to start still goes on, and renews its lifetime."""
 

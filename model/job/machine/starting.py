@@ -20,6 +20,7 @@ from rallypoint.model.job.fencing import (
 )
 from rallypoint.model.job.machine.actions import (
     AwaitAddress,
+    CheckDevices,
     CloseWorkerStore,
     CollectOffers,
     Connect,
@@ -47,6 +48,7 @@ from rallypoint.model.job.machine.events import (
     AddressKnown,
     Confirmed,
     ConnectionFailed,
+    DevicesChecked,
     Done,
     Entered,
     Event,
@@ -64,6 +66,7 @@ from rallypoint.model.job.machine.events import (
     WorkerStoreOpened,
 )
 from rallypoint.model.job.machine.phases import (
+    AwaitingDevices,
     CheckingAddress,
     ChoosingPort,
     Confirming,
@@ -78,6 +81,7 @@ from rallypoint.model.job.machine.values import Problem, SignOfLife, Trouble, Wo
 from rallypoint.model.job.record import ENDED, FINISHING, RUNNING
 
 PORT_POLL_INTERVAL_S = 0.5
+DEVICE_POLL_INTERVAL_S = 0.25
 REMEMBERED_ROUNDS = 8
 ENDED_BEFORE_START = "the round ended before this node could start its workers"
 ADDRESS_ADVICE = (
@@ -104,9 +108,11 @@ def step_starting(phase: Starting, event: Event, node: NodeState, now: float) ->
             return forget_earlier_rounds(perform(phase, node))
         case Returned():
             return forget_earlier_rounds(perform(phase, node))
-        case Done(ForgetEarlierRounds()) if node.stop_time - now < node.limits.outage_s / 2:
-            return enter(Confirming(phase, phase.round.me.round_id), node, "half of the lifetime has passed")
         case Done(ForgetEarlierRounds()):
+            return enter(AwaitingDevices(phase), node, "it has the address")
+        case DevicesChecked() if node.stop_time - now < node.limits.outage_s / 2:
+            return enter(Confirming(phase, phase.round.me.round_id), node, "half of the lifetime has passed")
+        case DevicesChecked():
             return perform(phase, node, ReadMembership())
         case MembershipRead(is_stale=True):
             return fail(phase, node, Trouble.INTERRUPTED, ENDED_BEFORE_START)
@@ -137,6 +143,20 @@ def _start_workers(phase: Starting, node: NodeState) -> Ready:
             WorkerStart(record.round, assignment.ranks, phase.address, attempt, record.restarts, node.kill_time)
         ),
     )
+
+
+def step_awaiting_devices(phase: AwaitingDevices, event: Event, node: NodeState, now: float) -> Ready | None:
+    match event:
+        case Woken() if isinstance(phase.caller, Starting):
+            return enter(Confirming(phase, phase.caller.round.me.round_id), node, "it has to wait for its devices")
+        case Entered() | Woken() | Confirmed():
+            return perform(phase, node, CheckDevices())
+        case DevicesChecked(""):
+            return finish(phase, node, event)
+        case DevicesChecked(why_busy):
+            ready = sleep(replace(phase, has_told=True), node, now + DEVICE_POLL_INTERVAL_S, "its devices are busy")
+            return ready if phase.has_told else ready.after(Log(why_busy))
+    return None
 
 
 def step_confirming(phase: Confirming, event: Event, node: NodeState, now: float) -> Ready | None:

@@ -77,7 +77,7 @@ class Cluster(Rig):
         if not endpoint and ("etcd" in backend or backend == "rallypoint"):
             self.start_etcd()
         self._options = [f"--rdzv-backend={backend}", f"--nnodes={nodes}", *options]
-        self.command = [sys.executable, WORKER, device] if device else [sys.executable, "-IS", WORKER, ""]
+        self.command = [sys.executable, WORKER, device]
 
     def start(self, node: str, *options: str, conf: str = "", prepare: Callable[[], object] | None = None) -> None:
         """Start an agent on loopback. ``prepare`` runs in its process before torchrun does."""

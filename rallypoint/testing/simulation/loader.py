@@ -28,11 +28,9 @@ from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
-    "rallypoint.impl.workers.processes": {"Guard": workers.Guard, "WorkerProcesses": workers.WorkerProcesses},
+    "rallypoint.impl.workers.fencing": {"Guard": workers.Guard},
+    "rallypoint.impl.workers.processes": {"WorkerProcesses": workers.create_processes},
     "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
-    # Earlier releases have these two modules in another folder.
-    "rallypoint.impl.agent.processes": {"Guard": workers.Guard, "WorkerProcesses": workers.WorkerProcesses},
-    "rallypoint.impl.agent.trace": {"open_trace_file": workers.open_trace_file},
 }
 """What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""
 

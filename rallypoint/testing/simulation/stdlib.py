@@ -26,9 +26,9 @@ from rallypoint.testing.simulation import kernel, network, threads
 from rallypoint.testing.simulation.kernel import PROCESSOR, current_process, current_task
 
 PURE_MODULES = frozenset(
-    """__future__ abc argparse array ast base64 binascii bisect codecs collections contextlib copy dataclasses difflib
-    enum errno fnmatch functools hashlib heapq httptools importlib inspect io ipaddress itertools json math operator
-    pathlib pickle pickletools posixpath re shlex statistics string struct textwrap traceback types typing
+    """__future__ abc argparse array ast base64 binascii bisect builtins codecs collections contextlib copy dataclasses
+    difflib enum errno fnmatch functools hashlib heapq httptools importlib inspect io ipaddress itertools json math
+    operator pathlib pickle pickletools posixpath re shlex statistics string struct textwrap traceback types typing
     typing_extensions unicodedata urllib warnings zlib""".split()  # noqa: SIM905
 )
 OPEN_FILES = 1 << 20

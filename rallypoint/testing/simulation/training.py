@@ -10,8 +10,8 @@ import math
 import signal
 from collections.abc import Callable, Mapping
 
-from rallypoint.impl.workers.hooks import WorkerStatus
 from rallypoint.model.job.events import Event
+from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
 
@@ -113,7 +113,7 @@ class WorkerProcess:
         self.record = Worker(agent.name, next(agent.world.pids), environment, agent.world.now)
         self.exit_code: int | None = None
         self.group: list[WorkerProcess] = []
-        self.is_hung = self.is_stopping = False
+        self.is_hung = self.is_stopping = self.is_saving = self.has_handler = False
         self._hung_at = math.inf
         self._error = ""
         self.on_exit: list[Callable[[], None]] = []
@@ -136,7 +136,10 @@ class WorkerProcess:
             is_uncaught=bool(self._error),
             is_exiting=not self.record.is_running,
             collectives=collectives,
-            is_waiting=is_waiting and not self.is_stopping,
+            is_in_collective=is_waiting,
+            has_runtime_error=self._error.startswith("RuntimeError"),
+            uses_torch=True,
+            is_saving=self.is_saving,
         )
 
     def send_signal(self, number: int) -> None:

@@ -10,8 +10,11 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Signal
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rallypoint.impl.job.trace import encode_event
-from rallypoint.impl.workers.hooks import WorkerStatus
+from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.events import KINDS, Event, Sent, Written
+from rallypoint.model.workers.saves import WrittenFile
+from rallypoint.model.workers.status import Sample, WorkerStatus
+from rallypoint.model.workers.stopping import Leftover
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
 from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkProcess, Socket, wait_for_input
 from rallypoint.testing.simulation.training import Agent, WorkerProcess
@@ -91,7 +94,7 @@ class WorkerContext:
 
 
 class Guard:
-    """The class of this name in ``impl/workers/processes.py``. The liveness socket stays open for its last word."""
+    """The class of this name in ``impl/workers/fencing.py``. The liveness socket stays open for its last word."""
 
     def __init__(self, listener: Listener | None, word: str) -> None:
         agent = self._agent = _current_agent()
@@ -125,6 +128,10 @@ class Guard:
                 for connection in self._listener.connections:
                     connection.transmit(self._word)
             self._listener.close()
+
+
+def create_processes(guard: Guard) -> Processes:
+    return WorkerProcesses(guard)
 
 
 class WorkerProcesses:
@@ -177,8 +184,26 @@ class WorkerProcesses:
     def send_signal(self, local_rank: int, number: int) -> None:
         self._workers[local_rank].send_signal(number)
 
-    def stop_leftovers(self) -> bool:
-        return False
+    def catches(self, local_rank: int, number: int) -> bool:
+        return self._workers[local_rank].has_handler
+
+    def list_leftovers(self) -> tuple[Leftover, ...]:
+        return ()
+
+    def terminate_leftover(self, pid: int) -> None:
+        raise ProcessLookupError(pid)
+
+    def read_samples(self) -> dict[int, Sample]:
+        return {rank: Sample(worker.status()) for rank, worker in self._workers.items() if worker.record.is_running}
+
+    def read_modules(self) -> tuple[str, ...]:
+        return ()
+
+    def list_written_files(self) -> list[WrittenFile]:
+        return []
+
+    def find_device_holders(self, devices: Collection[str]) -> set[int]:
+        return set()
 
     def kill(self) -> None:
         if not self._is_closed:

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.hooks import startup_path
-from rallypoint.impl.workers.processes import Guard, WorkerProcesses
+from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
@@ -21,7 +22,8 @@ pytestmark = pytest.mark.ci
 WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
 AGENT = f"""
 import os, signal, subprocess, sys
-from rallypoint.impl.workers.processes import Guard, WorkerProcesses
+from rallypoint.impl.workers.fencing import Guard
+from rallypoint.impl.workers.processes import WorkerProcesses
 guard = Guard()
 processes = WorkerProcesses(guard)
 worker = subprocess.Popen(["sh", "-c", {WORKER!r}], stdin=subprocess.PIPE, start_new_session=True)

@@ -1,0 +1,77 @@
+"""All that the agent can do to the processes of a round. The operating system and the simulation both offer it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Protocol
+
+from rallypoint.model.workers.saves import WrittenFile
+from rallypoint.model.workers.status import Sample, WorkerStatus
+from rallypoint.model.workers.stopping import Leftover
+
+
+class Processes(Protocol):
+    """Create it before the workers start, and add ``environment`` to theirs. Workers are named by their local ranks."""
+
+    exit_codes: dict[int, int | None]
+    """The workers that have ended, in that order. A code is negative for a signal, and None if it is unknown."""
+
+    @property
+    def running(self) -> set[int]:
+        """The workers that had not ended at the last ``wait``."""
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the guard has killed the workers, because their lifetime was over."""
+
+    def environment(self, local_rank: int) -> dict[str, str]: ...
+
+    def limit_lifetime(self, seconds: float | None) -> None:
+        """Have the guard kill the workers in so many seconds, or never. It is too late once it has done so."""
+
+    def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
+        """Take note of the workers that were started."""
+
+    def wait(self, seconds: float, alarms: Sequence[Any] = ()) -> None:
+        """Sleep until a worker ends or a descriptor in ``alarms`` is readable, but for this long at most."""
+
+    def exit_alarms(self) -> Sequence[Any]:
+        """Return descriptors that become readable when a worker begins to exit, which is before ``wait`` sees it."""
+
+    def catches(self, local_rank: int, number: int) -> bool:
+        """Has this worker installed a handler for the signal?"""
+
+    def send_signal(self, local_rank: int, number: int) -> None:
+        """Signal a worker and its process group, without running a handler that a fork has inherited."""
+
+    def list_leftovers(self) -> tuple[Leftover, ...]: ...
+
+    def terminate_leftover(self, pid: int) -> None: ...
+
+    def kill(self) -> None:
+        """Kill all processes of the round, and wait until they have ended."""
+
+    def read_status(self) -> dict[int, WorkerStatus]:
+        """Return the status of the workers that have a hook."""
+
+    def read_samples(self) -> dict[int, Sample]:
+        """Return a sample of each worker whose hook is connected."""
+
+    def read_modules(self) -> tuple[str, ...]:
+        """Return the modules that the first worker has imported, or none if it does not answer."""
+
+    def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]: ...
+
+    def read_traceback(self, local_rank: int) -> str:
+        """Return the traceback that ``@record`` has written for a worker, or ""."""
+
+    def list_written_files(self) -> list[WrittenFile]: ...
+
+    def find_device_holders(self, devices: Collection[str]) -> set[int]:
+        """Return the processes of the round that still hold one of these kinds of device. It works after ``close``."""
+
+    def release(self) -> None:
+        """Let the processes that the workers have left behind go on, beyond the end of the agent."""
+
+    def close(self) -> None:
+        """Kill what is left of the round, unless it was released."""

@@ -1,0 +1,87 @@
+"""Tells whether a worker has failed by itself or because of another one, or that this is unknown.
+
+The text of an exception can excuse a worker, but it never accuses one. That takes a signal, an exception of a type that
+no collective raises, or the sight of a worker that was not waiting for anybody.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum
+
+from rallypoint.model.job.evidence import (
+    BUSY,
+    IDLE,
+    OWN,
+    PEER,
+    SUDDEN,
+    UNCLEAR,
+    UNKNOWN,
+    WAITED,
+    WAITING,
+    Failure,
+    Progress,
+)
+from rallypoint.model.workers.status import Track, WorkerStatus, find_posture, has_advanced
+
+SIGABRT = 6
+LAST_SIGNAL = 64
+SHELL_SIGNAL_BASE = 128  # A wrapper script exits with this plus the number of the signal that ended its worker.
+
+
+class Symptom(Enum):
+    """What the text of a worker's exceptions sounds like."""
+
+    NONE = "there is no exception, or only a SystemExit"
+    COLLECTIVE_TIMEOUT = "a collective has timed out"
+    PEER_LOST = "a collective has lost its connection"
+    COLLECTIVE_ERROR = "a collective has failed in another way"
+    CONNECTION_ERROR = "some other connection has failed"
+    OTHER = "anything else"
+
+
+def killing_signal(exit_code: int | None) -> int:
+    """Return the signal that has ended a worker, or 0."""
+    if exit_code is not None and exit_code < 0:
+        return -exit_code
+    if exit_code is not None and SHELL_SIGNAL_BASE < exit_code <= SHELL_SIGNAL_BASE + LAST_SIGNAL:
+        return exit_code - SHELL_SIGNAL_BASE
+    return 0
+
+
+def classify_failure(exit_code: int | None, symptom: Symptom, status: WorkerStatus, *, may_have_waited: bool) -> str:
+    """Return the kind of a failure. A watchdog aborts the rank that has waited, and a device raises in that rank."""
+    if symptom is Symptom.COLLECTIVE_TIMEOUT:
+        return WAITED
+    if symptom is Symptom.PEER_LOST or (symptom is Symptom.CONNECTION_ERROR and not status.uses_torch):
+        return PEER
+    if killing_signal(exit_code) not in (0, SIGABRT) or (symptom is Symptom.OTHER and not status.has_runtime_error):
+        return OWN
+    if may_have_waited and (symptom is Symptom.NONE or status.has_runtime_error):
+        return WAITED
+    return SUDDEN if status.uses_torch and not status.is_silent and symptom is not Symptom.COLLECTIVE_ERROR else UNKNOWN
+
+
+def has_waited_to_the_end(track: Track | None, last: WorkerStatus) -> bool:
+    """``track`` ends before the failure, and ``last`` is the worker's last status, which may be of that time, too."""
+    if track is None or not track.may_have_waited:
+        return False
+    return not last.collectives or last.collectives == track.sample.status.collectives
+
+
+def describe_progress(rank: int, status: WorkerStatus, track: Track | None, *, is_victim: bool) -> list[Progress]:
+    """Return a worker's part of the evidence. A victim may have destroyed its groups since its last sample."""
+    if is_victim:
+        counts = status.collectives or (track.sample.status.collectives if track else {})
+        return [Progress(group, rank, count, WAITING) for group, count in counts.items()]
+    stands_still = track is not None and not has_advanced(track.sample.status, status) and not status.is_exiting
+    posture = find_posture(status) if stands_still else UNCLEAR
+    if track is not None and posture == IDLE and track.posture != IDLE:
+        posture = BUSY
+    return [Progress(group, rank, count, posture) for group, count in status.collectives.items()]
+
+
+def most_telling(failures: Iterable[Failure]) -> Failure | None:
+    """Return the failure that most likely has caused the others. Among equals, it is the first."""
+    order = (OWN, SUDDEN, UNKNOWN, WAITED, PEER)
+    return min(failures, key=lambda each: (order.index(each.kind), not killing_signal(each.exit_code)), default=None)

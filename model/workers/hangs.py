@@ -1,0 +1,103 @@
+"""Decides whether the workers of a job hang. Being busy is not hanging.
+
+*Progress* is a collective that advances, a long phase, or the writing of much data. *Activity* is any other sign of
+work. It cannot be told from a loop that only spins, so it extends the timeout, but not forever. Both count for all
+nodes: each has a counter in the workers' store, which a node reads when its own workers stand still.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from rallypoint.model.job.evidence import UNCLEAR, WAITING
+from rallypoint.model.workers.status import Track
+
+STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
+PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
+EXCHANGES_PER_TIMEOUT = 8
+SAMPLE_INTERVAL_S = 1.0
+MAX_COUNTED_GAP_S = 1.5
+
+
+def sample_interval_s(timeout_s: float | None) -> float:
+    """The workers are also followed without ``hang_timeout``, to tell later whether a failed one had been waiting."""
+    return SAMPLE_INTERVAL_S if timeout_s is None else min(timeout_s / 10, 0.25)
+
+
+def count_time(elapsed_s: float, timeout_s: float | None) -> float:
+    """Return how much of the time between two samples counts. In a long gap, the job may have been suspended."""
+    if elapsed_s <= MAX_COUNTED_GAP_S:
+        return elapsed_s
+    return SAMPLE_INTERVAL_S if timeout_s is None else min(SAMPLE_INTERVAL_S, timeout_s / 10)
+
+
+class Counters(NamedTuple):
+    progress: int = 0
+    activity: int = 0
+
+
+class HangWatch(NamedTuple):
+    """All times are on the clock of ``count_time``."""
+
+    timeout_s: float
+    progress_at: float = 0.0
+    activity_at: float = 0.0
+    told_progress_at: float = -math.inf
+    told_activity_at: float = -math.inf
+    counters: Counters | None = None
+    """The counters as they were last read since this node's workers stand still."""
+    read_at: float = -math.inf
+
+
+def observe(
+    watch: HangWatch, tracks: Mapping[int, Track], now: float, *, is_ending: bool
+) -> tuple[HangWatch, Counters | None]:
+    """Take in new samples. Also return what to add to the job's counters, or None if no request is due."""
+    interval_s = watch.timeout_s / EXCHANGES_PER_TIMEOUT
+    has_progress = any(
+        now in (track.advanced_at, track.wrote_at) or track.sample.status.in_long_phase for track in tracks.values()
+    )
+    is_active = any(
+        track.active_at == now or (track.posture == UNCLEAR and track.sample.status.is_asynchronous)
+        for track in tracks.values()
+    )
+    if has_progress or is_ending or not is_training(tracks):
+        watch = watch._replace(progress_at=now, activity_at=now, counters=None)
+    elif is_active:
+        watch = watch._replace(activity_at=now)
+    if tracks and all(track.posture == UNCLEAR for track in tracks.values()):
+        # No counter shows the progress of these workers. If the job hung, one of them would stand in its wait.
+        watch = watch._replace(progress_at=max(watch.progress_at, min(track.moved_at for track in tracks.values())))
+    if has_progress and now >= watch.told_progress_at + interval_s:
+        return watch._replace(told_progress_at=now), Counters(progress=1)
+    if is_active and not has_progress and now >= watch.told_activity_at + interval_s:
+        return watch._replace(told_activity_at=now), Counters(activity=1)
+    is_read_due = now >= max(watch.progress_at, watch.read_at) + interval_s
+    return watch, Counters() if is_read_due or find_hang(watch, tracks, now) is not None else None
+
+
+def take_counters(watch: HangWatch, counters: Counters, now: float) -> HangWatch:
+    before, watch = watch.counters, watch._replace(read_at=now)
+    if before is None:  # The other nodes tell of the last common step a little later, which must not count again.
+        is_settled = now >= watch.progress_at + watch.timeout_s / EXCHANGES_PER_TIMEOUT
+        return watch._replace(counters=counters) if is_settled else watch
+    if counters.progress != before.progress:
+        watch = watch._replace(progress_at=now)
+    return watch if counters == before else watch._replace(counters=counters, activity_at=now)
+
+
+def find_hang(watch: HangWatch, tracks: Mapping[int, Track], now: float) -> int | None:
+    """If the job hangs, return the local rank of a worker that has noticed it."""
+    waiting = [local_rank for local_rank, track in tracks.items() if track.posture in (WAITING, UNCLEAR)]
+    if waiting and now - watch.activity_at > watch.timeout_s:
+        return min(waiting)
+    return min(waiting or tracks) if now - watch.progress_at > PATIENCE_WITH_ACTIVITY * watch.timeout_s else None
+
+
+def is_training(tracks: Mapping[int, Track]) -> bool:
+    """Have the workers finished their start-up, and not yet destroyed their process groups?"""
+    statuses = [track.sample.status for track in tracks.values()]
+    totals = [sum(status.collectives.values()) for status in statuses]
+    return bool(totals) and min(totals) > 0 and max(totals) > STARTUP_COLLECTIVES

@@ -1,0 +1,166 @@
+"""The machine that stops the workers of one node.
+
+First the workers get their signal. One that is *cleaning up* after an exception gets it late, so that it can finish.
+When all have ended, their *leftovers* remain: the descendants that are still alive. These get no signal while any
+works, because they may be writing a checkpoint or freeing shared memory. At the timeout, everything is killed.
+
+Nothing is killed before the timeout, except on a Ctrl-C that comes after the log has offered that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rallypoint.model.workers.status import WorkerStatus
+
+SIGINT, SIGKILL = 2, 9
+CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
+LEFTOVER_IDLE_S = 3.0  # PyTorch's manager of shared memory waits for 2 s before it cleans up.
+SLOW_STOP_S = 2.0
+STOP_POLL_INTERVAL_S = 0.05
+
+
+class Stop(NamedTuple):
+    """Why and how the workers are stopped."""
+
+    number: int
+    """The signal that they get."""
+    timeout_s: float
+    is_forwarded: bool = False
+    """Whether the agent has received this signal, so that all workers get it at once."""
+    is_final: bool = False
+    """Whether no round follows, so that a worker that is exiting need not be hurried."""
+    has_anything_failed: bool = False
+
+
+class LivingWorker(NamedTuple):
+    local_rank: int
+    status: WorkerStatus = WorkerStatus()
+    is_victim: bool = False
+    """Whether its exception says that a collective has failed."""
+    has_handler: bool = False
+    """Whether it catches the stop's signal."""
+
+
+class Leftover(NamedTuple):
+    pid: int
+    is_fork: bool = False
+    """Whether it is a copy of a worker. Other programs may be waiting for the end of all copies."""
+    only_loads_data: bool = False
+    was_signalled: bool = False
+    work: int = 0
+    """It rises whenever the process writes or computes."""
+
+
+class Survey(NamedTuple):
+    """The event of each step: who is alive, and which signals the agent has received since the last step."""
+
+    workers: tuple[LivingWorker, ...] = ()
+    leftovers: tuple[Leftover, ...] = ()
+    signals: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True)
+class SignalWorkers:
+    local_ranks: frozenset[int]
+    number: int
+
+
+@dataclass(frozen=True)
+class TerminateLeftovers:
+    pids: frozenset[int]
+
+
+@dataclass(frozen=True)
+class KillAll:
+    """The timeout has passed."""
+
+
+@dataclass(frozen=True)
+class TellOfWait:
+    cleaning_up: frozenset[int]
+    running: frozenset[int]
+
+
+StopAction = SignalWorkers | TerminateLeftovers | KillAll | TellOfWait
+
+
+class StopState(NamedTuple):
+    stop: Stop
+    began_at: float
+    signalled: frozenset[int] = frozenset()
+    has_told: bool = False
+    is_forced: bool = False
+    """Whether the user has asked for the kill."""
+    work: frozenset[tuple[int, int]] = frozenset()
+    idle_since: float | None = None
+
+
+class StopStep(NamedTuple):
+    state: StopState
+    actions: tuple[StopAction, ...] = ()
+    wake_at: float | None = None
+    """When the next survey is due at the latest. It is None when the stop is over."""
+
+
+def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
+    stop, deadline = state.stop, state.began_at + state.stop.timeout_s
+    running = frozenset(worker.local_rank for worker in survey.workers)
+    if not running and (not survey.leftovers or state.is_forced):
+        return StopStep(state)
+    is_late = now >= state.began_at + CLEAN_UP_SHARE * stop.timeout_s
+    actions: list[StopAction] = []
+    spared = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
+    if due := running - spared - state.signalled:
+        actions.append(SignalWorkers(due, stop.number))
+        state = state._replace(signalled=state.signalled | due)
+    for number in survey.signals:
+        is_second_ctrl_c = number == stop.number == SIGINT
+        if (
+            state.has_told or not is_second_ctrl_c
+        ):  # An early one may be the same Ctrl-C, which a wrapper has passed on.
+            actions.append(SignalWorkers(running, SIGKILL if is_second_ctrl_c else number))
+            state = state._replace(signalled=state.signalled | running, is_forced=state.is_forced or is_second_ctrl_c)
+    if now >= deadline:
+        return StopStep(state, (*actions, KillAll()))
+    if not running:
+        state, pids = _choose_leftovers(state, survey.leftovers, now, is_late)
+        if pids:
+            actions.append(TerminateLeftovers(pids))
+    if now > state.began_at + SLOW_STOP_S and not state.has_told:
+        state = state._replace(has_told=True)
+        actions.append(TellOfWait(running - state.signalled, running))
+    return StopStep(state, tuple(actions), min(deadline, now + STOP_POLL_INTERVAL_S))
+
+
+def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
+    """Should this worker finish its ``except`` and ``finally`` blocks before it gets its signal?
+
+    A script can also train inside such a block. In doubt, a worker with a handler gets its signal, as from PyTorch.
+    """
+    status = worker.status
+    if stop.is_forwarded or not status.errors:
+        return False
+    if status.is_exiting:
+        return stop.is_final or not worker.is_victim
+    if status.is_uncaught or worker.is_victim:
+        return True
+    has_left_groups = status.uses_torch and not status.collectives
+    return stop.has_anything_failed and (has_left_groups or not worker.has_handler)
+
+
+def _choose_leftovers(
+    state: StopState, leftovers: tuple[Leftover, ...], now: float, is_late: bool
+) -> tuple[StopState, frozenset[int]]:
+    work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
+    idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since
+    candidates = [leftover for leftover in leftovers if not leftover.was_signalled]
+    if is_late:
+        chosen = candidates
+    elif now - idle_since >= LEFTOVER_IDLE_S:
+        chosen = [leftover for leftover in candidates if leftover.is_fork] or candidates
+    else:
+        chosen = [leftover for leftover in candidates if leftover.only_loads_data]
+    state = state._replace(work=work, idle_since=now if chosen else idle_since)
+    return state, frozenset(leftover.pid for leftover in chosen)
