@@ -152,7 +152,7 @@ def _link(place: Path, missing: Missing) -> None:
     (place / "core.c").write_text(stubs.c_text(missing.symbols - defined))
     (place / "exported.map").write_text(EXPORTED)
     linking = f"-Wl,-soname,{CORE},--version-script,exported.map"
-    _compile(place, *SHARED, linking, "-o", CORE, "core.c", EMULATION, LIBRARY, "-lm")
+    _compile(place, *SHARED, linking, "-o", CORE, "core.c", EMULATION, LIBRARY, "-lm", "-pthread")
     # Each of the others leads to the core, so that a name is found in whichever library it is looked up.
     for name in missing.libraries - {CORE}:
         versions = missing.versioned.get(name, {})

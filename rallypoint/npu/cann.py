@@ -64,6 +64,8 @@ def find_cann(devices: int | None = None) -> Cann:
     torch_npu, torch = find_torch_npu(), _package("torch", "install torch")
     _check_versions(torch, torch_npu)
     is_emulated = not DRIVER.exists()
+    # The checks kill workers all the time, so their emulated devices are free at once unless the user says otherwise.
+    variables[pool.RELEASE] = "0" if is_emulated and not os.environ.get(pool.RELEASE) else str(pool.release_time())
     if is_emulated:
         chosen = _choose(visible or list(range(devices or EMULATED_DEVICES)), devices)
         libraries = build.built(torch, torch_npu, version_of(torch_npu))

@@ -23,8 +23,10 @@ from rallypoint.model.errors import UnusableError
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
 LOCKS = "RALLYPOINT_NPU_LOCKS"
 TIMEOUT = "RALLYPOINT_NPU_TIMEOUT"
+RELEASE = "RALLYPOINT_NPU_RELEASE"
 ONE_JOB = "RALLYPOINT_NPU_ONE_JOB"  # If it is set, each job leases the whole pool.
 DEFAULT_TIMEOUT_S = 120.0
+DEFAULT_RELEASE_S = 10.0
 MAX_TIMEOUT_S = 7200.0  # HCCL accepts no longer one.
 WAIT_S = 12 * 3600.0  # The parts of a long check take their turns.
 QUIET_WAIT_S = 120.0
@@ -67,13 +69,22 @@ def pool_variables(devices: Sequence[int]) -> dict[str, str]:
 
 def start_timeout(environment: Mapping[str, str] = os.environ) -> float:
     """Return the seconds that a worker has to open its device and form its group. Raises UnusableError."""
-    text = environment.get(TIMEOUT) or str(DEFAULT_TIMEOUT_S)
+    return _read_seconds(environment, TIMEOUT, DEFAULT_TIMEOUT_S, min_s=1)
+
+
+def release_time(environment: Mapping[str, str] = os.environ) -> float:
+    """Return the seconds for which a device refuses new groups after a killed process. Raises UnusableError."""
+    return _read_seconds(environment, RELEASE, DEFAULT_RELEASE_S, min_s=0)
+
+
+def _read_seconds(environment: Mapping[str, str], name: str, default_s: float, min_s: int) -> float:
+    text = environment.get(name) or str(default_s)
     try:
         seconds = float(text)
     except ValueError:
         seconds = math.nan
-    if not 1 <= seconds <= MAX_TIMEOUT_S:
-        raise UnusableError("no valid time limit", f"{TIMEOUT}={text!r}", f"give 1 to {MAX_TIMEOUT_S:g} seconds")
+    if not min_s <= seconds <= MAX_TIMEOUT_S:
+        raise UnusableError("no valid time limit", f"{name}={text!r}", f"give {min_s} to {MAX_TIMEOUT_S:g} seconds")
     return seconds
 
 

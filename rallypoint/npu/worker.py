@@ -11,6 +11,7 @@ import datetime
 import os
 import signal
 import sys
+import time
 import warnings
 from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
@@ -19,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
+
+from rallypoint.npu.pool import release_time
 
 DEATH_SIGNAL = 1  # prctl's option PR_SET_PDEATHSIG
 
@@ -46,7 +49,10 @@ def select_device(rank: int) -> None:
 
     if rank >= (count := torch_npu.npu.device_count()):
         raise RuntimeError(f"rank {rank} has no NPU of its own: the job has {count}")
+    # The device's last process may just have been killed, in another job or node, of which our agent knows nothing.
+    free_at = time.monotonic() + release_time()
     torch_npu.npu.set_device(rank)
+    time.sleep(max(0.0, free_at - time.monotonic()))
 
 
 def prove(device: str, store: Store, rank: int, world: int, version: int, timeout: float) -> list[Given]:

@@ -13,11 +13,13 @@ def main() -> None:
     import torch
     import torch.distributed as dist
 
+    from rallypoint.npu.worker import select_device
+
     killed = Path(os.environ[torchrun_worker.PLACE], "killed")
     if killed.exists():
         return torchrun_worker.main()
     rank = int(os.environ["RANK"])
-    torch.npu.set_device(rank)  # type: ignore[attr-defined]
+    select_device(rank)
     dist.init_process_group("hccl")
     dist.all_reduce(torch.ones(1, device="npu"))
     if rank == 1:

@@ -14,6 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rallypoint.npu.worker import select_device
+
 RANKS = 3
 LARGE = 300_000  # elements: more than fit into shared memory at once
 Op = dist.ReduceOp
@@ -203,7 +205,7 @@ TROUBLE: dict[str, Callable[[int, str], Any]] = {
 
 def rank_main(what: Callable[[int, str], Any], backend: str, rank: int, meeting: str) -> Any:
     if backend == "hccl":
-        torch.npu.set_device(rank)  # type: ignore[attr-defined]
+        select_device(rank)
     dist.init_process_group(backend, f"file://{meeting}", timedelta(seconds=60), RANKS, rank)
     started = time.monotonic()
     try:

@@ -17,10 +17,10 @@ from typing import Any
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
-from rallypoint.npu import worker
+from rallypoint.npu import pool, worker
 
 BOUND = 90.0  # seconds for each phase
-PROOF = 11.0  # seconds for a proof, and so for noticing that it will not come
+PROOF = 11.0 + pool.release_time()  # seconds for a proof, and so for noticing that it will not come
 OPTIONS = {"last_call_timeout": 1, "setup_ttl": 2, "joinable_ttl": 2, "frozen_ttl": 2, "keep_alive_ttl": 4}
 DIES = "dies before it gathers"
 

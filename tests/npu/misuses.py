@@ -4,15 +4,20 @@ import json
 import multiprocessing
 import os
 import socket
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from multiprocessing.connection import wait
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
+
+from rallypoint.npu.pool import LOCKS, RELEASE
+from rallypoint.npu.worker import select_device
 
 HOST_PORTS, NPU_PORTS = "HCCL_HOST_SOCKET_PORT_RANGE", "HCCL_NPU_SOCKET_PORT_RANGE"
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
@@ -46,10 +51,16 @@ def forked(call, **variables):
             theirs.send(str(error))
         time.sleep(WAIT_S)
 
+    def read_result():
+        if ours in wait([ours, process.sentinel], WAIT_S):
+            return ours.recv()
+        process.join(5)
+        return f"no answer, exit code {process.exitcode}"
+
     process = FORK.Process(target=main)
     process.start()
     try:
-        yield lambda: ours.recv() if ours.poll(WAIT_S) else "no answer"
+        yield read_result
     finally:
         process.kill()
         process.join()
@@ -88,6 +99,25 @@ def beside_another_root(**variables):
         return groups([0], **variables)
 
 
+def after_another_process(release_s, device=0, exits_cleanly=False, waits=False):
+    """Form a group right after a process that had one on device 0 has ended."""
+
+    def first(file):
+        all_reduce(0, 0, 1, file)
+        if exits_cleanly:
+            sys.modules["torch_npu"]._C._npu_shutdown(True)  # A fork of multiprocessing runs no exit handlers.
+
+    def second(file):
+        if waits:
+            select_device(device)
+        return all_reduce(device, 0, 1, file)
+
+    with tempfile.TemporaryDirectory() as folder:
+        variables = {LOCKS: folder, RELEASE: release_s}
+        assert alone(partial(first, f"{folder}/first"), **variables) == "None"
+        return alone(partial(second, f"{folder}/second"), **variables)
+
+
 def fork_after_use():
     tensor = torch.ones(1).to("npu")
     reading, writing = FORK.Pipe()
@@ -124,6 +154,10 @@ CASES = {
     "a missing interface": Case(partial(groups, [0], HCCL_SOCKET_IFNAME="=l"), "no network interface fits"),
     "a missing address": Case(partial(groups, [0], HCCL_IF_IP="192.0.2.1"), "no network interface has the address"),
     "an address before a name": Case(partial(groups, [0], HCCL_IF_IP="127.0.0.1", HCCL_SOCKET_IFNAME="=l"), "sum is 1"),
+    "right after a kill": Case(partial(after_another_process, None), "EJ0001"),
+    "after a kill and a wait": Case(partial(after_another_process, "2", waits=True), "the sum is 1"),
+    "after a kill on another device": Case(partial(after_another_process, None, device=1), "the sum is 1"),
+    "after a clean exit": Case(partial(after_another_process, None, exits_cleanly=True), "the sum is 1"),
     "a fork after use": Case(partial(alone, fork_after_use, TASK_QUEUE_ENABLE="0"), "had already used CANN"),
     "a slow start": Case(partial(alone, start_is_slow, RALLYPOINT_EMULATED_START=None), "at least 5 s: True"),
     "a list up to a missing device": Case(partial(count_devices, "1,3,8,4"), "2 devices"),

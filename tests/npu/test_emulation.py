@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import asynchrony
 import collectives
 import misuses
 import operations
@@ -94,6 +95,19 @@ def misused(script: Script, cann: Cann) -> Any:
 @pytest.mark.parametrize("name", misuses.CASES)
 def test_what_hardware_refuses_is_refused_and_the_remedy_works(name: str, misused: Any) -> None:
     assert misuses.CASES[name].expected in misused[name]
+
+
+@pytest.fixture(scope="module")
+def awaited(script: Script, cann: Cann) -> Any:
+    if not cann.emulated:
+        pytest.skip("not checked: the queues of the emulation: there is a real NPU")
+    return script("asynchrony.py", **AT_ONCE)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", asynchrony.CASES)
+def test_a_device_works_behind_its_host_and_the_rank_that_waits_fails(name: str, awaited: Any) -> None:
+    assert asynchrony.CASES[name].expected in awaited[name]
 
 
 @pytest.mark.ci

@@ -1,7 +1,7 @@
 /* What the files of the emulation share.
  *
- * The emulation stands in for the CANN libraries that torch_npu calls. Device memory is host memory, and whatever is
- * asked for is carried out at once by the thread that asks, so streams and events are always complete.
+ * The emulation stands in for the CANN libraries that torch_npu calls. Device memory is host memory. Operators, copies
+ * and collectives are queued on streams (queue.c), so the host runs ahead and learns of an error when it next asks.
  *
  * What is not emulated is refused: the devices of the process are lost (loss.c), and nothing that depends on one
  * succeeds any more.
@@ -20,6 +20,8 @@ enum {
   E_CONTEXT = 107002,
   E_MEMORY = 207001,
   E_UNSUPPORTED = 207000,
+  E_SYNCHRONIZE_TIMEOUT = 507046,
+  E_TASK_TIMEOUT = 507048,
   E_LOST = 507899,
 };
 
@@ -67,7 +69,7 @@ typedef struct {
   tensor *of[];
 } tensor_list;
 
-/* An operator with its operands, between aclnn...GetWorkspaceSize, which plans it, and aclnn..., which runs it. */
+/* An operator with its operands, between aclnn...GetWorkspaceSize, which plans it, and aclnn..., which queues it. */
 typedef struct executor {
   const char *name;
   int (*run)(const struct executor *);
@@ -78,7 +80,38 @@ typedef struct executor {
   const tensor_list *tensors;
 } executor;
 
-/* loss.c */
+typedef struct stream stream;
+
+/* Work for a stream. `run` returns an error code, and is skipped after a loss. `release` is called in any case. */
+typedef struct {
+  int (*run)(void *);
+  void (*release)(void *);
+  void *argument;
+} task;
+
+/* The moment at which a stream has completed so many tasks. */
+typedef struct {
+  stream *stream;
+  uint64_t tasks;
+} position;
+
+#define NO_TIMEOUT (-1)
+
+/* queue.c: NULL is the default stream. */
+int start_thread(void *(*run)(void *), void *argument);
+int create_stream(stream **made);
+int stream_id(const stream *);
+int enqueue(stream *, task);
+position end_of(stream *);
+int is_reached(position);
+int wait_for(position, int32_t milliseconds);
+int wait_for_device(int32_t milliseconds);
+
+/* release.c */
+int acquire_device(void);
+void release_devices(void);
+
+/* loss.c: `lose` returns its code. From then on `lost` returns E_TASK_TIMEOUT if that was the code, or else E_LOST. */
 int lose(int code, const char *format, ...) __attribute__((format(printf, 2, 3)));
 int lost(void);
 int start_runtime(void);
@@ -87,8 +120,11 @@ int start_runtime(void);
 /* device.c: this thread's device by its index among the visible ones, and by its id; -1 if it has chosen none. */
 int current_device(void);
 int physical_device(void);
+double now(void); /* monotonic seconds */
 
-/* memory.c */
+/* memory.c: without memory, the first two lose the devices and return NULL. The duplicate of NULL is NULL. */
+void *allocate(size_t size);
+void *duplicate(const void *block, size_t size);
 int freed(void *block);
 
 /* element.c */
@@ -104,7 +140,7 @@ double rounded(double value, int type);
 /* tensor.c */
 typedef void element_function(const executor *, char *out, const char *a, const char *b);
 int plan(uint64_t *workspace, executor **made, executor planned);
-int launch(executor *planned);
+int launch(executor *planned, stream *);
 int each_element(const executor *, element_function *);
 
 /* operators.c */
@@ -117,6 +153,6 @@ int fill(const executor *);
   int aclnn##Name##GetWorkspaceSize(LISTED parameters, uint64_t *workspace, executor **made) { \
     return plan(workspace, made, (executor){"aclnn" #Name, __VA_ARGS__});                       \
   }                                                                                             \
-  int aclnn##Name(void *workspace, uint64_t size, executor *planned, void *stream) { return launch(planned); }
+  int aclnn##Name(void *workspace, uint64_t size, executor *planned, stream *on) { return launch(planned, on); }
 
 #endif

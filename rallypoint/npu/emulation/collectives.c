@@ -71,7 +71,6 @@ static void combine(char *result, const char *part, uint64_t count, int type, in
 
 /* Any collective: all get all parts, and each takes its shares from them. ``to`` NULL: this rank takes nothing. */
 static int collect(communicator *it, request wanted, const char *from, char *to) {
-  if (!is_known(wanted.name, wanted.type)) return H_PARAMETER;
   size_t size = bytes_of(wanted.count, wanted.type), part = wanted.is_split ? size * it->ranks : size;
   char *parts = malloc(part * it->ranks + 1);
   if (!parts) return H_MEMORY;
@@ -87,63 +86,97 @@ static int collect(communicator *it, request wanted, const char *from, char *to)
   return error;
 }
 
-int HcclAllReduce(void *from, void *to, uint64_t count, int type, int how, communicator *it, void *stream) {
-  return collect(it, (request){"HcclAllReduce", count, type, how}, from, to);
+typedef int exchange(communicator *, request, const char *from, char *to);
+
+typedef struct {
+  exchange *run;
+  communicator *group;
+  request wanted;
+  const char *from;
+  char *to;
+} collective;
+
+static int run_collective(void *argument) {
+  const collective *it = argument;
+  return it->run(it->group, it->wanted, it->from, it->to);
 }
 
-int HcclReduce(void *from, void *to, uint64_t count, int type, int how, uint32_t root, communicator *it, void *stream) {
-  return collect(it, (request){"HcclReduce", count, type, how, root}, from, it->rank == root ? to : NULL);
+static void release_collective(void *argument) {
+  release_communicator(((collective *)argument)->group);
+  free(argument);
 }
 
-int HcclReduceScatter(void *from, void *to, uint64_t count, int type, int how, communicator *it, void *stream) {
-  return collect(it, (request){"HcclReduceScatter", count, type, how, .is_split = 1}, from, to);
+static int submit(stream *on, exchange *run, communicator *it, request wanted, const char *from, char *to) {
+  if (!is_known(wanted.name, wanted.type)) return H_PARAMETER;
+  collective *queued = duplicate(&(collective){run, it, wanted, from, to}, sizeof *queued);
+  if (!queued) return H_MEMORY;
+  it->references++;
+  return enqueue(on, (task){run_collective, release_collective, queued}) ? H_INTERNAL : H_OK;
 }
 
-int HcclAllGather(void *from, void *to, uint64_t count, int type, communicator *it, void *stream) {
-  return collect(it, (request){"HcclAllGather", count, type, SIDE_BY_SIDE}, from, to);
+int HcclAllReduce(void *from, void *to, uint64_t count, int type, int how, communicator *it, stream *on) {
+  return submit(on, collect, it, (request){"HcclAllReduce", count, type, how}, from, to);
 }
 
-int HcclBroadcast(void *data, uint64_t count, int type, uint32_t root, communicator *it, void *stream) {
-  return collect(it, (request){"HcclBroadcast", count, type, OF_ROOT, root}, data, data);
+int HcclReduce(void *from, void *to, uint64_t count, int type, int how, uint32_t root, communicator *it, stream *on) {
+  return submit(on, collect, it, (request){"HcclReduce", count, type, how, root}, from, it->rank == root ? to : NULL);
 }
 
-int HcclScatter(void *from, void *to, uint64_t count, int type, uint32_t root, communicator *it, void *stream) {
+int HcclReduceScatter(void *from, void *to, uint64_t count, int type, int how, communicator *it, stream *on) {
+  return submit(on, collect, it, (request){"HcclReduceScatter", count, type, how, .is_split = 1}, from, to);
+}
+
+int HcclAllGather(void *from, void *to, uint64_t count, int type, communicator *it, stream *on) {
+  return submit(on, collect, it, (request){"HcclAllGather", count, type, SIDE_BY_SIDE}, from, to);
+}
+
+int HcclBroadcast(void *data, uint64_t count, int type, uint32_t root, communicator *it, stream *on) {
+  return submit(on, collect, it, (request){"HcclBroadcast", count, type, OF_ROOT, root}, data, data);
+}
+
+int HcclScatter(void *from, void *to, uint64_t count, int type, uint32_t root, communicator *it, stream *on) {
   request wanted = {"HcclScatter", count, type, OF_ROOT, root, .is_split = 1};
-  return collect(it, wanted, it->rank == root ? from : NULL, to);
+  return submit(on, collect, it, wanted, it->rank == root ? from : NULL, to);
 }
 
 int HcclAlltoAll(void *from, uint64_t count, int type, void *to, uint64_t other_count, int other_type, communicator *it,
-                 void *stream) {
-  return collect(it, (request){"HcclAlltoAll", count, type, SIDE_BY_SIDE, .is_split = 1}, from, to);
+                 stream *on) {
+  return submit(on, collect, it, (request){"HcclAlltoAll", count, type, SIDE_BY_SIDE, .is_split = 1}, from, to);
 }
 
 /* torch_npu asks for these by name. If they were missing, it would fail in its queue, and a copy could overtake that. */
 int HcclAlltoAllV(void) { return refuse("%s", __func__); }
 int HcclBatchSendRecv(void) { return refuse("%s", __func__); }
 
-/* Send and receive: a letter at a time, each put when the one before it was taken. */
-int HcclSend(void *data, uint64_t count, int type, uint32_t to, communicator *it, void *stream) {
-  if (!is_known("HcclSend", type)) return H_PARAMETER;
-  letter *post = &it->all->letters[it->rank][to];
-  size_t size = bytes_of(count, type);
+/* Send and receive: a letter at a time, each put when the one before it was taken. The root is the peer. */
+static int send_letters(communicator *it, request wanted, const char *from, char *to) {
+  letter *post = &it->all->letters[it->rank][wanted.root];
+  size_t size = bytes_of(wanted.count, wanted.type);
   for (size_t done = 0; done < size; done += LETTER) {
     int error = await(it, &post->is_full, 0, 1, collective_seconds());
     if (error) return error;
-    memcpy(post->data, (char *)data + done, smaller(size - done, LETTER));
+    memcpy(post->data, from + done, smaller(size - done, LETTER));
     __atomic_store_n(&post->is_full, 1, __ATOMIC_SEQ_CST);
   }
   return H_OK;
 }
 
-int HcclRecv(void *data, uint64_t count, int type, uint32_t from, communicator *it, void *stream) {
-  if (!is_known("HcclRecv", type)) return H_PARAMETER;
-  letter *post = &it->all->letters[from][it->rank];
-  size_t size = bytes_of(count, type);
+static int receive_letters(communicator *it, request wanted, const char *from, char *to) {
+  letter *post = &it->all->letters[wanted.root][it->rank];
+  size_t size = bytes_of(wanted.count, wanted.type);
   for (size_t done = 0; done < size; done += LETTER) {
     int error = await(it, &post->is_full, 1, 1, collective_seconds());
     if (error) return error;
-    memcpy((char *)data + done, post->data, smaller(size - done, LETTER));
+    memcpy(to + done, post->data, smaller(size - done, LETTER));
     __atomic_store_n(&post->is_full, 0, __ATOMIC_SEQ_CST);
   }
   return H_OK;
+}
+
+int HcclSend(void *data, uint64_t count, int type, uint32_t to, communicator *it, stream *on) {
+  return submit(on, send_letters, it, (request){"HcclSend", count, type, .root = to}, data, NULL);
+}
+
+int HcclRecv(void *data, uint64_t count, int type, uint32_t from, communicator *it, stream *on) {
+  return submit(on, receive_letters, it, (request){"HcclRecv", count, type, .root = from}, NULL, data);
 }

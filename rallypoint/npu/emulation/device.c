@@ -55,6 +55,12 @@ int physical_device(void) { return current ? current->id : -1; }
 
 static int exists(int32_t device) { return device >= 0 && device < device_count(); }
 
+double now(void) {
+  struct timespec at;
+  clock_gettime(CLOCK_MONOTONIC, &at);
+  return at.tv_sec + at.tv_nsec * 1e-9;
+}
+
 static void wait_for_start(void) {
   const char *text = getenv("RALLYPOINT_EMULATED_START");
   double seconds = text ? atof(text) : START_SECONDS;
@@ -67,7 +73,10 @@ int aclInit(const char *configuration) {
   fprintf(stderr, "CANN: emulated (%d devices)\n", device_count());
   return start_runtime();
 }
-int aclFinalize(void) { return OK; }
+int aclFinalize(void) {
+  release_devices();
+  return OK;
+}
 void aclAppLog(void) {}
 const char *aclrtGetSocName(void) { return "Ascend910B1"; }
 
@@ -117,8 +126,8 @@ int aclrtGetPrimaryCtxState(int32_t device, uint32_t *flags, int32_t *active) {
   return OK;
 }
 
-int aclrtSynchronizeDevice(void) { return lost(); }
-int aclrtSynchronizeDeviceWithTimeout(int32_t milliseconds) { return lost(); }
+int aclrtSynchronizeDevice(void) { return wait_for_device(NO_TIMEOUT); }
+int aclrtSynchronizeDeviceWithTimeout(int32_t milliseconds) { return wait_for_device(milliseconds); }
 int aclrtPeekAtLastError(int level) { return lost(); }
 int aclrtGetLastError(int level) { return lost(); }
 

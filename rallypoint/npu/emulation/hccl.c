@@ -4,7 +4,7 @@
  *
  * The memory is a file without a name that belongs to the rank that made the root info; the others reach it through
  * that process. So nothing is left behind, however a rank ends. Each rank holds a lock on its byte of the file, which
- * the kernel lifts when the rank ends: the others learn of a death at once, where real ones would wait for a timeout.
+ * the kernel lifts when the rank ends: the others time out at once, where real ones may wait for the whole limit.
  */
 #define _GNU_SOURCE
 #include "hccl.h"
@@ -17,7 +17,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
-#include <time.h>
 #include <unistd.h>
 
 /* Microseconds between two looks: at first, and after so many looks. */
@@ -30,12 +29,6 @@ typedef struct {
   int32_t maker, file, port; /* a process, and two of its file descriptors */
   char path[4096];
 } __attribute__((packed)) root_info; /* It has the size of HcclRootInfo. */
-
-static double now(void) {
-  struct timespec at;
-  clock_gettime(CLOCK_MONOTONIC, &at);
-  return at.tv_sec + at.tv_nsec * 1e-9;
-}
 
 /* 0 asks for no limit; here everything has one. */
 static double seconds_of(const char *variable, double fallback) {
@@ -60,7 +53,14 @@ static int has_lost_a_rank(communicator *it) {
 
 int broken(communicator *it, int code, const char *why) {
   __atomic_store_n(&it->all->is_broken, 1, __ATOMIC_SEQ_CST);
-  return lose(code, "rank %u of %u: %s", it->rank, it->ranks, why);
+  return it->error = lose(code, "rank %u of %u: %s", it->rank, it->ranks, why);
+}
+
+/* A device that has waited in vain knows only that its task has timed out, and it tells no other rank. */
+static int give_up(communicator *it, int code, const char *why) {
+  if (!it->has_formed) return broken(it, code, why);
+  lose(E_TASK_TIMEOUT, "EI0002: the wait of rank %u of %u times out", it->rank, it->ranks);
+  return it->error = code;
 }
 
 static int is_there(const uint32_t *word, uint32_t value, int is_equal) {
@@ -72,12 +72,12 @@ int await(communicator *it, const uint32_t *word, uint32_t value, int is_equal, 
   double end = now() + seconds;
   for (long pauses = 0; !is_there(word, value, is_equal); pauses++) {
     if (lost()) return broken(it, H_INTERNAL, "its devices are void");
-    if (__atomic_load_n(&it->all->is_broken, __ATOMIC_SEQ_CST)) return broken(it, H_REMOTE, "another rank has failed");
+    if (__atomic_load_n(&it->all->is_broken, __ATOMIC_SEQ_CST)) return give_up(it, H_REMOTE, "another rank has failed");
     if (pauses % DEATH_LOOK == DEATH_LOOK - 1) {
       int lost = has_lost_a_rank(it);
       if (is_there(word, value, is_equal)) break; /* it had done its part before it ended */
-      if (lost) return broken(it, H_REMOTE, "another rank has ended");
-      if (now() > end) return broken(it, H_TIMEOUT, "timeout");
+      if (lost) return give_up(it, H_REMOTE, "another rank has ended");
+      if (now() > end) return give_up(it, H_TIMEOUT, "timeout");
     }
     usleep(pauses < SHORT_PAUSES ? SHORT_PAUSE : LONG_PAUSE);
   }
@@ -95,14 +95,15 @@ int barrier(communicator *it, double seconds) {
   return H_OK;
 }
 
-static int check_device_and_interface(void) {
+static int prepare_device(void) {
   if (lost()) return H_INTERNAL;
   if (physical_device() < 0) return lose(H_PARAMETER, "HCCL is called by a thread that has chosen no device");
-  return find_interface();
+  int error = find_interface();
+  return error ? error : acquire_device();
 }
 
 int HcclGetRootInfo(root_info *made) {
-  int port, error = check_device_and_interface();
+  int port, error = prepare_device();
   if (error || (error = reserve_host_port(&port))) return error;
   int file = memfd_create("rallypoint-hccl", MFD_CLOEXEC);
   if (file < 0 || ftruncate(file, sizeof(shared))) {
@@ -124,7 +125,8 @@ static void close_makers_files(const root_info *root) {
   close(root->port);
 }
 
-static void forget(communicator *it) {
+void release_communicator(communicator *it) {
+  if (--it->references) return;
   if (it->all) munmap(it->all, sizeof *it->all);
   if (it->file >= 0) close(it->file);
   free(it);
@@ -153,20 +155,21 @@ static int join(communicator *it, const char *path) {
   int error = barrier(it, connection_seconds());
   if (error || (error = check_devices_differ(it))) return error;
   if (it->ranks > 1 && (error = reserve_device_port())) return broken(it, error, "it has no port on its device");
+  it->has_formed = 1;
   return H_OK;
 }
 
 int HcclCommInitRootInfo(uint32_t ranks, const root_info *root, uint32_t rank, void **made) {
   if (!ranks || ranks > MOST_RANKS || rank >= ranks) return H_PARAMETER;
-  int error = check_device_and_interface();
+  int error = prepare_device();
   if (error) return error;
   communicator *it = calloc(1, sizeof *it);
   if (!it) return H_MEMORY;
-  *it = (communicator){.file = -1, .rank = rank, .ranks = ranks};
+  *it = (communicator){.file = -1, .rank = rank, .ranks = ranks, .references = 1};
   snprintf(it->name, sizeof it->name, "emulated%.50s", root->path);
   error = join(it, root->path);
   close_makers_files(root);
-  if (error) forget(it);
+  if (error) release_communicator(it);
   else *made = it;
   return error;
 }
@@ -176,12 +179,12 @@ int HcclCommInitRootInfoConfig(uint32_t ranks, const root_info *root, uint32_t r
 }
 
 int HcclCommDestroy(communicator *old) {
-  if (old) forget(old);
+  if (old) release_communicator(old);
   return H_OK;
 }
 
 int HcclGetCommAsyncError(communicator *it, int *error) {
-  *error = it->all->is_broken ? H_REMOTE : H_OK;
+  *error = it->error;
   return H_OK;
 }
 int HcclGetCommName(communicator *it, char *name) {

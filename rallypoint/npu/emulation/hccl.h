@@ -50,8 +50,12 @@ typedef struct {
   int file;
   uint32_t rank, ranks;
   char name[64];
+  int has_formed;
+  _Atomic int error;      /* what this rank has noticed, for torch_npu's watchdog */
+  _Atomic int references; /* its owner, and each queued collective */
 } communicator;
 
+void release_communicator(communicator *);
 int await(communicator *, const uint32_t *word, uint32_t value, int is_equal, double seconds);
 int barrier(communicator *, double seconds);
 int broken(communicator *, int code, const char *why);
@@ -61,5 +65,6 @@ double collective_seconds(void);
 int find_interface(void);
 int reserve_host_port(int *reservation);
 int reserve_device_port(void);
+int open_device_file(const char *name, int device, int *file);
 
 #endif

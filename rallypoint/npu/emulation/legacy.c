@@ -58,7 +58,8 @@ int aclopSetAttrListListInt(void) { return OK; }
 int aclopCompileAndExecuteV2(const char *name, int inputs, description **in, buffer **from, int outputs,
                              description **out, buffer **to, void *attributes, int engine, int compile,
                              const char *path, void *stream) {
-  if (lost()) return E_LOST;
+  /* An input may be host memory that is valid only during this call, so the operator cannot be queued. */
+  if (wait_for(end_of(stream), NO_TIMEOUT)) return lost();
   if (outputs != 1) return refuse("operator %s", name);
   size_t size = element_size(out[0]->type), count = 1;
   for (int i = 0; i < out[0]->dims; i++) count *= out[0]->size[i];

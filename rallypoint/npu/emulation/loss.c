@@ -13,7 +13,7 @@
 #include <unistd.h>
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-static volatile int is_lost;
+static _Atomic int loss;
 static volatile pid_t runtime_owner;
 static char reason[400] = "emulated CANN: no error";
 
@@ -24,20 +24,20 @@ int lose(int code, const char *format, ...) {
   vsnprintf(why, sizeof why, format, arguments);
   va_end(arguments);
   pthread_mutex_lock(&lock);
-  if (!is_lost) {
+  if (!loss) {
     snprintf(reason, sizeof reason, "emulated CANN: %s; the devices of process %d are void from here on", why,
              (int)getpid());
     fprintf(stderr, "%s\n", reason);
-    is_lost = 1;
+    loss = code == E_TASK_TIMEOUT ? code : E_LOST;
   }
   pthread_mutex_unlock(&lock);
   return code;
 }
 
 int lost(void) {
-  if (!is_lost && runtime_owner && runtime_owner != getpid())
+  if (!loss && runtime_owner && runtime_owner != getpid())
     lose(E_LOST, "this is a fork of process %d, which had already used CANN", (int)runtime_owner);
-  return is_lost ? E_LOST : OK;
+  return loss;
 }
 
 /* From the first call on, no fork of this process can use a device. */

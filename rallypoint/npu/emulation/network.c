@@ -103,15 +103,20 @@ static int lock_byte(int file, int port) {
   return fcntl(file, F_OFD_SETLK, &lock) == 0;
 }
 
-static int lock_device_port(int device) {
+int open_device_file(const char *name, int device, int *file) {
   const char *folder = getenv("RALLYPOINT_NPU_LOCKS");
-  if (!folder) return lose(H_PARAMETER, "RALLYPOINT_NPU_LOCKS names no folder for the ports of the devices");
+  if (!folder) return lose(H_PARAMETER, "RALLYPOINT_NPU_LOCKS names no folder for the %s of the devices", name);
   char path[PATH_MAX];
-  snprintf(path, sizeof path, "%s/ports-%d", folder, device);
+  snprintf(path, sizeof path, "%s/%s-%d", folder, name, device);
   mkdir(folder, 0777);
-  int file = open(path, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0666);
-  if (file < 0) return lose(H_INTERNAL, "%s cannot be opened", path);
-  int error = reserve_any("HCCL_NPU_SOCKET_PORT_RANGE", DEVICE_PORT, lock_byte, file);
+  *file = open(path, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0666);
+  return *file < 0 ? lose(H_INTERNAL, "%s cannot be opened", path) : H_OK;
+}
+
+static int lock_device_port(int device) {
+  int file, error = open_device_file("ports", device, &file);
+  if (error) return error;
+  error = reserve_any("HCCL_NPU_SOCKET_PORT_RANGE", DEVICE_PORT, lock_byte, file);
   if (error) close(file);
   return error;
 }

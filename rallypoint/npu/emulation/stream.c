@@ -1,41 +1,39 @@
-/* Streams, events and host callbacks. Work is done when it is asked for, so each of them is complete at once. */
+/* CANN's functions for streams, events and host callbacks, on top of the queues of queue.c. */
 #include "cann.h"
 
 #include <stdlib.h>
 #include <time.h>
 
 typedef struct {
-  int id;
-} stream;
-
-typedef struct {
+  position recorded;
   struct timespec at;
+  _Atomic int references; /* its owner, and each queued task that records it */
 } event;
 
-static int make_stream(void **made) {
-  static int streams;
-  if (current_device() < 0) return E_CONTEXT;
-  stream *one = calloc(1, sizeof *one);
-  if (!one) return E_MEMORY;
-  one->id = __sync_add_and_fetch(&streams, 1);
-  *made = one;
-  return OK;
-}
-int aclrtCreateStream(void **made) { return make_stream(made); }
-int aclrtCreateStreamWithConfig(void **made, uint32_t priority, uint32_t flags) { return make_stream(made); }
-int aclrtDestroyStream(void *old) { return freed(old); }
-int aclrtDestroyStreamForce(void *old) { return aclrtDestroyStream(old); }
-int aclrtSynchronizeStream(void *one) { return lost(); }
-int aclrtSynchronizeStreamWithTimeout(void *one, int32_t milliseconds) { return lost(); }
-int aclrtStreamQuery(void *one, int *status) {
-  *status = 0; /* complete */
+typedef struct {
+  void (*function)(void *);
+  void *argument;
+} callback;
+
+int aclrtCreateStream(stream **made) { return create_stream(made); }
+int aclrtCreateStreamWithConfig(stream **made, uint32_t priority, uint32_t flags) { return create_stream(made); }
+int aclrtDestroyStream(stream *old) { return OK; }
+int aclrtDestroyStreamForce(stream *old) { return OK; }
+int aclrtSynchronizeStream(stream *one) { return wait_for(end_of(one), NO_TIMEOUT); }
+int aclrtSynchronizeStreamWithTimeout(stream *one, int32_t milliseconds) { return wait_for(end_of(one), milliseconds); }
+int aclrtStreamQuery(stream *one, int *is_busy) {
+  *is_busy = !is_reached(end_of(one));
   return lost();
 }
-int aclrtStreamGetId(void *one, int32_t *id) {
-  *id = one ? ((stream *)one)->id : 0;
+int aclrtStreamGetId(stream *one, int32_t *id) {
+  *id = stream_id(one);
   return OK;
 }
-int aclrtStreamWaitEvent(void *one, void *awaited) { return lost(); }
+
+static int run_wait(void *awaited) { return wait_for(*(position *)awaited, NO_TIMEOUT); }
+int aclrtStreamWaitEvent(stream *one, event *awaited) {
+  return enqueue(one, (task){run_wait, free, duplicate(&awaited->recorded, sizeof(position))});
+}
 int aclrtSetStreamFailureMode(void *one, uint64_t mode) { return OK; }
 int aclrtSetStreamAttribute(void *one, int attribute, void *value) { return OK; }
 int aclrtSetStreamOverflowSwitch(void *one, uint32_t flag) { return OK; }
@@ -44,27 +42,37 @@ int aclrtGetStreamOverflowSwitch(void *one, uint32_t *flag) {
   return OK;
 }
 
-static int make_event(void **made) {
-  *made = calloc(1, sizeof(event));
+static int make_event(event **made) {
+  *made = duplicate(&(event){.references = 1}, sizeof(event));
   return *made ? OK : E_MEMORY;
 }
-int aclrtCreateEventWithFlag(void **made, uint32_t flags) { return make_event(made); }
-int aclrtCreateEventExWithFlag(void **made, uint32_t flags) { return make_event(made); }
-int aclrtDestroyEvent(void *old) { return freed(old); }
-int aclrtRecordEvent(void *one, void *on) {
-  clock_gettime(CLOCK_MONOTONIC, &((event *)one)->at);
+static void release_event(void *one) {
+  if (!--((event *)one)->references) free(one);
+}
+static int stamp_event(void *one) { return clock_gettime(CLOCK_MONOTONIC, &((event *)one)->at); }
+
+int aclrtCreateEventWithFlag(event **made, uint32_t flags) { return make_event(made); }
+int aclrtCreateEventExWithFlag(event **made, uint32_t flags) { return make_event(made); }
+int aclrtDestroyEvent(event *old) {
+  if (old) release_event(old);
+  return OK;
+}
+int aclrtRecordEvent(event *one, stream *on) {
+  one->references++;
+  int error = enqueue(on, (task){stamp_event, release_event, one});
+  one->recorded = end_of(on);
+  return error;
+}
+int aclrtResetEvent(event *one, stream *on) { return OK; }
+int aclrtQueryEventStatus(event *one, int *is_complete) {
+  *is_complete = is_reached(one->recorded);
   return lost();
 }
-int aclrtResetEvent(void *one, void *on) { return OK; }
-int aclrtQueryEventStatus(void *one, int *status) {
-  *status = 1; /* recorded */
+int aclrtQueryEventWaitStatus(event *one, int *is_awaited) {
+  *is_awaited = !is_reached(one->recorded);
   return lost();
 }
-int aclrtQueryEventWaitStatus(void *one, int *status) {
-  *status = 0; /* complete */
-  return lost();
-}
-int aclrtSynchronizeEvent(void *one) { return lost(); }
+int aclrtSynchronizeEvent(event *one) { return wait_for(one->recorded, NO_TIMEOUT); }
 int aclrtEventElapsedTime(float *milliseconds, void *from, void *to) {
   const event *start = from, *end = to;
   *milliseconds = (end->at.tv_sec - start->at.tv_sec) * 1e3f + (end->at.tv_nsec - start->at.tv_nsec) / 1e6f;
@@ -78,17 +86,21 @@ int aclrtEventGetTimestamp(void *one, uint64_t *microseconds) {
 
 int aclrtSubscribeReport(uint64_t thread, void *one) { return OK; }
 int aclrtUnSubscribeReport(uint64_t thread, void *one) { return OK; }
-/* The thread that serves callbacks finds none to serve: they ran when they were launched. */
+/* The thread that serves callbacks finds none to serve: their streams run them. */
 int aclrtProcessReport(int32_t milliseconds) {
   struct timespec wait = {0, 1000000L * (milliseconds < 0 || milliseconds > 100 ? 100 : milliseconds)};
   nanosleep(&wait, NULL);
   return OK;
 }
-int aclrtLaunchCallback(void (*function)(void *), void *argument, int blocks, void *on) {
-  function(argument);
-  return lost();
+
+static int run_callback(void *argument) {
+  const callback *it = argument;
+  it->function(it->argument);
+  return OK;
 }
-int aclrtLaunchHostFunc(void *on, void (*function)(void *), void *argument) {
-  function(argument);
-  return lost();
+int aclrtLaunchHostFunc(stream *on, void (*function)(void *), void *argument) {
+  return enqueue(on, (task){run_callback, free, duplicate(&(callback){function, argument}, sizeof(callback))});
+}
+int aclrtLaunchCallback(void (*function)(void *), void *argument, int blocks, stream *on) {
+  return aclrtLaunchHostFunc(on, function, argument);
 }

@@ -62,11 +62,35 @@ int plan(uint64_t *workspace, executor **made, executor planned) {
   return OK;
 }
 
-int launch(executor *planned) {
-  int error = lost();
-  if (!error) error = planned->run(planned);
-  free(planned);
-  return error;
+/* The caller destroys its descriptions of the operands once the operator is queued. */
+static void duplicate_operands(executor *it) {
+  it->out = duplicate(it->out, sizeof(tensor));
+  it->a = duplicate(it->a, sizeof(tensor));
+  it->b = duplicate(it->b, sizeof(tensor));
+  it->number = duplicate(it->number, sizeof(scalar));
+  it->alpha = duplicate(it->alpha, sizeof(scalar));
+  if (it->numbers) it->numbers = aclCreateIntArray(it->numbers->value, it->numbers->count);
+  if (!it->tensors) return;
+  tensor_list *list = aclCreateTensorList(it->tensors->of, it->tensors->count);
+  for (uint64_t i = 0; i < list->count; i++) list->of[i] = duplicate(list->of[i], sizeof(tensor));
+  it->tensors = list;
+}
+
+static int run_operator(void *argument) {
+  const executor *it = argument;
+  return it->run(it);
+}
+
+static void release_operator(void *argument) {
+  executor *it = argument;
+  const void *blocks[] = {it->out, it->a, it->b, it->number, it->alpha, it->numbers, it};
+  aclDestroyTensorList((tensor_list *)it->tensors);
+  for (size_t i = 0; i < sizeof blocks / sizeof *blocks; i++) free((void *)blocks[i]);
+}
+
+int launch(executor *planned, stream *on) {
+  duplicate_operands(planned);
+  return enqueue(on, (task){run_operator, release_operator, planned});
 }
 
 /* Whether a tensor has the result's shape once its sizes of 1 and its missing dimensions are repeated. */
