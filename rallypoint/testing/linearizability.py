@@ -30,6 +30,7 @@ class Call:
     result: Result
     state: bytes = b""
     token: Any = None
+    client: str = ""
 
     def __str__(self) -> str:
         call = "get_state()" if self.kind == "get" else f"set_state({self.state!r}, {self.token!r})"
@@ -52,6 +53,22 @@ def is_linearizable(history: Sequence[Call]) -> bool:
     if any((first[0] == second[0]) != (first[1] == second[1]) for first, second in combinations(results, 2)):
         return False  # Each state was written once, so it has one token, which no other state has.
     return _has_order(history, {result[0]: result[1] for result in results})
+
+
+def shrink_history(history: Sequence[Call]) -> list[Call]:
+    """Drop the calls that a violation does not need. Those stay that explain another call's state or token."""
+    for index in reversed(range(len(history))):
+        rest = [*history[:index], *history[index + 1 :]]
+        is_explained = all(_find_origins(call, rest) == _find_origins(call, history) for call in rest)
+        if is_explained and not is_linearizable(rest):
+            return shrink_history(rest)
+    return list(history)
+
+
+def _find_origins(call: Call, history: Sequence[Call]) -> tuple[bool, bool]:
+    """Return whether the history writes the state that the call has returned, and whether it gives out its token."""
+    is_written = call.result is not None and any(other.state == call.result[0] for other in history)
+    return is_written, any(other.result is not None and other.result[1] == call.token for other in history)
 
 
 def _has_order(history: Sequence[Call], tokens: dict[bytes, Any]) -> bool:
