@@ -10,7 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from hypothesis import Phase, event, note, settings
+from hypothesis import Phase, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -18,6 +18,7 @@ from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeS
 from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, SHUTDOWN_TIMEOUT_S
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.reporting import FailedJob, shorten_events, with_short_failures
 from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
@@ -115,7 +116,7 @@ class JobMachine(RuleBasedStateMachine):
     idle_s: ClassVar[float] = 15
     """For how long a simulated job is sometimes left alone."""
     schedule_folder: ClassVar[Path] = Path(".hypothesis", "schedules")
-    """Where the schedule of a failure is saved."""
+    """Where the schedule and the logs of a failure are saved."""
 
     cluster: Cluster
     run: JobRun
@@ -131,7 +132,8 @@ class JobMachine(RuleBasedStateMachine):
         given = cls.TestCase.settings
         steps = STEPS_PER_JOB + 1 if given.stateful_step_count == HYPOTHESIS_STEPS else given.stateful_step_count
         phases = [phase for phase in given.phases if phase is not Phase.explain]
-        cls.TestCase.settings = settings(given, stateful_step_count=steps, phases=phases)
+        cls.TestCase.settings = settings(given, stateful_step_count=steps, phases=phases, report_multiple_bugs=False)
+        cls.TestCase.runTest = with_short_failures(cls.TestCase.runTest)
 
     def __init__(self) -> None:
         super().__init__()
@@ -195,18 +197,15 @@ class JobMachine(RuleBasedStateMachine):
 
     def report(self, violation: Violation) -> None:
         """Save the schedule and fail."""
-        self._save(violation.schedule, violation.invariant)
+        self._save(violation, violation.schedule, violation.invariant)
         raise violation
 
-    def _save(self, schedule: Schedule, name: str) -> None:
+    def _save(self, error: AssertionError, schedule: Schedule, name: str) -> None:
         """hypothesis runs the smallest failing example last, so that one stays."""
         file = self.schedule_folder / f"{type(self).__name__}-{name}.json"
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(f"{schedule.dumps()}\n")
-        note(self.cluster.timeline())
         options = {"--launcher": shlex.join(self.launcher), "--endpoint": self.endpoint, "--device": self.device}
         given = [f"{option}={value}" for option, value in options.items() if value]
-        note(f"To repeat this job: rallypoint replay {shlex.join([str(file), *given])}")
+        FailedJob(schedule, self.cluster.timeline(), file, given).attach_to(error)
 
     @initialize(data=st.data())
     def start_job(self, data: st.DataObject) -> None:
@@ -382,11 +381,13 @@ class JobMachine(RuleBasedStateMachine):
         """Play the job to its end, unless the example has failed or was abandoned."""
         if not hasattr(self, "run"):
             return
-        if isinstance(sys.exc_info()[1], AssertionError) and not self.has_failed:  # That is the user's own invariant.
-            self._save(self.run.schedule, "assertion")
+        shorten_events()
+        error = sys.exc_info()[1]
+        if isinstance(error, AssertionError) and not self.has_failed:  # That is the user's own invariant.
+            self._save(error, self.run.schedule, "assertion")
         with self.cluster:
             try:
-                if sys.exc_info()[1] is None and not self.has_failed:
+                if error is None and not self.has_failed:
                     self.run.play_to_end()
                     if self._has_late_node and self.run.is_ready_for_late_node:
                         self.run.add_late_node()

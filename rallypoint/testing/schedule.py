@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import Enum
 from typing import Any, TypeAlias, get_origin, get_type_hints
@@ -70,6 +70,16 @@ class Schedule:
         return json.dumps({"cluster": cluster, "job": _to_json(self.job), **checks, "steps": steps})
 
 
+def describe_step(step: Step) -> str:
+    """Return one line for a person to read."""
+    given = _to_json(step)
+    given.update(given.pop("spec", {}))
+    words = [str(given.pop(name)) for name in ("kind", "name", "node") if name in given]
+    if not isinstance(step, Fault):
+        words.insert(0, type(step).__name__.lower())
+    return " ".join([*words, *(f"{name}={value}" for name, value in given.items())])
+
+
 def is_schedule(data: object) -> bool:
     """Is this JSON meant to be the schedule of a whole job, of today or of an earlier release?"""
     return isinstance(data, dict) and "job" in data
@@ -79,14 +89,7 @@ def load_schedule(text: str) -> Schedule:
     """Read what ``Schedule.dumps`` or an earlier release has written. Raises ValueError."""
     data = json.loads(text)
     try:
-        if isinstance(data["job"], list):
-            schedule = _convert_first_format(*data["job"])
-        else:
-            steps = [_from_json(_STEPS[name], value) for step in data["steps"] for name, value in step.items()]
-            is_simulated = {"simulated": True, "real": False}[data["cluster"]]
-            policies = _from_json(bool, data.get("policies", True))
-            only = tuple(_from_json(str, name) for name in _from_json(list, data.get("only", [])))
-            schedule = Schedule(_from_json(JobSpec, data["job"]), tuple(steps), is_simulated, policies, only)
+        schedule = _convert_first_format(*data["job"]) if isinstance(data["job"], list) else _read_schedule(data)
     except KeyError as error:
         raise ValueError(f"not the schedule of a job: {error} is unknown or missing") from None
     except (TypeError, AttributeError, IndexError) as error:
@@ -95,12 +98,31 @@ def load_schedule(text: str) -> Schedule:
     return schedule
 
 
+def _read_schedule(data: dict[str, Any]) -> Schedule:
+    steps = []
+    for index, step in enumerate(_from_json(list, data["steps"], "steps")):
+        path = f"steps[{index}]"
+        for name, value in _from_json(dict, step, path).items():
+            _check_choice(name, _STEPS, path)
+            steps.append(_from_json(_STEPS[name], value, f"{path}.{name}"))
+    _check_choice(data["cluster"], ("simulated", "real"), "cluster")
+    policies = _from_json(bool, data.get("policies", True), "policies")
+    only = tuple(_from_json(str, name, "only") for name in _from_json(list, data.get("only", []), "only"))
+    job = _from_json(JobSpec, data["job"], "job")
+    return Schedule(job, tuple(steps), data["cluster"] == "simulated", policies, only)
+
+
 def _validate(schedule: Schedule) -> None:
-    starts = [step for step in schedule.steps if isinstance(step, Start)]
-    if not (1 <= schedule.job.min_nodes <= schedule.job.max_nodes <= MAX_NODES and len(starts) <= MAX_NODES):
-        raise ValueError(f"a job has 1 to {MAX_NODES} nodes, and its minimum is not above its maximum")
-    if not all(1 <= start.spec.workers <= MAX_WORKERS for start in starts):
-        raise ValueError(f"a job has nodes of 1 to {MAX_WORKERS} workers")
+    starts = {index: step for index, step in enumerate(schedule.steps) if isinstance(step, Start)}
+    if not 1 <= schedule.job.max_nodes <= MAX_NODES:
+        raise ValueError(f"job.max_nodes: a job has 1 to {MAX_NODES} nodes")
+    if not 1 <= schedule.job.min_nodes <= schedule.job.max_nodes:
+        raise ValueError("job.min_nodes: the minimum of a job is at least 1, and not above its maximum")
+    if len(starts) > MAX_NODES:
+        raise ValueError(f"steps: a job starts at most {MAX_NODES} nodes")
+    for index, start in starts.items():
+        if not 1 <= start.spec.workers <= MAX_WORKERS:
+            raise ValueError(f"steps[{index}].start.spec.workers: a job has nodes of 1 to {MAX_WORKERS} workers")
 
 
 def _to_json(value: Any) -> Any:
@@ -113,19 +135,32 @@ def _to_json(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-def _from_json(kind: Any, value: Any) -> Any:
+def _from_json(kind: Any, value: Any, path: str) -> Any:
+    """Raises TypeError, whose message begins with the path of the field that is wrong."""
     if isinstance(kind, type) and is_dataclass(kind):
         kinds = get_type_hints(kind)
-        return kind(**{name: _from_json(kinds[name], item) for name, item in value.items()})
+        for name in _from_json(dict, value, path):
+            _check_choice(name, kinds, path)
+        for field in fields(kind):
+            if field.name not in value and field.default is MISSING and field.default_factory is MISSING:
+                raise TypeError(f"{path}.{field.name}: this field is missing")
+        return kind(**{name: _from_json(kinds[name], item, f"{path}.{name}") for name, item in value.items()})
     if get_origin(kind) is Mapping:
-        return {name: _from_json(str, item) for name, item in value.items()}
+        entries = _from_json(dict, value, path)
+        return {name: _from_json(str, item, f"{path}[{name!r:.40}]") for name, item in entries.items()}
     if kind is FaultKind:
+        _check_choice(value, [member.value for member in FaultKind], path)
         return FaultKind(value)
     if type(value) is not kind and not (kind is float and type(value) is int):
-        raise TypeError(f"{value!r:.40} is no {kind.__name__}")
+        raise TypeError(f"{path}: {value!r:.40} is no {kind.__name__}")
     if kind in (int, float) and not 0 <= value <= (MAX_SECONDS if kind is float else math.inf):
-        raise TypeError(f"{value!r:.40} is out of range")
+        raise TypeError(f"{path}: {value!r:.40} is out of range")
     return value
+
+
+def _check_choice(value: object, choices: Collection[str], path: str) -> None:
+    if value not in choices:
+        raise TypeError(f"{path}: {value!r:.40} is unknown (known: {', '.join(choices) or 'none'})")
 
 
 _FIRST_FAULTS = {
@@ -165,10 +200,10 @@ def _convert_first_format(
     defaults: list[Any] = [1, "trainer", None]
     for name, node in zip(names, nodes, strict=True):
         workers, role, trap = list(node) + defaults[len(node) :]
-        steps.append(Start(name, _from_json(NodeSpec, {"workers": workers, "role": role})))
+        steps.append(Start(name, _from_json(NodeSpec, {"workers": workers, "role": role}, name)))
         if trap is not None:
             kind = _FIRST_FAULTS["pause" if backend == "rallypoint-c10d" and name == "N1" else trap[1]]
-            request = 1 + _from_json(int, [*trap, 0][2])
+            request = 1 + _from_json(int, [*trap, 0][2], f"{name}.trap")
             steps.append(Fault(kind, name, pause_s * (kind is FaultKind.PAUSE), "", request, _FIRST_TRAPS[trap[0]]))
     living = list(names)
     for number, event in enumerate(events):
@@ -187,5 +222,6 @@ def _convert_first_format(
     if ends_badly:
         steps += [Settle(), Fault(FaultKind.FAIL_WORKER, living[0])] * (max_restarts + 1)
     conf = {"last_call_timeout": "1", **({"keep_alive_interval": "1"} if has_heartbeats else {"keep_alive_ttl": "3"})}
-    job = JobSpec(backend, _from_json(int, min_nodes), _from_json(int, max_nodes), max_restarts, conf)
+    low, high = _from_json(int, min_nodes, "job[1]"), _from_json(int, max_nodes, "job[2]")
+    job = JobSpec(backend, low, high, max_restarts, conf)
     return Schedule(job, tuple(steps), is_simulated=any(isinstance(step, Fault) and step.at_request for step in steps))

@@ -222,7 +222,8 @@ def test_a_subclass_adds_its_own_invariant(tmp_path):
 
     with pytest.raises(AssertionError, match="somebody trains") as failure:
         run_state_machine_as_test(Mine, settings=settings(phases=[Phase.generate], report_multiple_bugs=False))
-    assert "workers train" in "".join(failure.value.__notes__)
+    assert "Mine-assertion.log" in "".join(failure.value.__notes__)
+    assert "workers train" in (tmp_path / "Mine-assertion.log").read_text()
     assert load_schedule((tmp_path / "Mine-assertion.json").read_text()).steps
     assert Phase.explain not in Mine.TestCase.settings.phases
 

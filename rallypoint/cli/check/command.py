@@ -140,7 +140,7 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
     at_once = sum(task.mostly_waits for task in others) + (os.cpu_count() or 1)
     completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once, run_own_tasks)
     with spinners(console) as progress, closing(completed):
-        spinner = progress.add_task(f"checking {len(tasks)} parts")
+        spinner = progress.add_task(f"still to check: {', '.join(task.name for task in tasks)}")
         for index, result in completed:
             task = others[index]
             if isinstance(result, tuple):

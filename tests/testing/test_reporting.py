@@ -1,0 +1,90 @@
+"""Failures, statistics, errors in schedules and progress are readable."""
+
+import io
+import re
+import threading
+import traceback
+
+import pytest
+from hypothesis import Phase, settings
+from hypothesis.statistics import collector, describe_statistics
+from rich.console import Console
+
+from rallypoint.cli.shared import console
+from rallypoint.testing import Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
+from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.reporting import NOT_REPEATED
+from rallypoint.testing.schedule import Schedule, load_schedule
+
+
+def run_jobs(folder, examples):
+    class Mine(JobMachine):
+        schedule_folder = folder
+        faults = ()
+        max_nodes = 2
+        policies = False
+
+    how = {"max_examples": examples, "phases": [Phase.generate], "derandomize": True, "database": None}
+    Mine.TestCase.settings = settings(Mine.TestCase.settings, **how)
+    Mine.TestCase().runTest()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("repeats", [True, False])
+def test_a_failure_has_the_promise_the_steps_and_the_place_of_the_logs(tmp_path, monkeypatch, repeats):
+    evidence = ["planted"] if repeats else iter(["planted"])
+    monkeypatch.setitem(INVARIANTS, "WorldAgree", lambda history: evidence)
+    with pytest.raises(Violation, match="WorldAgree: planted") as failure:
+        run_jobs(tmp_path, 1)
+    notes, log = failure.value.__notes__, tmp_path / "Mine-WorldAgree.log"
+    assert notes[1:5] == ["  start N1", "  start N2", "  settle", f"The logs of all nodes: {log}"]
+    assert (NOT_REPEATED in notes) != repeats
+    assert "".join(traceback.format_exception(failure.value)).count("\n") < 25
+    assert " N2 | " in log.read_text()
+    assert load_schedule(log.with_suffix(".json").read_text()) == failure.value.schedule
+
+
+@pytest.mark.ci
+def test_the_statistics_do_not_spell_out_the_rules(tmp_path):
+    statistics = []
+    with collector.with_value(statistics.append):
+        run_jobs(tmp_path, 10)
+    text = describe_statistics(statistics[0])
+    assert "the rules" in text
+    assert "Rule(" not in text
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "field"),
+    [
+        ('"min_nodes": 1', '"min_nodes": 3', "job.min_nodes"),
+        ('"min_nodes": 1,', "", "job.min_nodes"),
+        ('"29500"', "29500", "job.conf['ports']"),
+        ('"simulated"', "[]", "cluster"),
+        ('"workers": 2', '"workers": 2000', "steps[0].start.spec.workers"),
+        ('"workers"', '"wokers"', "steps[0].start.spec"),
+        ('"seconds": 6', '"seconds": "6"', "steps[1].wait.seconds"),
+        ('{"seconds": 6}', "6", "steps[1].wait"),
+        ('"wait"', '"melt"', "steps[1]"),
+        ('"kill"', '"melt"', "steps[2].fault.kind"),
+    ],
+)
+def test_an_error_in_a_schedule_names_its_field(old, new, field):
+    steps = (Start("A", NodeSpec(workers=2)), Wait(6), Fault(FaultKind.KILL, "A"))
+    text = Schedule(JobSpec("c10d", 1, 2, conf={"ports": "29500"}), steps).dumps()
+    with pytest.raises(ValueError, match=re.escape(f"{field}: ")):
+        load_schedule(text.replace(old, new))
+
+
+def test_a_long_task_shows_its_progress_in_a_log(monkeypatch):
+    is_reported = threading.Event()
+
+    class Log(io.StringIO):
+        def flush(self):
+            if re.search(r"after \d+ s: torchrun\n", self.getvalue()):
+                is_reported.set()
+
+    monkeypatch.setattr(console, "PROGRESS_INTERVAL_S", 0.01)
+    with console.spinners(Console(file=Log(), force_terminal=False)) as progress:
+        progress.add_task("torchrun")
+        assert is_reported.wait(30)
