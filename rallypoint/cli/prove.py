@@ -28,7 +28,8 @@ def command(protocol: str | None, spec_dir: Path, json_file: Path | None) -> int
 
     z3 shows that the invariant in NAMEProof.tla holds at first, that each action of NAME.tla keeps it, and that it
     implies the properties. A counterexample is one step from a state that satisfies the invariant. If no run reaches
-    that state, the invariant is too weak; otherwise the protocol is wrong.
+    that state, the invariant is too weak; otherwise the protocol is wrong. Only the first counterexample of a proof
+    is printed, and --json has them all.
 
     The exit code is 0 only if every obligation is proved. One that exceeds z3's resource limit is "not checked".
     """
@@ -76,7 +77,8 @@ def _run_proof(name: str, folder: Path, console: Console) -> dict[str, Any]:
         for one in proof.prove(module):
             if one.verdict != HOLDS and one not in obligations:
                 console.print(coloured(one.verdict, f"{one.verdict}: {one.summary}"), soft_wrap=True)
-                console.print(one.counterexample, soft_wrap=True)
+                if one.counterexample and not any(earlier.counterexample for earlier in obligations):
+                    console.print(one.counterexample, soft_wrap=True)
             obligations.append(one)
             progress.update(task, description=f"{name}: {len(obligations)} obligations; {one.action}, {one.conjunct}")
     return {

@@ -125,8 +125,8 @@ def test_a_mutant_is_not_proved_and_has_a_counterexample(tmp_path: Path, what: s
     assert not all(case.proves(conjunct, ATTEMPTS[:1]) for case in about_it)
     example = examples.find_counterexample(module, action, conjunct)
     assert example is not None
-    step = r"before the step:\n.*  N = [23]\n.*the step changes:\n  \w"
-    assert re.search(r"in the state:\n  N = [23]\n.*  Group = \{" if action == PROMISES else step, example.text, re.S)
+    step = r"before the step:\n.*  N = [23],.*the step changes:\n  \w"
+    assert re.search(r"in the state:\n  N = [23],.*  Group = \{" if action == PROMISES else step, example.text, re.S)
 
 
 @pytest.mark.ci
@@ -238,8 +238,11 @@ def test_the_command_prints_the_action_the_conjunct_and_a_counterexample(tmp_pat
     assert (code, found["verdict"]) == (1, VIOLATED)
     assert ("Finish", "RanksDense") in [(one["action"], one["conjunct"]) for one in found["failures"]]
     printed = capsys.readouterr().out
-    assert re.search(r"violated: Finish does not keep RanksDense\nbefore the step:\n  Workers = \{1, 2\}", printed)
-    assert re.search(r"the step changes:\n(  .*\n)*  held.* = .*rank \|-> [12]", printed)
+    assert re.search(r"violated: Finish does not keep RankUnique\nbefore the step:\n  Workers = \{1, 2\}", printed)
+    assert re.search(r"the step changes:\n(  .*\n)*.*  held = .*rank \|-> [12]", printed)
+    assert "violated: Finish does not keep RanksDense" in printed
+    assert printed.count("before the step:") == 1
+    assert not any(re.search(r"\d\d", one["counterexample"]) for one in found["failures"])
 
 
 @pytest.mark.ci

@@ -63,7 +63,7 @@ def promises(module: Module) -> list[str]:
 
 def prove(module: Module, only: str | None = None) -> Iterator[Obligation]:
     """Yield each obligation of the proof, or of one action, as soon as it is decided."""
-    refute = cache(partial(find_counterexample, module))
+    refute = cache(partial(find_counterexample, module, shrinks=True))
     for case in cases(module, Walk(only=only)):
         for conjunct in case.goals:
             if case.proves(conjunct, ATTEMPTS[:QUICK_ATTEMPTS]):

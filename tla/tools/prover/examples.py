@@ -16,12 +16,14 @@ from rallypoint.tla.tools.prover.obligations import Case, cases
 from rallypoint.tla.tools.prover.operators import MAX_LISTED_INTERVAL, apply, contains
 from rallypoint.tla.tools.prover.solver import Attempt, ask
 from rallypoint.tla.tools.prover.syntax import Expression, Module
-from rallypoint.tla.tools.prover.terms import FALSE, Known, Sort, Term, literal
+from rallypoint.tla.tools.prover.terms import FALSE, Known, Sort, Term, all_of, at_most, literal
 from rallypoint.tla.tools.prover.values import Cases, Function, Set, Value
 
 SIZES = (2, 3)
 ATTEMPTS = (Attempt(10 * 10**6),)
 UNTYPED = "?"
+PREFERRED_RANGES = ((-1, 9), (0, 3))
+LINE_WIDTH = 120
 
 _Reader = Callable[[Term], bool | int | str | None]
 
@@ -33,37 +35,84 @@ class Counterexample:
 
 
 def find_counterexample(
-    module: Module, action: str, conjunct: str | None = None, omitted: Expression | None = None
+    module: Module,
+    action: str,
+    conjunct: str | None = None,
+    omitted: Expression | None = None,
+    *,
+    shrinks: bool = False,
 ) -> Counterexample | None:
-    """Search for a step of the action that breaks this conjunct, or any conjunct."""
+    """Search for a step of the action that breaks this conjunct, or any conjunct.
+
+    With ``shrinks``, z3 takes more time to find small numbers.
+    """
     for size in SIZES:
         for case in cases(module, Walk(size, action, omitted)):
             for name in (one for one in case.goals if conjunct in (None, one)):
-                if not case.is_trivial(name) and (text := describe(case, case.refutation(name))):
+                if not case.is_trivial(name) and (text := describe(case, case.refutation(name), shrinks)):
                     return Counterexample(name, text)
     return None
 
 
-def describe(case: Case, formulas: Sequence[Term]) -> str | None:
+def describe(case: Case, formulas: Sequence[Term], shrinks: bool) -> str | None:
     """Return the states of a solution of the formulas: the first one in full, and then what the step changes."""
     wanted: dict[Term, None] = {}
     for state in case.states:
         _state_lines(state, wanted.setdefault)
-    answer = ask(formulas, ATTEMPTS, [term for term in wanted if term.sort is not Sort.ANY and not term.height])
+    terms = [term for term in wanted if term.sort is not Sort.ANY and not term.height]
+    answer = ask(formulas, ATTEMPTS, terms, _prefer_small_numbers(terms) if shrinks else ())
     if not answer.satisfiable:
         return None
-    first, *after = (_state_lines(state, answer.values.get) for state in case.states)
-    lines = ["before the step:" if after else "in the state:"]
-    lines += [f"  {path} = {text}" for path, text in first.items() if text != UNTYPED]
+    read = answer.values.get
+    first, *after = case.states
+    lines = ["before the step:" if after else "in the state:", *_fill_lines(_state_lines(first, read))]
     for second in after:
-        changed = [f"  {path} = {text}" for path, text in second.items() if first.get(path) != text and text != UNTYPED]
-        lines += ["the step changes:", *changed]
+        old, new = (dict(_leaves("", _variables(state), read)) for state in (first, second))
+        changes = {path: text for path, text in new.items() if old.get(path) != text}
+        lines += ["the step changes:", *_fill_lines(changes)]
     return "\n".join(lines)
 
 
+def _prefer_small_numbers(terms: Sequence[Term]) -> list[Term]:
+    numbers = [term for term in terms if term.sort is Sort.INT and term.op == "apply"]
+    return [
+        all_of([at_most(literal(low), number), at_most(number, literal(high))])
+        for low, high in PREFERRED_RANGES
+        for number in numbers
+    ]
+
+
+def _fill_lines(values: dict[str, str]) -> list[str]:
+    lines: list[str] = []
+    for entry in (f"  {path} = {text}" for path, text in values.items() if text != UNTYPED):
+        if lines and len(lines[-1] + entry) < LINE_WIDTH:
+            lines[-1] += f",{entry}"
+        else:
+            lines.append(entry)
+    return lines
+
+
+def _variables(state: State) -> dict[str, Value]:
+    return {**state.values, **{definition.name: value for definition, value in state.hidden.items()}}
+
+
 def _state_lines(state: State, read: _Reader) -> dict[str, str]:
-    values = {**state.values, **{definition.name: value for definition, value in state.hidden.items()}}
-    return dict(line for name, value in values.items() for line in _lines(name, value, read))
+    return dict(line for name, value in _variables(state).items() for line in _lines(name, value, read))
+
+
+def _leaves(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]:
+    """Take records and functions apart at every depth, so that a change of one field shows only that field."""
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield from _leaves(f"{path}.{name}" if path else name, item, read)
+    elif isinstance(value, Function) and not value.length:
+        for key, inside, item in _entries(value):
+            if read(inside):
+                yield from _leaves(f"{path}[{_show(key, read)}]", item, read)
+    elif isinstance(value, Cases):
+        yield from next((_leaves(path, item, read) for guard, item in value.each if read(guard)), ())
+    else:
+        yield path, _show(value, read)
 
 
 def _lines(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]:
@@ -84,7 +133,7 @@ def _show(value: Value, read: _Reader) -> str:
     if isinstance(value, tuple):
         return f"<<{', '.join(_show(item, read) for item in value)}>>"
     if isinstance(value, dict):
-        fields = [(name, _show(item, read)) for name, item in value.items()]
+        fields = [(name, _show(value[name], read)) for name in sorted(value)]
         return f"[{', '.join(f'{name} |-> {text}' for name, text in fields if text != UNTYPED)}]"
     if isinstance(value, Cases):
         shown = [(read(guard), _show(item, read)) for guard, item in value.each]
@@ -101,15 +150,17 @@ def _show(value: Value, read: _Reader) -> str:
 
 
 def _items(function: Function, read: _Reader) -> list[tuple[str, str]]:
+    shown = [(_show(key, read), read(inside), _show(item, read)) for key, inside, item in _entries(function)]
+    return list({name: text for name, is_inside, text in shown if is_inside}.items())
+
+
+def _entries(function: Function) -> Iterator[tuple[Value, Term, Value]]:
+    """Yield each possible key, whether it is in the domain, and its value."""
     keys: list[Value] = [
         literal(k) for k in range(max(SIZES) if function.domain.finite is FALSE else MAX_LISTED_INTERVAL)
     ]
     if function.domain.is_listed:
         keys = [piece.element for piece in function.domain.pieces]
-    items = {}
     for key in keys:
         inside = contains(function.domain, key)
-        name, text = _show(key, read), _show(apply(function, key, Known().assuming(inside)), read)
-        if read(inside):
-            items[name] = text
-    return list(items.items())
+        yield key, inside, apply(function, key, Known().assuming(inside))

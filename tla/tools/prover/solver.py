@@ -19,6 +19,7 @@ except Exception as error:
     raise ImportError("z3 cannot load its library; on aarch64 it needs glibc 2.34 or later") from error
 
 VERSION: str = z3.get_version_string()
+MAX_DROPPED_PREFERENCES = 30
 
 _PRELUDE = """(declare-sort Text 0)
 (declare-datatypes ((Value 0)) (((ofInt (asInt Int)) (ofBool (asBool Bool)) (ofText (asText Text))
@@ -41,13 +42,20 @@ class Answer:
     values: Mapping[Term, bool | int | str] = field(default_factory=dict)
 
 
-def ask(formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[Term] = ()) -> Answer:
-    """Try each attempt until one decides. All facts about the symbols in the formulas are assumed."""
+def ask(
+    formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[Term] = (), preferred: Sequence[Term] = ()
+) -> Answer:
+    """Try each attempt until one decides. All facts about the symbols in the formulas are assumed.
+
+    ``preferred`` are claims about the wanted terms, the most important first. They only choose among the solutions.
+    """
     script = _Script()
     for formula in _with_facts([*formulas], wanted):
         script.lines.append(f"(assert {script.name(formula)})")
     for k, term in enumerate(wanted):
         script.lines.append(f"(declare-const wanted{k} {term.sort.value}) (assert (= wanted{k} {script.name(term)}))")
+    for k, term in enumerate(preferred):
+        script.lines.append(f"(declare-const preferred{k} Bool) (assert (=> preferred{k} {script.name(term)}))")
     if len(script.texts) > 1:
         script.lines.append(f"(assert (distinct {' '.join(script.texts.values())}))")
     text = "\n".join(script.lines)
@@ -59,8 +67,20 @@ def ask(formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[
         if result == z3.unsat:
             return Answer(False)
         if result == z3.sat:
-            return Answer(True, dict(_read_model(solver.model(), wanted, script.texts)))
+            return Answer(True, dict(_read_model(_choose_model(solver, len(preferred)), wanted, script.texts)))
     return Answer(None)
+
+
+def _choose_model(solver: Any, preferences: int) -> Any:
+    """Drop the least important preference of each conflict. If z3 gives up, its first solution stands."""
+    first = solver.model()
+    kept = {f"preferred{k}": k for k in range(preferences)}
+    for _ in range(min(preferences, MAX_DROPPED_PREFERENCES)):
+        result = solver.check(*(z3.Bool(name, solver.ctx) for name in kept))
+        if result != z3.unsat:
+            return solver.model() if result == z3.sat else first
+        del kept[max(map(str, solver.unsat_core()), key=kept.__getitem__)]
+    return first
 
 
 def _with_facts(formulas: Sequence[Term], wanted: Sequence[Term]) -> list[Term]:
