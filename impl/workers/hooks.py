@@ -18,16 +18,13 @@ from rallypoint.impl.workers import startup
 from rallypoint.impl.workers.guard import mark_by_environment
 from rallypoint.impl.workers.startup.rallypoint_hook import (
     HOOK_VARIABLE,
-    MODULES_QUESTION,
     STACKS_SIGNAL,
-    STATUS_QUESTION,
     start,
 )
 from rallypoint.model.workers.status import WorkerStatus
 
 ANSWER_TIMEOUT_S = 0.1
 SILENCE_S = 0.9
-MODULES_TIMEOUT_S = 0.5
 STACKS_TIMEOUT_S = 0.5
 STACKS_PAUSE_S = 0.03  # The stacks have no end mark, so they are complete after such a pause.
 MAX_STACKS_LINES = 1000
@@ -63,13 +60,12 @@ class _Connection:
         self.stacks: list[str] = []
         self.is_open = True
         self.owes_answer = False
-        self.modules: tuple[str, ...] = ()
         self._unanswered_since = math.inf
         self._unread = b""
 
     def ask(self) -> None:
         with suppress(OSError):
-            self.socket.send(STATUS_QUESTION, socket.MSG_NOSIGNAL)
+            self.socket.send(b"?", socket.MSG_NOSIGNAL)
             self.owes_answer = True
             self._unanswered_since = min(self._unanswered_since, time.monotonic())
 
@@ -104,8 +100,6 @@ class _Connection:
             self.owes_answer = False
         elif line.startswith("!"):
             self.status = self.status._replace(**ast.literal_eval(line[1:]))
-        elif line.startswith("["):
-            self.modules = tuple(map(str, ast.literal_eval(line)))
         elif len(self.stacks) < MAX_STACKS_LINES:
             self.stacks.append(line)
 
@@ -135,16 +129,6 @@ class WorkerHooks:
         for connection in self._connections:
             connection.note_silence()
         return {local_rank: connection.status for local_rank, connection in self._by_local_rank().items()}
-
-    def read_modules(self) -> tuple[str, ...]:
-        if (first := self._by_local_rank().get(0)) is None:
-            return ()
-        with suppress(OSError):
-            if not first.owes_answer and not first.status.is_exiting:
-                first.socket.send(MODULES_QUESTION, socket.MSG_NOSIGNAL)
-                known = first.modules
-                self._receive_until(lambda: first.modules is not known or not first.is_open, MODULES_TIMEOUT_S)
-        return first.modules
 
     def pids(self) -> set[int]:
         """Return the id of each worker's last Python process, even if that has ended."""

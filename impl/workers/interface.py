@@ -57,9 +57,6 @@ class Processes(Protocol):
     def read_samples(self) -> dict[int, Sample]:
         """Return a sample of each worker whose hook is connected."""
 
-    def read_modules(self) -> tuple[str, ...]:
-        """Return the modules that the first worker has imported, or none if it does not answer."""
-
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]: ...
 
     def read_traceback(self, local_rank: int) -> str:

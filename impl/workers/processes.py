@@ -166,9 +166,6 @@ class WorkerProcesses:
             if (pid := self._hooks.pid_of(local_rank)) is not None
         }
 
-    def read_modules(self) -> tuple[str, ...]:
-        return self._hooks.read_modules()
-
     def list_written_files(self) -> list[WrittenFile]:
         return [file for pid in self._family.find(set(self._pids.values())) for file in procfs.list_written_files(pid)]
 

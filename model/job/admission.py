@@ -14,7 +14,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job import planning
-from rallypoint.model.job.identity import process_of
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
 
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from enum import Enum
 from typing import NamedTuple
 
-from rallypoint.model.job.identity import process_of
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import Member, Record
 from rallypoint.model.job.roster import Roster
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable
 from itertools import zip_longest
 from typing import NamedTuple
@@ -10,8 +9,6 @@ from typing import NamedTuple
 from rallypoint.model.job.record import INTERRUPTED, Record, RollCall
 
 ANY = "*"
-ID_FORM = re.compile(r"(?P<host>.+)-(?P<pid>[0-9]+)-(?P<began>[0-9a-f]{8})[0-9a-f]{12}")
-"""The rendezvous id of a node on etcd. It changes with each attempt to join."""
 
 
 class Launch(NamedTuple):
@@ -91,11 +88,6 @@ def find_differing_words(mine: Launch, launches: Iterable[Launch]) -> tuple[int,
             pairs = enumerate(zip_longest(_expected_command(launch, mine), mine.command))
             differences.append(tuple(index for index, (word, own) in pairs if own is None or word not in (own, ANY)))
     return min(differences, key=len, default=())
-
-
-def process_of(identity: str) -> str:
-    """Return the host and the process in an id, or the whole id if it has another form."""
-    return identity.rpartition("-")[0] if ID_FORM.fullmatch(identity) else identity
 
 
 def host_of(label: str) -> str:

@@ -136,7 +136,7 @@ def roll_call_delay_s(rank: int, nodes: int) -> float:
 
 
 DEFAULT_LIMITS = compute_limits(
-    join_s=600.0,
+    join_s=900.0,
     last_call_s=30.0,
     heartbeat_s=9.0,
     health_check_s=0.0,
@@ -145,4 +145,4 @@ DEFAULT_LIMITS = compute_limits(
     outage_s=120.0,
     is_outage_timeout_set=False,
 )
-"""The limits of a node of ``rallypoint-c10d`` without any option."""
+"""The limits of a node of ``rallypoint-c10d`` under torchrun, without any option."""

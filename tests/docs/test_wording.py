@@ -38,7 +38,7 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 
 
 SOURCES = (
-    *("model/*.py", "model/*/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
+    *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
     *(f"rallypoint/{folder}/*.py" for folder in ("cli/status", "live/traces", "live/proxies")),
     *(f"rallypoint/{folder}/*.py" for folder in ("live/model_walks", "live/mutants")),

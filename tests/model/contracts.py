@@ -8,23 +8,27 @@ import etcd3_contracts
 import etcd_contracts
 import etcd_plants
 import job_contracts
+import worker_contracts
 
 CONTRACTS = {
     "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
     "etcd3": etcd3_contracts.CONTRACTS,
     "dynamic": dynamic_contracts.CONTRACTS,
     "job": job_contracts.CONTRACTS,
+    "workers": worker_contracts.CONTRACTS,
 }
 PLANTS = {
     "etcd": etcd_plants.PLANTS,
     "etcd3": etcd3_contracts.PLANTS,
     "dynamic": dynamic_contracts.PLANTS,
     "job": job_contracts.PLANTS,
+    "workers": worker_contracts.PLANTS,
 }
 COVERED = {
     "etcd": ("document", "store"),
     "etcd3": ("document", "store"),
     "dynamic": ("document", "store"),
     "job": ("codec", "identity", "node", "planning", "ranks", "record"),
+    "workers": ("stopping", "devices"),
 }
 """The modules in which every public function has a contract and a planted bug."""

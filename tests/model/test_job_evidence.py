@@ -7,11 +7,16 @@ import pytest
 
 from rallypoint.model.job import fencing, losses, planning
 from rallypoint.model.job.evidence import (
+    BUSY,
     HUNG,
+    IDLE,
     OWN,
     PEER,
+    SUDDEN,
+    UNCLEAR,
     UNKNOWN,
     WAITED,
+    WAITING,
     Evidence,
     Failure,
     Progress,
@@ -31,6 +36,13 @@ def failed(kind, exit_code=1):
     return Evidence(Failure(kind, exit_code=exit_code))
 
 
+def at(rank, count, posture, failure=None):
+    return Evidence(failure, (Progress("0", rank, count, posture),))
+
+
+TIMED_OUT = at(0, 6, WAITING, Failure(WAITED, message="timed out"))
+
+
 def offer(name, max_restarts=1, **more):
     return Offer(Member(name, name, name, max_restarts, name), **more)
 
@@ -39,9 +51,20 @@ def offer(name, max_restarts=1, **more):
     ("evidence", "node", "kind", "is_certain"),
     [
         ([failed(PEER), failed(OWN)], 1, OWN, True),
-        ([failed(OWN), failed(OWN)], 0, OWN, True),
+        ([failed(OWN), failed(OWN)], 0, OWN, False),
         ([failed(OWN), failed(OWN, -9), RUNS], 1, OWN, True),
-        ([failed(WAITED), RUNS, failed(PEER)], 1, HUNG, True),
+        ([failed(WAITED), RUNS, failed(PEER)], 0, WAITED, False),
+        ([TIMED_OUT, at(1, 5, IDLE), failed(PEER)], 1, HUNG, True),
+        ([TIMED_OUT, at(1, 5, BUSY), at(2, 6, UNCLEAR)], 1, HUNG, True),
+        ([TIMED_OUT, at(1, 5, IDLE), at(2, 5, UNCLEAR)], 0, WAITED, False),
+        ([TIMED_OUT, at(1, 5, IDLE), at(2, 5, IDLE)], 0, WAITED, False),
+        ([TIMED_OUT, at(1, 5, IDLE), RUNS], 0, WAITED, False),
+        ([TIMED_OUT, at(1, 6, IDLE)], 0, WAITED, False),
+        ([TIMED_OUT, at(1, 5, WAITING)], 0, WAITED, False),
+        ([at(0, 6, WAITING, Failure(WAITED, 0, -6)), at(1, 5, BUSY)], 0, WAITED, False),
+        ([at(0, 6, UNCLEAR, Failure(SUDDEN)), at(1, 5, IDLE)], 0, SUDDEN, False),
+        ([failed(SUDDEN, -6), RUNS], 0, SUDDEN, True),
+        ([failed(UNKNOWN, -6), failed(UNKNOWN, -6)], 0, UNKNOWN, False),
         ([failed(WAITED), RUNS, RUNS], 0, WAITED, False),
         ([failed(WAITED), RUNS, None], 0, WAITED, False),
         ([failed(WAITED), failed(WAITED)], 0, WAITED, False),
@@ -59,7 +82,10 @@ def test_the_root_cause_follows_from_how_the_workers_ended(evidence, node, kind,
 def test_a_worker_that_is_behind_only_because_it_waits_in_another_group_is_not_the_cause():
     counts = [{"data": 6}, {"data": 5, "tensor": 9}, {"tensor": 8}]
     evidence = [
-        Evidence(Failure(WAITED), tuple(Progress(group, 10 + node, count) for group, count in groups.items()))
+        Evidence(
+            Failure(WAITED),
+            tuple(Progress(group, 10 + node, count, IDLE if node == 2 else WAITING) for group, count in groups.items()),
+        )
         for node, groups in enumerate(counts)
     ]
     assert find_root_cause(evidence, 0) == (Failure(HUNG, 12), 2, True)

@@ -34,6 +34,9 @@ SCRIPT = """
         with long_phase():
             time.sleep(3)
     train(5)
+    for _ in range(40 * RANK):  # Busy is not hung.
+        print("evaluating"), time.sleep(0.1)
+    train(5)
     say("trained", is_warm=is_warm)
     if RANK == 1:
         read_a_damaged_disk()

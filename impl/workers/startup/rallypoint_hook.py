@@ -1,7 +1,7 @@
 """The hook: a thread in the worker that sleeps until the agent asks what the worker is doing.
 
-Each byte from the agent is a question, and each answer is one line: a dictionary with fields of ``WorkerStatus``, or a
-list of modules. On ``STACKS_SIGNAL``, the stacks of all threads are written to the same connection, even if a thread
+Each byte from the agent is a question, and each answer is one line: a dictionary with fields of ``WorkerStatus``.
+On ``STACKS_SIGNAL``, the stacks of all threads are written to the same connection, even if a thread
 holds the GIL. A question that comes at a bad moment gets the answer None, and the next one is answered as usual.
 """
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 HOOK_VARIABLE = "RALLYPOINT_HOOK"
-STATUS_QUESTION, MODULES_QUESTION = b"?", b"m"
 
 # These real-time signals are far from those that libraries take at either end of the range.
 RELAY_BASE = 40  # A fork gets this plus the number of a signal for which it has inherited a handler.
@@ -81,9 +80,9 @@ class Hook:
     def _serve(self) -> None:
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())  # They must interrupt the main thread.
         try:
-            while question := self._socket.recv(1):
+            while self._socket.recv(1):
                 with self._lock:
-                    self._send(list(sys.modules) if question == MODULES_QUESTION else self._try_status(False))
+                    self._send(self._try_status(False))
         except OSError:
             pass
 

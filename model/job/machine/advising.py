@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from rallypoint.model.job import admission
 from rallypoint.model.job.admission import LastCall
-from rallypoint.model.job.identity import process_of
 from rallypoint.model.job.machine.actions import ReadLiving, ReadRecord, ReadRound, Reply
 from rallypoint.model.job.machine.common import fail_as_ended, follow_job
 from rallypoint.model.job.machine.events import Asked, Event, Failed, LivingRead, RecordRead, Returned, RoundRead
@@ -12,6 +11,7 @@ from rallypoint.model.job.machine.phases import Advising, Phase, Queuing
 from rallypoint.model.job.machine.queuing import is_outside_of, may_be_kept_out, owns_place
 from rallypoint.model.job.machine.state import LastCallWatch, NodeState, Ready, enter, perform
 from rallypoint.model.job.machine.values import Problem, Topic, Trouble
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import Record
 
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from rallypoint.model.job import admission, messages, planning
 from rallypoint.model.job.assignments import Assignment
-from rallypoint.model.job.identity import process_of
 from rallypoint.model.job.machine.actions import (
     CloseWorkerStore,
     Join,
@@ -67,6 +66,7 @@ from rallypoint.model.job.machine.phases import (
 from rallypoint.model.job.machine.queuing import stand_aside
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, perform, sleep
 from rallypoint.model.job.machine.values import Problem, Trouble, WorkerStart
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import ENDED, FINISHING, WITHDRAWN
 

@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 
 from rallypoint.model.job import admission, planning
-from rallypoint.model.job.identity import process_of
 from rallypoint.model.job.machine.actions import (
     Action,
     AwaitNotification,
@@ -35,6 +34,7 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.phases import Phase, Queuing, StandingAside
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, finish, perform, sleep
 from rallypoint.model.job.machine.values import Problem, Trouble
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import ENDED, REGROUPING, Member, Record
 from rallypoint.model.job.roster import Roster
 

@@ -80,6 +80,10 @@ def changed_files(commit: str) -> list[str]:
     return sorted(set((tracked + new).decode(errors="replace").split("\0")) - {""})
 
 
+def changed_scenarios(commit: str) -> str:
+    return _git("diff", "--no-color", "--no-ext-diff", commit, "--", "spec/scenarios").decode(errors="replace")
+
+
 def changed_definitions(files: Sequence[str], old_root: Path, clauses: Sequence[Clause]) -> list[Change]:
     """Return the changes of the model, the specification and the drivers, and of whatever else a clause names.
 

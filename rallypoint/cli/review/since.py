@@ -11,7 +11,14 @@ from typing import Any
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.check.summary import headline
 from rallypoint.cli.review import checks
-from rallypoint.cli.review.changes import Change, changed_definitions, changed_files, find_base, unpack
+from rallypoint.cli.review.changes import (
+    Change,
+    changed_definitions,
+    changed_files,
+    changed_scenarios,
+    find_base,
+    unpack,
+)
 from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, SideBySide, Table
 from rallypoint.cli.review.impact import (
     Impact,
@@ -45,6 +52,8 @@ class ChangeReview:
     """The clauses of each change, by its reference."""
     warnings: Sequence[str]
     results: checks.Results
+    scenarios: str = ""
+    """The diff of the stored steps of a node's machine."""
 
     @property
     def holds(self) -> bool:
@@ -83,7 +92,7 @@ def review_since(revision: str, on_progress: Callable[[str], None]) -> ChangeRev
     if changes and not results.rows:
         detail = "no quick check concerns it; run `make test CI=1`"
         results.rows.append(Row("tests", "the changed code", "", NOT_CHECKED, detail=detail))
-    return ChangeReview(commit, files, changes, impacts, concerned, warnings, results)
+    return ChangeReview(commit, files, changes, impacts, concerned, warnings, results, changed_scenarios(commit))
 
 
 def to_json(review: ChangeReview) -> dict[str, Any]:
@@ -101,6 +110,7 @@ def to_json(review: ChangeReview) -> dict[str, Any]:
         ],
         "graphs": list(map(asdict, review.results.graphs)),
         "checks": list(map(asdict, review.results.rows)),
+        "scenarios": review.scenarios,
         "left_out": review.results.left_out,
     }
 
@@ -116,6 +126,8 @@ def to_blocks(review: ChangeReview) -> Iterator[Block]:
     yield summary(review)
     if review.warnings:
         yield from (Heading("Warnings"), Bullets(review.warnings))
+    if review.scenarios:
+        yield from (Heading("What a node does differently"), Listing("spec/scenarios", review.scenarios, "diff"))
     yield from _definition_blocks(review)
     concerned = {clause.id: clause for found in review.clauses.values() for clause in found}
     if concerned:

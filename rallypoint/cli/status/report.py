@@ -15,7 +15,7 @@ from rallypoint.impl.core.identity import RoundMembers, host_of, join_time_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
 from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.identity import process_of
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.text import count_nodes, describe_joined

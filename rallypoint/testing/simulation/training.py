@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from rallypoint.model.job.events import Event
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
+from rallypoint.testing.simulation import devices
 from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
 
 RETRY_S = 1.0
@@ -45,6 +46,8 @@ class Training:
         self.record_writes: list[Event] = []
         self.oversleep_s = OVERSLEEP_S
         """By how much an idle agent may be late for a poll. That saves a quarter of the simulation's work."""
+        self.device_spec: devices.DeviceSpec | None = None
+        """If it is set, the workers train on asynchronous devices."""
         self.workers: list[WorkerProcess] = []
         self.ranks_by_store: dict[Listener, dict[int, WorkerProcess]] = {}
         self._groups: list[list[WorkerProcess]] = []
@@ -73,10 +76,19 @@ class Training:
                 worker.record.token, worker.record.connected_at = str(group[0].record.pid), self.world.now
             self.world.write_log("", f"workers train: {' '.join(worker.record.node for worker in group)}")
             self._groups.append(group)
+            if self.device_spec is not None:
+                for worker in group:
+                    worker.device = devices.Device(self.device_spec, worker.record.rank, worker)
+                self._run_devices(group)
             self._on_group()
             self.on_change()
             if self._is_finishing:
                 self.call_after(NOTICE_S, 0, self._finish_group, group)
+
+    def _run_devices(self, group: list[WorkerProcess]) -> None:
+        if any(worker.record.is_running for worker in group):
+            devices.tick([worker.device for worker in group if worker.device], self.world.now, self.world.random)
+            self.world.call_later(devices.TICK_S, self._run_devices, group)
 
     def _finish_group(self, group: list[WorkerProcess]) -> None:
         if any(worker.is_hung or worker.is_stopping or not worker.record.is_running for worker in group):
@@ -114,6 +126,7 @@ class WorkerProcess:
         self.exit_code: int | None = None
         self.group: list[WorkerProcess] = []
         self.is_hung = self.is_stopping = self.is_saving = self.has_handler = False
+        self.device: devices.Device | None = None
         self._hung_at = math.inf
         self._error = ""
         self.on_exit: list[Callable[[], None]] = []
@@ -131,7 +144,7 @@ class WorkerProcess:
             is_waiting = stalled_at < min(now, self._left_collectives_at())
             seconds = min(now, stalled_at) - self.record.connected_at
             collectives["0"] = int(COLLECTIVES_PER_SECOND * max(0.0, seconds)) + is_waiting
-        return WorkerStatus(
+        status = WorkerStatus(
             errors=(self._error,) if self._error else (),
             is_uncaught=bool(self._error),
             is_exiting=not self.record.is_running,
@@ -141,6 +154,7 @@ class WorkerProcess:
             uses_torch=True,
             is_saving=self.is_saving,
         )
+        return status if self.device is None else self.device.describe(status)
 
     def send_signal(self, number: int) -> None:
         if number == signal.SIGKILL:
@@ -167,7 +181,7 @@ class WorkerProcess:
         self.exit_code, self.record.outcome, self.record.ended_at = exit_code, outcome, self.agent.world.now
         self.agent.world.write_log(self.agent.name, f"worker with rank {self.record.rank}: {outcome.value}")
         self.agent.workers.remove(self)
-        if not self._training.collectives_hang:
+        if not self._training.collectives_hang and self.device is None:
             for peer in self.group:
                 self._training.call_after(NOTICE_S, 0, peer._notice_loss, self)
         for callback in self.on_exit:

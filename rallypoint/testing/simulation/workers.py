@@ -149,6 +149,7 @@ class WorkerProcesses:
         self._deadline: float | None = None
         self._is_closed = False
         self._traffic = 0
+        self._statuses: dict[int, WorkerStatus] = {}
         self._agent.on_death.append(lambda: self._agent.world.call_later(GUARD_LATENCY_S, self.kill))
 
     def environment(self, local_rank: int) -> dict[str, str]:
@@ -194,10 +195,7 @@ class WorkerProcesses:
         raise ProcessLookupError(pid)
 
     def read_samples(self) -> dict[int, Sample]:
-        return {rank: Sample(worker.status()) for rank, worker in self._workers.items() if worker.record.is_running}
-
-    def read_modules(self) -> tuple[str, ...]:
-        return ()
+        return {rank: Sample(status) for rank, status in self._read_hooks().items() if not status.is_exiting}
 
     def list_written_files(self) -> list[WrittenFile]:
         return []
@@ -211,7 +209,7 @@ class WorkerProcesses:
                 worker.send_signal(signal.SIGKILL)
 
     def read_status(self) -> dict[int, WorkerStatus]:
-        return {local_rank: worker.status() for local_rank, worker in self._workers.items()}
+        return self._read_hooks()
 
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
         return dict.fromkeys(local_ranks, "(simulated)")
@@ -225,6 +223,15 @@ class WorkerProcesses:
     def close(self) -> None:
         self.kill()
         self._is_closed = True
+
+    def _read_hooks(self) -> dict[int, WorkerStatus]:
+        """A worker that a signal has ended has said nothing since the last question."""
+        for local_rank, worker in self._workers.items():
+            status = worker.status()
+            if (worker.exit_code or 0) < 0:
+                status = self._statuses.get(local_rank, WorkerStatus())._replace(is_exiting=True)
+            self._statuses[local_rank] = status
+        return dict(self._statuses)
 
     def _skip_idle_polls(self, sockets: Sequence[Socket]) -> bool:
         """Oversleep while an agent polls and no byte has come or gone, so that only the clock can tell it anything."""

@@ -3,9 +3,11 @@
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
-from rallypoint.impl.workers.failures import classify_failure, errors_in_traceback, with_root_cause
+from rallypoint.impl.workers.failures import errors_in_traceback, read_symptom, with_root_cause
 from rallypoint.impl.workers.log_folders import LogFolders
 from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED
+from rallypoint.model.workers.failures import classify_failure
+from rallypoint.model.workers.status import WorkerStatus
 
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"
 
@@ -22,12 +24,13 @@ CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by pe
         (1, ["KeyError: 'loss'", CLOSED], PEER),
         (1, ["RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 3000ms for recv"], WAITED),
         (1, ["DistBackendError: NCCL error: unhandled system error"], UNKNOWN),
+        (1, ["RuntimeError: ACL stream synchronize failed, error code:507048"], WAITED),
         (-6, [], UNKNOWN),
         (3, [], UNKNOWN),
     ],
 )
 def test_only_a_worker_with_a_fault_of_its_own_is_a_cause(exit_code, errors, kind):
-    assert classify_failure(0, exit_code, errors).kind == kind
+    assert classify_failure(exit_code, read_symptom(errors), WorkerStatus(), may_have_waited=False) == kind
 
 
 def test_the_exceptions_of_a_traceback_are_found():

@@ -7,35 +7,35 @@ import pytest
 from scripts import ScriptJob, needs_option
 from warm_and_hung import check_warm_workers_and_a_hang
 
-from rallypoint.impl.workers import hangs
-from rallypoint.impl.workers.hooks import WorkerStatus
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
+from rallypoint.model.workers import hangs
+from rallypoint.model.workers.status import Sample, WorkerStatus, follow
 
-WAITS = WorkerStatus(collectives={"0": 50}, is_waiting=True)
+WAITS = WorkerStatus(collectives={"0": 50}, is_in_collective=True)
 
 
 @pytest.mark.parametrize(
     ("status", "is_ending", "noticed_after_s"),
     [
         (WAITS, False, 11),
-        (WAITS._replace(is_waiting=False), False, 101),
+        (WAITS._replace(is_in_collective=False), False, 101),
         (WAITS._replace(collectives={"0": 3}), False, None),
         (WAITS._replace(collectives={}), False, None),
-        (WAITS._replace(collectives=None), False, None),
+        (WAITS._replace(is_in_collective=False, is_asynchronous=True), False, 101),
         (WAITS._replace(in_long_phase=True), False, None),
         (WAITS, True, None),
     ],
-    ids=["a rank waits", "nobody waits", "start-up", "groups destroyed", "unknown torch", "long phase", "end"],
+    ids=["a rank waits", "nobody waits", "start-up", "groups destroyed", "no recorder", "long phase", "end"],
 )
-def test_when_workers_that_stand_still_count_as_hung(monkeypatch, status, is_ending, noticed_after_s):
-    clock = [0]
-    monkeypatch.setattr(hangs, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
-    monkeypatch.setattr(hangs.TcpStore, "add", lambda *_: 0)
-    detector = hangs.HangDetector(10, "localhost", 1)
-    while clock[0] < 1000 and detector.find_hang({0: status}, is_ending=is_ending) is None:
-        clock[0] += 1
-    assert clock[0] == (noticed_after_s or 1000)
+def test_when_workers_that_stand_still_count_as_hung(status, is_ending, noticed_after_s):
+    watch, track = hangs.HangWatch(10), None
+    for now in range(1001):
+        track = follow(track, Sample(status), now)
+        watch, _ = hangs.observe(watch, {0: track}, now, is_ending=is_ending)
+        if hangs.find_hang(watch, {0: track}, now) is not None:
+            break
+    assert now == (noticed_after_s or 1000)
 
 
 @pytest.mark.ci

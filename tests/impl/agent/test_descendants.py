@@ -1,0 +1,74 @@
+"""What becomes of the processes that a worker has started, and of those that only look like them."""
+
+import os
+import resource
+import subprocess
+
+import pytest
+from scripts import ScriptJob
+from test_processes import is_alive
+
+from rallypoint.impl.workers.guard import RLIMIT_LOCKS
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+
+pytestmark = pytest.mark.ci
+
+
+@pytest.mark.parametrize("event", ["the worker dies", "a node joins"])
+@isolated(120)
+def test_a_fork_runs_its_own_handler_and_never_an_inherited_one(event):
+    script = """
+        if ROUND > 1:
+            say("restarted"), sys.exit()
+        worker = os.getpid()
+        signal.signal(signal.SIGTERM, lambda *_: (say("saved", is_stale=os.getpid() != worker), os._exit(1)))
+        for has_own_handler in False, True:
+            if not os.fork():
+                if has_own_handler:
+                    signal.signal(signal.SIGTERM, lambda *_: (say("cleaned"), os._exit(0)))
+                say("forked"), time.sleep(100)
+        wait_for("fail")
+        os._exit(1)
+    """
+    job = ScriptJob(C10D, "1:2", "--max-restarts=1").runs(script, "A")
+    forks = job.hears("forked", 2)
+    job.start("B") if event == "a node joins" else job.touch("fail")
+    job.hears("restarted")
+    assert (len(job.said("cleaned")), job.said("saved", is_stale=True)) == (1, [])
+    assert not any(os.path.exists(f"/proc/{fork['pid']}") for fork in forks)
+    assert "--shutdown-timeout" not in job.log("A")
+
+
+@isolated(120)
+def test_a_child_that_is_still_writing_finishes_before_the_next_round():
+    script = """
+        if ROUND == 1 and not os.fork():
+            for _ in range(25):
+                say("part"), time.sleep(0.2)
+        sys.exit(ROUND == 1)
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    job.ends(A=0)
+    assert len(job.said("part")) == 25
+
+
+@pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])
+@isolated(120)
+def test_a_daemon_of_the_worker_ends_and_a_submitted_job_with_its_marks_goes_on(limit):
+    script = """
+        import subprocess
+        daemon = subprocess.Popen(["/bin/sleep", "100"], env={}, start_new_session=True)
+        say("started", daemon=daemon.pid, environment=dict(os.environ))
+        wait_for("fail")
+        sys.exit(1)
+    """
+    job = ScriptJob(C10D, "1").runs(script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (limit, limit)))
+    (worker,) = job.hears("started")
+    with subprocess.Popen(["sleep", "100"], env=worker["environment"]) as submitted:
+        resource.prlimit(submitted.pid, RLIMIT_LOCKS, resource.prlimit(worker["pid"], RLIMIT_LOCKS))
+        job.touch("fail")
+        job.ends(A=1)
+        alive = is_alive(worker["daemon"]), is_alive(submitted.pid)
+        submitted.kill()
+    assert alive == (False, True)

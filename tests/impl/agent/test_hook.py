@@ -1,0 +1,68 @@
+"""The hook tells the truth at bad moments, and can be turned off."""
+
+import os
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+
+import pytest
+from scripts import ScriptJob
+
+from rallypoint.impl.workers.hooks import WorkerHooks, startup_path
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import wait_until
+
+pytestmark = pytest.mark.ci
+READY = "os.write(1, b'!'); ctypes.CDLL(None).sleep(60)"
+GROUPS = """
+import torch.distributed as dist, torch.testing._internal.distributed.fake_pg
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+dist.new_group([0], backend="fake"), dist.barrier()
+"""
+SCRIPTS = {
+    "exec": (
+        f"os.execvp(sys.executable, [sys.executable, '-c', {'import os, ctypes; ' + READY!r}])",
+        {"is_exiting": False},
+    ),
+    "printed error": (f"ctypes.pythonapi.PyRun_SimpleString(b'1 / 0'); {READY}", {"errors": ()}),
+    "broken str": (f"class E(Exception): __str__ = None\ntry: raise E\nexcept E: {READY}", {"errors": ("E",)}),
+    "fake group": (GROUPS + READY, {"collectives": {"0": 1}}),
+    "long phase": (
+        f"from rallypoint.worker import long_phase\nwith long_phase(): {READY.replace('CDLL', 'PyDLL')}",
+        {"in_long_phase": True, "is_silent": True},
+    ),
+}
+
+
+@contextmanager
+def hooked_worker(script, folder):
+    with closing(WorkerHooks()) as hooks:
+        environment = os.environ | hooks.environment(0) | {"PYTHONPATH": f"{startup_path()}:{folder}"}
+        command = [sys.executable, "-c", f"import ctypes, os, sys\n{script}"]
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as worker:
+            try:
+                assert worker.stdout.read(1) == b"!"
+                yield hooks
+            finally:
+                worker.kill()
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_the_status_is_true_even_if_threads_are_patched(name, tmp_path):
+    def is_as_expected():
+        status = hooks.read_status()[0]
+        return (status.position or status.is_silent) and all(getattr(status, it) == expected[it] for it in expected)
+
+    (tmp_path / "sitecustomize.py").write_text("import threading, _thread; _thread.start_new_thread = None")
+    script, expected = SCRIPTS[name]
+    with hooked_worker(script, tmp_path) as hooks:
+        assert wait_until(is_as_expected, 30), hooks.read_status()
+
+
+@isolated(120)
+def test_without_the_hook_a_worker_has_no_second_thread_and_the_log_says_what_that_costs():
+    script = "say('started', threads=len(os.listdir('/proc/self/task'))); wait_for('finish')"
+    job = ScriptJob(C10D, "1", conf="hook=false,hang_timeout=5").runs(script, "A")
+    job.hears("started", threads=1)
+    job.says("A", "hangs are not watched")

@@ -1,0 +1,189 @@
+"""The contracts of the decisions about one node's workers, and the bugs that they must find. No process runs here."""
+
+from contract import Contract, Plant, after, instead
+from hypothesis import strategies as st
+
+from rallypoint.model.job.evidence import OWN, SUDDEN
+from rallypoint.model.workers import devices, failures, hangs, status, stopping
+from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.model.workers.stopping import (
+    KillAll,
+    Leftover,
+    LivingWorker,
+    SignalWorkers,
+    Stop,
+    StopState,
+    Survey,
+    TellOfWait,
+    TerminateLeftovers,
+)
+
+SIGTERM = 15
+FLAG = st.booleans()
+STATUSES = st.builds(
+    WorkerStatus, errors=st.sampled_from([(), ("E",)]), is_uncaught=FLAG, is_exiting=FLAG, uses_torch=FLAG
+)
+WORKERS = st.builds(LivingWorker, st.just(0), STATUSES, FLAG, FLAG)
+LEFTOVERS = st.builds(Leftover, st.just(7), FLAG, st.just(False), FLAG, st.integers(0, 2))
+SIGNALS = st.sampled_from([stopping.SIGINT, SIGTERM])
+STOPS = st.builds(Stop, SIGNALS, st.integers(0, 20), FLAG, FLAG, FLAG)
+SURVEYS = st.builds(Survey, *(st.lists(kind, max_size=1).map(tuple) for kind in (WORKERS, LEFTOVERS, SIGNALS)))
+HISTORY = {"stop": STOPS, "surveys": st.lists(st.tuples(st.integers(0, 8), SURVEYS), min_size=1, max_size=5)}
+
+
+def play(stop, surveys):
+    state, now = StopState(stop, 0), 0
+    for pause, survey in surveys:
+        now += pause
+        step = stopping.step_stop(state, survey, now)
+        yield now, survey, step
+        if step.wake_at is None:
+            return
+        state = step.state
+
+
+def every_stop_ends_within_its_timeout(stop, surveys):
+    for now, survey, step in play(stop, surveys):
+        if step.wake_at is None:
+            assert KillAll() in step.actions or not survey.workers
+        else:
+            assert now < step.wake_at <= stop.timeout_s
+
+
+def nobody_is_killed_early_unless_the_log_has_offered_it(stop, surveys):
+    has_offered = False
+    for now, survey, step in play(stop, surveys):
+        for action in step.actions:
+            assert action != KillAll() or now >= stop.timeout_s
+            if isinstance(action, SignalWorkers) and action.number == stopping.SIGKILL:
+                assert has_offered
+                assert stop.number == stopping.SIGINT in survey.signals
+            has_offered |= isinstance(action, TellOfWait)
+
+
+def a_worker_that_may_be_training_gets_its_signal_at_once(stop, has_errors):
+    worker = LivingWorker(0, WorkerStatus(("E",) if has_errors else (), collectives={"0": 9}), has_handler=True)
+    [(_, _, step)] = play(stop, [(0, Survey((worker,)))])
+    assert SignalWorkers(frozenset({0}), stop.number) in step.actions
+
+
+def a_leftover_that_works_gets_its_time(stop, pauses):
+    surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
+    for now, _, step in play(stop, surveys):
+        assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
+
+
+def a_worker_that_has_waited_is_not_accused(exit_code, symptom):
+    last = WorkerStatus(has_runtime_error=symptom is not Symptom.NONE, uses_torch=True)
+    assert failures.classify_failure(exit_code, symptom, last, may_have_waited=True) not in (OWN, SUDDEN)
+
+
+def a_hang_is_noticed_at_its_limit(timeout, is_busy, is_waiting):
+    last = WorkerStatus(collectives={"0": 50}, is_in_collective=is_waiting)
+    watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not is_busy else 10 * timeout
+    for now in range(limit + 2):
+        track = status.follow(track, Sample(last, total=Usage(cpu_s=now if is_busy else 0)), now)
+        watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
+        assert (hangs.find_hang(watch, {0: track}, now) is not None) == (now > limit)
+
+
+def a_suspension_counts_for_little(seconds, timeout):
+    assert hangs.count_time(seconds, timeout) <= timeout / 10
+
+
+def the_wait_for_devices_ends_and_spares_cpus(kinds, is_clean, holders, now):
+    is_busy = bool(devices.why_devices_are_busy(devices.LastWorkers(0, kinds, is_clean), holders, now))
+    assert not is_busy or (kinds and now < 50)
+    assert is_busy or not ("npu" in kinds and not is_clean and now < 10)
+
+
+CONTRACTS = (
+    Contract(every_stop_ends_within_its_timeout, ("step_stop",), HISTORY),
+    Contract(nobody_is_killed_early_unless_the_log_has_offered_it, ("step_stop",), HISTORY),
+    Contract(
+        a_worker_that_may_be_training_gets_its_signal_at_once, ("is_cleaning_up",), {"stop": STOPS, "has_errors": FLAG}
+    ),
+    Contract(
+        a_leftover_that_works_gets_its_time,
+        ("step_stop",),
+        {"stop": STOPS, "pauses": st.lists(st.integers(0, 8), min_size=1, max_size=5)},
+    ),
+    Contract(
+        a_worker_that_has_waited_is_not_accused,
+        ("classify_failure",),
+        {"exit_code": st.sampled_from([1, -6, 134]), "symptom": st.sampled_from(Symptom)},
+    ),
+    Contract(
+        a_hang_is_noticed_at_its_limit,
+        ("observe", "find_hang"),
+        {"timeout": st.integers(1, 3), "is_busy": FLAG, "is_waiting": FLAG},
+    ),
+    Contract(
+        a_suspension_counts_for_little,
+        ("count_time",),
+        {"seconds": st.integers(2, 9999), "timeout": st.integers(1, 999)},
+    ),
+    Contract(
+        the_wait_for_devices_ends_and_spares_cpus,
+        ("why_devices_are_busy",),
+        {
+            "kinds": st.frozensets(st.sampled_from(["npu", "cuda"])),
+            "is_clean": FLAG,
+            "holders": st.lists(st.just(7), max_size=1),
+            "now": st.integers(0, 60),
+        },
+    ),
+)
+PLANTS = (
+    Plant(
+        stopping,
+        "step_stop",
+        "it oversleeps",
+        after(lambda step: step._replace(wake_at=99)),
+        "every_stop_ends_within_its_timeout",
+    ),
+    Plant(
+        stopping,
+        "step_stop",
+        "it kills at once",
+        after(lambda step: step._replace(actions=(KillAll(),))),
+        "nobody_is_killed_early_unless_the_log_has_offered_it",
+    ),
+    Plant(
+        stopping,
+        "is_cleaning_up",
+        "any exception counts",
+        instead(lambda worker, stop: bool(worker.status.errors)),
+        "a_worker_that_may_be_training_gets_its_signal_at_once",
+    ),
+    Plant(
+        stopping,
+        "_choose_leftovers",
+        "it spares none",
+        instead(lambda state, *_: (state, frozenset({7}))),
+        "a_leftover_that_works_gets_its_time",
+    ),
+    Plant(
+        failures,
+        "killing_signal",
+        "an abort is a kill",
+        after(lambda number: 9 if number else 0),
+        "a_worker_that_has_waited_is_not_accused",
+    ),
+    Plant(status, "_has_worked", "nobody is busy", instead(lambda *_: False), "a_hang_is_noticed_at_its_limit"),
+    Plant(
+        hangs,
+        "count_time",
+        "all time counts",
+        instead(lambda seconds, timeout: seconds),
+        "a_suspension_counts_for_little",
+    ),
+    Plant(
+        devices,
+        "why_devices_are_busy",
+        "it waits for CPUs",
+        after(lambda why: why or "busy"),
+        "the_wait_for_devices_ends_and_spares_cpus",
+    ),
+)
