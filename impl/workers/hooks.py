@@ -19,6 +19,7 @@ from rallypoint.impl.workers.guard import mark_by_environment
 from rallypoint.impl.workers.startup.rallypoint_hook import (
     HOOK_VARIABLE,
     STACKS_SIGNAL,
+    hooks,
     start,
 )
 from rallypoint.model.workers.status import WorkerStatus
@@ -46,7 +47,12 @@ class HookedFunction:
     def __call__(self, *args: object) -> object:
         mark_by_environment(os.getpid(), os.environ)
         start()
-        return self._function(*args)
+        try:
+            return self._function(*args)
+        except Exception as error:  # PyTorch catches it, so Python does not record it as it does for a script.
+            for hook in hooks:
+                hook.function_error = error
+            raise
 
 
 class _Connection:

@@ -41,7 +41,7 @@ class Processes(Protocol):
     def catches(self, local_rank: int, number: int) -> bool:
         """Has this worker installed a handler for the signal?"""
 
-    def send_signal(self, local_rank: int, number: int) -> None:
+    def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
         """Signal a worker and its process group, without running a handler that a fork has inherited."""
 
     def list_leftovers(self) -> tuple[Leftover, ...]: ...

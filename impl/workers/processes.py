@@ -108,8 +108,13 @@ class WorkerProcesses:
     def catches(self, local_rank: int, number: int) -> bool:
         return procfs.catches(self._hooks.pid_of(local_rank) or self._pids[local_rank], number)
 
-    def send_signal(self, local_rank: int, number: int) -> None:
+    def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
         worker = self._pids[local_rank]
+        if spares_children:
+            for pid in {worker, self._hooks.pid_of(local_rank) or worker}:
+                with suppress(OSError):
+                    os.kill(pid, number)
+            return
         others = [it for it in guard.list_processes() if it.group == worker != it.pid]
         relayed = {it.pid for it in others if number in RELAYED_SIGNALS and _has_relay(it, RELAY_BASE + number)}
         self._signalled |= {it.pid for it in others} - relayed

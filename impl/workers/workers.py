@@ -26,6 +26,7 @@ from rallypoint.model.job.evidence import (
 )
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
 from rallypoint.model.workers.failures import (
+    Symptom,
     classify_failure,
     describe_progress,
     has_waited_to_the_end,
@@ -171,13 +172,15 @@ class LocalWorkers:
         for local_rank in sorted(self.processes.running):
             status = statuses.get(local_rank, WorkerStatus())
             is_victim = self._describe(local_rank, None, status).kind in (PEER, WAITED)
-            workers.append(LivingWorker(local_rank, status, is_victim, self.processes.catches(local_rank, stop.number)))
+            has_handler = self.processes.catches(local_rank, stop.number)
+            has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
+            workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection))
         return Survey(tuple(workers), (), signals)
 
     def _perform(self, action: StopAction, stop: Stop) -> None:
         match action:
-            case SignalWorkers(local_ranks, number):
-                self._send(local_ranks, number)
+            case SignalWorkers(local_ranks, number, spares_children):
+                self._send(local_ranks, number, spares_children=spares_children)
             case TerminateLeftovers(pids):
                 for pid in pids:
                     self.processes.terminate_leftover(pid)
@@ -252,11 +255,11 @@ class LocalWorkers:
             for local_rank, stacks in self.processes.read_stacks(shown).items():
                 tell(f"the stacks of rank {self._first_rank + local_rank}:\n{stacks}", logging.ERROR)
 
-    def _send(self, local_ranks: Collection[int], number: int) -> None:
+    def _send(self, local_ranks: Collection[int], number: int, *, spares_children: bool = False) -> None:
         if local_ranks:
             self._signalled.update(local_ranks)
             for local_rank in local_ranks:
-                self.processes.send_signal(local_rank, number)
+                self.processes.send_signal(local_rank, number, spares_children=spares_children)
             tell(f"sent {signal.Signals(number).name} to {self._name_ranks(local_ranks)}", logging.WARNING)
 
     def _name_ranks(self, local_ranks: Collection[int]) -> str:

@@ -26,6 +26,8 @@ class WorkerStatus(NamedTuple):
     """Whether it has imported ``torch.distributed``."""
     collectives: Mapping[str, int] = MappingProxyType({})
     """How many collectives it has enqueued in each process group that tells that."""
+    has_left_groups: bool = False
+    """Whether it was seen with process groups and has destroyed them, so that it no longer trains."""
     recorder: tuple[tuple[int, int], ...] | None = None
     """The flight recorder's last enqueued and last completed number for each group, if they were read."""
     is_asynchronous: bool = False

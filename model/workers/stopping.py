@@ -41,6 +41,8 @@ class LivingWorker(NamedTuple):
     """Whether its exception says that a collective has failed."""
     has_handler: bool = False
     """Whether it catches the stop's signal."""
+    has_lost_connection: bool = False
+    """Whether its exception says that a connection of its own has broken, perhaps one to a peer."""
 
 
 class Leftover(NamedTuple):
@@ -65,6 +67,8 @@ class Survey(NamedTuple):
 class SignalWorkers:
     local_ranks: frozenset[int]
     number: int
+    spares_children: bool = False
+    """A worker that has failed and is exiting is only hurried. Its children get their time as leftovers."""
 
 
 @dataclass(frozen=True)
@@ -113,7 +117,11 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     actions: list[StopAction] = []
     spared = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
     if due := running - spared - state.signalled:
-        actions.append(SignalWorkers(due, stop.number))
+        exiting = {worker.local_rank for worker in survey.workers if worker.is_victim and worker.status.is_exiting}
+        if hurried := frozenset() if stop.is_forwarded else due & exiting:
+            actions.append(SignalWorkers(hurried, stop.number, spares_children=True))
+        if due - hurried:
+            actions.append(SignalWorkers(due - hurried, stop.number))
         state = state._replace(signalled=state.signalled | due)
     for number in survey.signals:
         is_second_ctrl_c = number == stop.number == SIGINT
@@ -146,8 +154,7 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
         return stop.is_final or not worker.is_victim
     if status.is_uncaught or worker.is_victim:
         return True
-    has_left_groups = status.uses_torch and not status.collectives
-    return stop.has_anything_failed and (has_left_groups or not worker.has_handler)
+    return stop.has_anything_failed and (status.has_left_groups or worker.has_lost_connection or not worker.has_handler)
 
 
 def _choose_leftovers(

@@ -53,10 +53,12 @@ class Hook:
         if start_new_thread.__module__ != "_thread":
             raise RuntimeError("a library has replaced Python's threads")
         address, local_rank = setting.split()
+        self.function_error: BaseException | None = None
         self._pid = os.getpid()
         self._thread_id = get_ident()
         self._lock = allocate_lock()
         self._collectives: dict[str, int] = {}
+        self._had_groups = False
         self._handled_since: dict[tuple[int, str], int] = {}
         self._graphs = 0, False
         self._socket = _socket.socket(_socket.AF_UNIX)
@@ -109,7 +111,8 @@ class Hook:
             collectives == self._collectives and not is_exiting
         )  # Training is disturbed as little as possible.
         self._collectives = collectives
-        uncaught = _uncaught_error()
+        self._had_groups |= bool(collectives)
+        uncaught = self.function_error or _uncaught_error()
         errors = self._current_errors(uncaught)
         frames = sys._current_frames()
         del frames[get_ident()]  # This frame would form a cycle, and keep the tensors of all other frames alive.
@@ -124,6 +127,7 @@ class Hook:
             "is_exiting": is_exiting,
             "uses_torch": "torch.distributed.distributed_c10d" in sys.modules,
             "collectives": collectives,
+            "has_left_groups": self._had_groups and not collectives,
             "recorder": _read_recorders(backends) if stands_still else None,
             "is_asynchronous": bool(backends - {"gloo"}),
             "has_graphs": bool(device) and stands_still and self._has_graphs(device),

@@ -182,7 +182,7 @@ class WorkerProcesses:
     def exit_alarms(self) -> list[Descriptor]:
         return []
 
-    def send_signal(self, local_rank: int, number: int) -> None:
+    def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
         self._workers[local_rank].send_signal(number)
 
     def catches(self, local_rank: int, number: int) -> bool:
