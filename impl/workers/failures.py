@@ -12,7 +12,9 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from rallypoint.model.workers.failures import Symptom
 from rallypoint.model.workers.status import WorkerStatus
 
-_COMMUNICATION = re.compile(r"gloo|[nhrx]ccl|Dist\w*Error|collective|monitored_?barrier|507048", re.IGNORECASE)
+_COMMUNICATION = re.compile(
+    r"gloo|[nhrx]ccl|Dist\w*Error|collective|monitored_?barrier|507048|EI000[26]", re.IGNORECASE
+)
 _TIMEOUT = re.compile(r"time[ds]? ?out|507048|failed to pass monitoredBarrier", re.IGNORECASE)
 _BROKEN_CONNECTION = re.compile(
     r"connection ?(\w+ )?(closed|reset|refused|aborted|error)|broken ?pipe|socket closed|remote ?(error|process)"

@@ -22,6 +22,7 @@ HUNG: Final = "hung"  # The others waited for this worker. No node reports this;
 WAITING: Final = "waiting"  # It has a collective pending, or has failed in one.
 IDLE: Final = "idle"  # It has completed all that it has enqueued, and does nothing.
 BUSY: Final = "busy"  # It has completed all that it has enqueued, and works or spins.
+LEFT: Final = "left"  # It has closed its groups or is about to, so the devices of the others may fail before it exits.
 UNCLEAR: Final = "unclear"
 
 MAX_MESSAGE_LENGTH = 200
@@ -109,12 +110,15 @@ def find_root_cause(evidence: Sequence[Evidence | None], first: int) -> Finding:
         suspects = [node for node in own if _was_killed(failures[node])] or own
         return Finding(failures[suspects[0]], suspects[0], is_certain=len(suspects) == 1)
     is_complete, unexplained = len(known) == len(evidence), nodes_with(SUDDEN) + nodes_with(UNKNOWN)
-    if is_complete and nodes_with(WAITED) and not nodes_with(SUDDEN):
+    left = {node for node, report in known.items() if any(it.posture == LEFT for it in report.collectives)}
+    if is_complete and nodes_with(WAITED) and not nodes_with(SUDDEN) and not left:
         is_explicit = any(failures[node].message for node in nodes_with(WAITED))
         if (awaited := _find_awaited_worker(known, (IDLE, BUSY) if is_explicit else (IDLE,))) is not None:
             return Finding(Failure(HUNG, awaited[1]), awaited[0], is_certain=True)
     node = next(iter(unexplained or nodes_with(WAITED) or failures), first)
     failure = failures.get(node, Failure())
+    if left - {node} and (failure.message or failure.exit_code in ABORT_CODES):
+        return Finding(failure._replace(is_only_noticed=True), node, is_certain=False)
     if is_complete and unexplained == [node] and not _is_another_node_awaited(known, node):
         has_broken_all = len(nodes_with(PEER)) == len(evidence) - 1 and not failure.message
         if failure.kind == SUDDEN or (has_broken_all and failure.exit_code not in ABORT_CODES):

@@ -12,6 +12,7 @@ from enum import Enum
 from rallypoint.model.job.evidence import (
     BUSY,
     IDLE,
+    LEFT,
     OWN,
     PEER,
     SUDDEN,
@@ -74,6 +75,8 @@ def describe_progress(rank: int, status: WorkerStatus, track: Track | None, *, i
     if is_victim:
         counts = status.collectives or (track.sample.status.collectives if track else {})
         return [Progress(group, rank, count, WAITING) for group, count in counts.items()]
+    if status.has_left:
+        return [Progress("", rank, 0, LEFT)]
     stands_still = track is not None and not has_advanced(track.sample.status, status) and not status.is_exiting
     posture = find_posture(status) if stands_still else UNCLEAR
     if track is not None and posture == IDLE and track.posture != IDLE:

@@ -32,6 +32,8 @@ class WorkerStatus(NamedTuple):
     """The flight recorder's last enqueued and last completed number for each group, if they were read."""
     is_asynchronous: bool = False
     """Whether it has a backend whose calls return before the collective is complete, unlike gloo's."""
+    has_left: bool = False
+    """Whether it has had such a backend, and has ended its script or is destroying its process groups."""
     has_graphs: bool = False
     """Whether it has captured graphs. No counter shows their replays."""
     is_in_collective: bool = False

@@ -10,6 +10,7 @@ from rallypoint.model.job.evidence import (
     BUSY,
     HUNG,
     IDLE,
+    LEFT,
     OWN,
     PEER,
     SUDDEN,
@@ -64,6 +65,11 @@ def offer(name, max_restarts=1, **more):
         ([at(0, 6, WAITING, Failure(WAITED, 0, -6)), at(1, 5, BUSY)], 0, WAITED, False),
         ([at(0, 6, UNCLEAR, Failure(SUDDEN)), at(1, 5, IDLE)], 0, SUDDEN, False),
         ([failed(SUDDEN, -6), RUNS], 0, SUDDEN, True),
+        ([failed(SUDDEN, -6), at(1, 0, LEFT)], 0, SUDDEN, False),
+        ([Evidence(Failure(SUDDEN, message="an inner error")), at(1, 0, LEFT)], 0, SUDDEN, False),
+        ([failed(SUDDEN, 3), at(1, 0, LEFT)], 0, SUDDEN, True),
+        ([at(0, 0, LEFT, Failure(SUDDEN, 0, -6)), RUNS], 0, SUDDEN, True),
+        ([TIMED_OUT, at(1, 5, IDLE), at(2, 0, LEFT)], 0, WAITED, False),
         ([failed(UNKNOWN, -6), failed(UNKNOWN, -6)], 0, UNKNOWN, False),
         ([failed(WAITED), RUNS, RUNS], 0, WAITED, False),
         ([failed(WAITED), RUNS, None], 0, WAITED, False),
@@ -97,6 +103,10 @@ def test_a_worker_that_is_behind_only_because_it_waits_in_another_group_is_not_t
 )
 def test_a_roll_call_is_delayed_only_if_that_can_change_the_verdict(kind, streak, waits):
     assert needs_more_evidence(Failure(kind), streak) == waits
+
+
+def test_a_worker_that_aborts_while_another_one_leaves_has_only_noticed_the_failure():
+    assert find_root_cause([failed(SUDDEN, -6), at(1, 0, LEFT)], 0).failure.is_only_noticed
 
 
 def test_a_failure_is_described_in_one_line():

@@ -61,6 +61,7 @@ class Hook:
         self._had_groups = False
         self._handled_since: dict[tuple[int, str], int] = {}
         self._graphs = 0, False
+        self._was_asynchronous = self._has_script_ended = False
         self._socket = _socket.socket(_socket.AF_UNIX)
         self._socket.settimeout(None)  # A preloaded module may have set a default.
         self._socket.connect(f"\0{address}")
@@ -87,6 +88,15 @@ class Hook:
                     self._send(self._try_status(False))
         except OSError:
             pass
+
+    def _tell_of_end(self) -> None:
+        """torch_npu's exit handler breaks the collectives of the others, and may keep the GIL for a long time."""
+        self._has_script_ended = True
+        if os.getpid() == self._pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
+            try:
+                self._send(self._try_status(False))
+            finally:
+                self._lock.release()
 
     def _finish(self) -> None:
         """Keep the lock for good: a thread that is inside torch while Python shuts down aborts the process."""
@@ -120,6 +130,11 @@ class Hook:
         module = str(frame.f_globals.get("__name__")) if frame else ""
         device = next((kind for kind, (name, _) in DEVICES.items() if _find(name, "_initialized")), "")
         phases = _marked_phases()
+        is_asynchronous = bool(backends - {"gloo"})
+        if is_asynchronous and not self._was_asynchronous and not is_exiting:
+            self._was_asynchronous = True
+            atexit.register(self._tell_of_end)  # It is registered after the backend's handler, so it runs before that.
+        is_destroying = frame is not None and frame.f_code.co_name == "destroy_process_group"
         return {
             "errors": tuple(map(_describe_error, errors)),
             "has_runtime_error": any(isinstance(error, RuntimeError) for error in errors),
@@ -129,7 +144,8 @@ class Hook:
             "collectives": collectives,
             "has_left_groups": self._had_groups and not collectives,
             "recorder": _read_recorders(backends) if stands_still else None,
-            "is_asynchronous": bool(backends - {"gloo"}),
+            "is_asynchronous": is_asynchronous,
+            "has_left": self._was_asynchronous and (self._has_script_ended or is_destroying or not collectives),
             "has_graphs": bool(device) and stands_still and self._has_graphs(device),
             "is_in_collective": module == "torch.distributed.distributed_c10d",
             "is_in_backward": module.startswith(
