@@ -4,6 +4,7 @@
  *
  * A killed process cannot note the time. So each process locks an entry in a file of its device, and keeps writing into
  * it until when the device would be busy if the process were killed now. aclFinalize clears the entry.
+ * The file is mapped into memory, because the agent would take calls of write() for a sign that the worker is busy.
  */
 #include "cann.h"
 #include "hccl.h"
@@ -11,6 +12,7 @@
 #include <fcntl.h>
 #include <pthread.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -20,7 +22,7 @@
 
 typedef struct {
   int is_held, file;
-  off_t offset;
+  _Atomic double *busy_until;
   double release_seconds;
 } entry;
 
@@ -34,13 +36,11 @@ static double wall_time(void) {
   return at.tv_sec + at.tv_nsec * 1e-9;
 }
 
-static void write_entry(const entry *it, double busy_until) { pwrite(it->file, &busy_until, sizeof busy_until, it->offset); }
-
 static void *keep_renewing(void *argument) {
   entry *it = argument;
   for (int is_held = 1; is_held; usleep(RENEWAL_MICROSECONDS)) {
     pthread_mutex_lock(&lock);
-    if ((is_held = it->is_held)) write_entry(it, wall_time() + it->release_seconds);
+    if ((is_held = it->is_held)) *it->busy_until = wall_time() + it->release_seconds;
     pthread_mutex_unlock(&lock);
   }
   return NULL;
@@ -52,22 +52,22 @@ static int lock_entry(int file, off_t offset, int command) {
   return fcntl(file, command, &range) ? -1 : range.l_type;
 }
 
-static int is_busy(int file) {
-  double until;
-  for (off_t offset = 0; offset < lseek(file, 0, SEEK_END); offset += sizeof until)
-    if (lock_entry(file, offset, F_GETLK) == F_UNLCK && pread(file, &until, sizeof until, offset) == sizeof until &&
-        until > wall_time())
-      return 1;
+static int is_busy(int file, _Atomic double *times) {
+  for (int i = 0; i < MAX_ENTRIES; i++)
+    if (times[i] > wall_time() && lock_entry(file, i, F_GETLK) == F_UNLCK) return 1;
   return 0;
 }
 
 static int hold_entry(int device, int file, double seconds) {
-  if (is_busy(file))
+  size_t size = MAX_ENTRIES * sizeof(double);
+  _Atomic double *times = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  if (times == MAP_FAILED || ftruncate(file, size)) return lose(H_MEMORY, "the file of device %d cannot be mapped", device);
+  if (is_busy(file, times))
     return lose(H_INTERNAL, "EJ0001: HCCP cannot start on device %d so soon after a killed process", device);
-  for (off_t offset = 0; offset < MAX_ENTRIES * sizeof(double); offset += sizeof(double)) {
-    if (lock_entry(file, offset, F_SETLK) < 0) continue;
-    entries[device] = (entry){1, file, offset, seconds};
-    write_entry(&entries[device], wall_time() + seconds);
+  for (int i = 0; i < MAX_ENTRIES; i++) {
+    if (lock_entry(file, i, F_SETLK) < 0) continue;
+    entries[device] = (entry){1, file, &times[i], seconds};
+    times[i] = wall_time() + seconds;
     return start_thread(keep_renewing, &entries[device]) ? H_MEMORY : H_OK;
   }
   return lose(H_UNAVAILABLE, "device %d has too many processes", device);
@@ -91,7 +91,7 @@ void release_devices(void) {
   pthread_mutex_lock(&lock);
   for (entry *it = entries; it < entries + MOST_DEVICES; it++) {
     if (!it->is_held) continue;
-    write_entry(it, 0);
+    *it->busy_until = 0;
     close(it->file);
     it->is_held = 0;
   }

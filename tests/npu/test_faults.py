@@ -1,0 +1,209 @@
+"""Real agents and the real torch_npu on emulated devices. Node B is always the culprit, and node A is healthy."""
+
+import os
+import re
+import resource
+import signal
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from scripts import ScriptJob
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import wait_until
+from rallypoint.model.workers import devices
+from rallypoint.npu.pool import LOCKS, RELEASE, VISIBLE
+
+PATIENCE_S = 300  # Each round imports torch_npu, and waits for its devices.
+HANG_TIMEOUT_S = 4
+WATCHED = f"hang_timeout={HANG_TIMEOUT_S}"
+NODES = {"127.0.0.1": "A", "127.0.0.2": "B", "127.0.0.3": "C"}
+SCRIPT = """
+NODE, FAILURES = os.environ["JOB_NODE"], int(os.environ["RALLYPOINT_FAILURE_COUNT"])
+if FAILURES >= {rounds}:
+    say("survived", node=NODE), sys.exit()
+is_warm = "torch_npu" in sys.modules
+import atexit
+is_slow = False
+atexit.register(lambda: is_slow and time.sleep(20))  # It runs after torch_npu has closed HCCL.
+import torch, torch_npu, torch.distributed as dist
+from stalling import stall_device
+
+torch.npu.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("hccl")
+loss = torch.zeros(1, device="npu")
+
+def train(steps, kernel_s=0):
+    for _ in range(steps):
+        if kernel_s:
+            stall_device(kernel_s)
+        dist.all_reduce(loss)
+    return float(loss)
+
+for _ in range(30):
+    train(1), time.sleep(0.1)
+say("trained", is_warm=is_warm, failures=FAILURES)
+"""
+FAILING = """
+os.environ["HCCL_EXEC_TIMEOUT"] = "{fault.device_timeout_s}"
+if NODE == "B" and os.environ["LOCAL_RANK"] == "0":
+    {fault.code}
+    train(20)  # The culprit is further ahead than its victims.
+dist.all_reduce(loss), time.sleep({fault.pause_s})
+train({fault.steps_ahead})
+"""
+PROGRESSING = """
+train(8, kernel_s=1)  # The hosts stand still while their devices work off the queues.
+for _ in range(16):  # Sends and receives do not count as collectives.
+    (dist.recv if RANK else dist.send)(loss, 1 - RANK)
+    float(loss), time.sleep(0.5 * (1 - RANK))
+busy_until = time.monotonic() + 8 * RANK
+while time.monotonic() < busy_until:  # One rank evaluates while the other waits.
+    print(float(loss + 1)), time.sleep(0.1)
+train(1)
+dist.destroy_process_group()
+"""
+TRAINING = """
+while not FAILURES:
+    train(1), time.sleep(0.1)
+dist.destroy_process_group()
+"""
+
+
+class Fault(NamedTuple):
+    code: str
+    is_named: bool | None
+    """It is None if that depends on which rank ends first."""
+    conf: str = WATCHED
+    device_timeout_s: int = 1836
+    steps_ahead: int = 3
+    pause_s: int = 0
+    """For so long the victims do not ask their devices, so that only the watchdog can notice an error."""
+
+
+FAULTS = {
+    "raises": Fault("raise ValueError('a bad batch')", is_named=True, conf=""),
+    "raises as a device does": Fault("raise RuntimeError('out of memory')", is_named=None, conf=""),
+    "exits slowly": Fault("is_slow = True; sys.exit(3)", is_named=False, conf="", pause_s=900),
+    "stays away": Fault("time.sleep(900)", is_named=True),
+    "stalls": Fault("stall_device(900)", is_named=False),
+    "stalls until HCCL gives up": Fault("stall_device(900)", is_named=False, conf="", device_timeout_s=5),
+    "stays away until HCCL gives up": Fault("time.sleep(900)", True, "hang_timeout=600", device_timeout_s=5),
+    "stays away without a recorder": Fault("time.sleep(900)", is_named=False, conf="", device_timeout_s=5),
+    "stays away while the queues fill": Fault("time.sleep(900)", is_named=True, steps_ahead=10_000),
+    "is killed": Fault("os.kill(os.getpid(), signal.SIGKILL)", is_named=True, conf=""),
+}
+IN_CI = ("raises", "exits slowly", "stays away", "stalls")
+
+
+class NpuJob(ScriptJob):
+    """Each node has two devices of its own, which refuse new groups for CANN's 10 s after a kill."""
+
+    def until(self, condition):
+        assert wait_until(condition, PATIENCE_S), self.logs()
+
+    def run_on(self, environment, nodes, script, rounds):
+        """After so many rounds with a failure, the workers only say that they have survived."""
+        os.environ.update(environment, RALLYPOINT_EMULATED_NPUS="6", RALLYPOINT_EMULATED_START="0")
+        os.environ[LOCKS] = str(self.path / "devices")
+        os.environ["PYTHONPATH"] += os.pathsep + str(Path(__file__).parent)
+        del os.environ[RELEASE], os.environ["TORCH_HCCL_ASYNC_ERROR_HANDLING"]
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        self.runs(SCRIPT.format(rounds=rounds) + script, nodes)
+
+    def start(self, node):
+        first = 2 * "ABC".index(node)
+        super().start(node, prepare=partial(os.environ.update, {VISIBLE: f"{first},{first + 1}"}))
+
+    def named_nodes(self):
+        logs = "".join(map(self.log, self.agents))
+        return {NODES[host] for host in re.findall(r"a worker (?:hung|failed) on ([\d.]+\d)", logs)}
+
+
+@pytest.fixture
+def environment(cann):
+    if not cann.emulated:
+        pytest.skip("not checked: faults of emulated devices: there is a real NPU")
+    return cann.environment
+
+
+def check_verdict(job, fault):
+    named = job.named_nodes()
+    assert named <= {"B"}, f"a healthy node is named\n{job.logs()}"
+    assert fault.is_named in (None, bool(named)), job.logs()
+    assert ("the cause is unknown" in job.log("A")) != bool(named), job.logs()
+    waits_s = re.findall(r"no collective has advanced for ([\d.]+) s", job.log("A") + job.log("B"))
+    assert bool(waits_s) == (fault.conf == WATCHED), job.logs()
+    assert all(float(seconds) < 5 * HANG_TIMEOUT_S for seconds in waits_s), "the workers were taken for busy"
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.slow) for name in FAULTS]
+)
+@isolated(600)
+def test_the_culprit_is_named_or_nobody_is(environment, name):
+    fault = FAULTS[name]
+    job = NpuJob(C10D, "2", "--max-restarts=0", conf=fault.conf)
+    job.run_on(environment, "AB", FAILING.format(fault=fault), rounds=1)
+    job.ends(A=1, B=1)
+    assert len(job.said("trained")) == 2, job.logs()
+    check_verdict(job, fault)
+
+
+@pytest.mark.parametrize(
+    ("name", "workers"),
+    [
+        pytest.param("stalls until HCCL gives up", 1, marks=pytest.mark.ci),
+        pytest.param("stays away", 2, marks=pytest.mark.slow),
+    ],
+)
+@isolated(900)
+def test_only_a_proven_culprit_loses_its_place_to_a_standby(environment, name, workers):
+    fault = FAULTS[name]
+    job = NpuJob(C10D, "2", "--max-restarts=2", f"--nproc-per-node={workers}", conf=fault.conf)
+    job.run_on(environment, "AB", FAILING.format(fault=fault), rounds=2)
+    job.hears("trained")
+    job.add_standby("C")
+    survivors = {line["node"] for line in job.hears("survived", 2 * workers)}
+    assert survivors == {"A", "C" if fault.is_named else "B"}, job.logs()
+    assert job.said("trained", failures=1), job.logs()
+    check_verdict(job, fault)
+
+
+@pytest.mark.ci
+@isolated(600)
+def test_a_job_that_makes_progress_is_not_ended_as_hung(environment):
+    job = NpuJob(C10D, "2", "--max-restarts=0", conf=WATCHED)
+    job.run_on(environment, "AB", PROGRESSING, rounds=1)
+    job.ends(A=0, B=0)
+    assert "hangs are watched from now on" in job.log("A"), job.logs()
+
+
+def kill_a_worker_once(environment, nodes):
+    job = NpuJob(C10D, str(len(nodes)), "--max-restarts=1", conf="preload=torch_npu+imported")
+    job.write("imported.py", "import os\nopen(f'imported-{os.getpid()}', 'w').close()")
+    job.run_on(environment, nodes, TRAINING, rounds=2)
+    workers = job.hears("trained", len(nodes))
+    job.until(lambda: len(list(job.path.glob("imported-*"))) == 2 * len(nodes))  # The next workers are warm.
+    os.kill(workers[-1]["pid"], signal.SIGKILL)
+    return job
+
+
+@pytest.mark.ci
+@isolated(600)
+def test_one_kill_with_preload_costs_one_restart(environment):
+    job = kill_a_worker_once(environment, "AB")
+    job.ends(A=0, B=0)
+    assert len(job.said("trained", failures=1, is_warm=True)) == 2, job.logs()
+
+
+@pytest.mark.ci
+@isolated(600)
+def test_without_the_wait_for_devices_one_kill_ends_the_job(environment, monkeypatch):
+    monkeypatch.setattr(devices, "NPU_RECOVERY_S", 0)
+    job = kill_a_worker_once(environment, "A")
+    job.ends(A=1)
+    assert "EJ0001" in job.log("A"), job.logs()
