@@ -37,7 +37,7 @@ from rallypoint.testing.simulation.loader import PACKAGE
 
 RESULT = Path(__file__).parent / "results" / "agent_mutation.json"
 FOLDERS = ("agent", "job", "workers", "core", "dynamic", "etcd3")
-NOT_SIMULATED = ("guard", "health", "hooks", "launch_line", "processes", "spares", "trace")
+NOT_SIMULATED = ("guard", "health", "hooks", "imports", "launch_line", "preloading", "processes", "spares", "trace")
 """These modules handle real processes, files and command lines."""
 CHECK_EXAMPLES, CHECK_SEED = 20, 0
 JOB_CPU_LIMIT_S = 15

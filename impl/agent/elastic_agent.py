@@ -38,6 +38,7 @@ from torch.distributed.launcher import api as launcher
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
 from rallypoint.impl.agent.patches import read_failure, replaced, starting_from, why_no_spares
+from rallypoint.impl.agent.preloading import learning_imports
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
@@ -160,7 +161,8 @@ class RallypointAgent(_AgentSelector):
             Signals() as self._signals,
         ):
             try:
-                result: RunResult = super().run(role)
+                with learning_imports(self._spares, self._handler.rendezvous, self._launch):
+                    result: RunResult = super().run(role)
                 return result
             except (SignalException, KeyboardInterrupt):
                 at_once = True

@@ -21,7 +21,8 @@ NO_ID = "none"  # torchrun's run id for a job that was given none
 ANY_PORT = (0,)
 HEARTBEAT_INTERVAL_S = 3
 MAX_MISSED_HEARTBEATS = 3
-DEFAULT_PRELOAD = ("torch", "torch._dynamo")  # Every optimizer imports the second.
+LEARNED_MODULES = "*"  # Among the modules of ``preload``, it stands for the libraries that the workers import.
+DEFAULT_PRELOAD = ("torch", "torch._dynamo", LEARNED_MODULES)  # Every optimizer imports the second.
 
 BACKENDS = ("c10d", "etcd3", "etcd", "etcd-v2")
 _WITH_ETCD = ("etcd3", "etcd", "etcd-v2")

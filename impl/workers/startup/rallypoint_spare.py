@@ -1,7 +1,8 @@
 """A spare: an interpreter with the worker's own command line, which imports modules and then waits for its round.
 
-When ``start`` returns, Python runs the script as it always does. The agent sends one message: the worker's environment
-and what has changed in it, together with the descriptors of standard output and standard error.
+When ``start`` returns, Python runs the script as it always does. Each message of the agent has two descriptors.
+``LEARN`` comes with an import list and a file for the modules that are refused. The last message has the worker's
+environment, what has changed in it, and where to record imports. It comes with standard output and standard error.
 """
 
 import _socket
@@ -10,80 +11,22 @@ import marshal
 import os
 import sys
 import time
-from _weakref import ref
+
+TYPE_CHECKING = False
+if TYPE_CHECKING or __package__:  # The agent imports this file for its constants.
+    from .rallypoint_environment import EnvironmentWatch, RoundVariableError
+    from .rallypoint_imports import VARIABLE_MARK, ImportRecorder, LibraryGate, Refusal
+else:
+    from rallypoint_environment import EnvironmentWatch, RoundVariableError
+    from rallypoint_imports import VARIABLE_MARK, ImportRecorder, LibraryGate, Refusal
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 SPARE_VARIABLE = "RALLYPOINT_SPARE"
 PROBLEM_VARIABLE = "RALLYPOINT_SPARE_PROBLEM"
 MAX_MESSAGE_BYTES = 1 << 20
 OUTPUTS = (1, 2)
-ROUND_VARIABLES = """
-    RANK WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_RANK ROLE_WORLD_SIZE MASTER_ADDR MASTER_PORT
-    TORCHELASTIC_RESTART_COUNT TORCHELASTIC_ERROR_FILE RALLYPOINT_ROUND RALLYPOINT_FAILURE_COUNT
-"""
-STRING_OPERATORS = "getattribute repr bool hash eq lt le gt ge int float len getitem add radd mul mod fspath"
-
-
-class RoundVariableError(Exception):
-    """An import depends on the variable that this error names."""
-
-
-class EnvironmentWatch:
-    """Finds out what imports take from the environment.
-
-    Libraries such as tqdm go through all variables to find their own, which is harmless. So a listing has each variable
-    of the round, with a placeholder for its value, and only an import that uses or keeps a placeholder depends on it.
-    """
-
-    def __init__(self) -> None:
-        self.variables: set[str] = set()
-        self._plain = type(os.environ)
-        self._environments: tuple[object, ...] = os.environ, os.environb
-        self._listed = {name: name for name in ROUND_VARIABLES.split()}
-        self._used: set[str] = set()
-        self._placeholders: list[tuple[str, ref[object]]] = []
-
-    def __enter__(self) -> None:
-        methods = {
-            "__getitem__": lambda environment, name: self._read(environment, name),  # noqa: PLW0108
-            "__iter__": lambda environment: iter(self._list(environment)),
-            "__repr__": lambda environment: f"environ({dict(environment)})",
-        }
-        for environment in self._environments:
-            environment.__class__ = type(self._plain.__name__, (self._plain,), methods)
-
-    def __exit__(self, *_: object) -> None:
-        for environment in self._environments:
-            environment.__class__ = self._plain
-
-    def copied_variables(self) -> "list[str]":
-        """Return the variables of the round whose placeholders were used, or are still kept."""
-        if any(placeholder() is not None for _, placeholder in self._placeholders):
-            gc.collect()
-        kept = {name for name, placeholder in self._placeholders if placeholder() is not None}
-        return [name for name in self._listed if name in self._used | kept]
-
-    def _list(self, environment: "os._Environ[str]") -> "list[str]":
-        names = list(self._plain.__iter__(environment))
-        if environment is not os.environ:  # It is os.environb, which libraries do not go through.
-            self._used.update(self._listed)
-            return names
-        return [*(name for name in names if name not in self._listed), *self._listed]
-
-    def _read(self, environment: "os._Environ[str]", name: str) -> object:
-        if self._listed.get(name) is name:  # The very object tells that this name comes from a listing.
-            return self._create_placeholder(name)
-        if isinstance(name, str | bytes):
-            self.variables.add(os.fsdecode(name))
-        return self._plain.__getitem__(environment, name)
-
-    def _create_placeholder(self, name: str) -> object:
-        def refuse(*_: object) -> None:
-            self._used.add(name)
-            raise RoundVariableError(name)
-
-        placeholder = type("Placeholder", (), {f"__{operator}__": refuse for operator in STRING_OPERATORS.split()})()
-        self._placeholders.append((name, ref(placeholder)))
-        return placeholder
+LEARN = b"learn"
 
 
 class Preload:
@@ -93,17 +36,61 @@ class Preload:
         self._environment = EnvironmentWatch()
         self._folder = _script_folder()
         self._outputs = [_create_nameless_file() for _ in OUTPUTS]
-        began, local_names = time.time_ns(), _list_names(self._folder)
-        self._import(modules)
+        self._gate = LibraryGate(self._folder)
+        self._files: dict[str, tuple[int, ...]] = {}
+        self.refusals: dict[str, str] = {}
+        """Why learned modules cannot be preloaded. After such an attempt, this process must not run the script."""
+        local_names = _list_names(self._folder)
+        self._run_imports(lambda: [__import__(name) for name in modules])
         self._hiding_names = local_names & sys.modules.keys()
-        paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
-        self._files = {path: _identify_file(path) for path in paths if isinstance(path, str) and os.path.isabs(path)}
-        for path, (modified, *_) in list(self._files.items()):
-            if began <= modified <= time.time_ns():  # It is unknown which version was read.
-                self._files[path] = ()
+        if names := self._environment.take_used_variables() or self._environment.find_kept_variables():
+            raise RoundVariableError(names[0])
 
-    def find_doubt(self, changed_variables: "set[str]") -> str:
+    def learn(self, entries: "dict[str, str]", skipped: "set[str]", report: int, is_due: "Callable[[], bool]") -> None:
+        """Import the libraries of a list, until the next message ``is_due``."""
+
+        def import_libraries() -> None:
+            for name in entries:
+                if name.startswith(VARIABLE_MARK):
+                    self._environment.mark_unknown(name.removeprefix(VARIABLE_MARK))
+                elif name not in skipped and self._gate.should_import(name):
+                    if is_due():
+                        break
+                    os.pwrite(report, marshal.dumps({**self.refusals, name: "it ends the interpreter"}), 0)
+                    if not self._try_import(name):
+                        break
+
+        self._environment.is_strict = True
+        self._gate.locations = {name: location for name, location in entries.items() if location}
+        for name, location in self._gate.locations.items():
+            if self._gate.begun.get(name, location) != location:
+                self.refusals[name] = "the worker finds it in another place"
+        sys.meta_path.insert(0, self._gate)
+        self._run_imports(import_libraries)
+        sys.meta_path.remove(self._gate)
+        os.pwrite(report, marshal.dumps(self.refusals), 0)
+
+    def _try_import(self, name: str) -> bool:
+        """Return whether the faults of further modules can still be told from those of this one."""
+        begun = self._gate.begun.copy()
+        try:
+            __import__(name)
+        except BaseException as error:
+            self.refusals[name] = str(error) if isinstance(error, Refusal) else f"it raises {error!r}"
+            self._gate.begun = begun
+        kept = self._environment.find_kept_variables()
+        if names := self._environment.take_used_variables() or kept:
+            self.refusals[name] = f"it reads {names[0]}, which the round or the script sets"
+        if has_device := _is_device_initialized():
+            self.refusals[name] = "it initializes a device"
+        return not kept and not has_device
+
+    def enter_round(self, rank: str, changed_variables: "set[str]") -> str:
         """Return why this process might not behave like a new one, or ""."""
+        for name, reason in self.refusals.items():
+            return f"{name} cannot be preloaded: {reason}"
+        if not self._environment.hand_over_rank(rank):
+            return "an import has copied Lightning's rank, which only the round sets"
         if names := sorted(self._environment.variables & changed_variables):
             return f"an import has read {', '.join(names)}, which only the round sets"
         for path, identity in self._files.items():
@@ -125,7 +112,7 @@ class Preload:
     def warn_of_late_variables(self) -> None:
         """Say once that the script changes a variable that the imports have read. ``os.environ`` calls ``putenv``."""
         putenv, worker = os.putenv, os.getpid()
-        values = {name: os.environ.get(name) for name in self._environment.variables}
+        values = {name: os.environ.get(name) for name in filter(self._environment.is_late, self._environment.variables)}
 
         def warn_and_put(name: "str | bytes", value: "str | bytes") -> None:
             text = os.fsdecode(name)
@@ -136,21 +123,26 @@ class Preload:
 
         vars(os)["putenv"] = warn_and_put
 
-    def _import(self, modules: "list[str]") -> None:
+    def _run_imports(self, run: "Callable[[], object]") -> None:
+        began = time.time_ns()
         originals = [os.dup(target) for target in OUTPUTS]
         for target, output in zip(OUTPUTS, self._outputs, strict=True):
             os.dup2(output, target)
         sys.path.insert(0, self._folder)  # Python adds it only after this file has run.
         try:
             with self._environment:
-                for name in modules:
-                    __import__(name)
+                run()
             sys.stdout.flush()
         finally:
             sys.path.remove(self._folder)
             _redirect_outputs(originals)
-        if names := self._environment.copied_variables():
-            raise RoundVariableError(names[0])
+        for module in list(sys.modules.values()):
+            path = _find_file(module)
+            if isinstance(path, str) and os.path.isabs(path) and path not in self._files:
+                identity = _identify_file(path)
+                is_version_unknown = began <= identity[0] <= time.time_ns()
+                self._files[path] = () if is_version_unknown else identity
+        self._environment.find_kept_variables()  # This collects placeholders, which is impossible once they are frozen.
         gc.freeze()  # The collector need not walk through the modules again, which also shortens the worker's exit.
 
 
@@ -171,8 +163,9 @@ def _become_worker(setting: str) -> None:
     descriptor, *modules = setting.split()
     problem = os.environ.pop(PROBLEM_VARIABLE, "")
     preload = None if problem else _preload_or_start_again(modules, descriptor)
-    environment, changes, outputs = _wait_for_round(int(descriptor))
-    if preload is None or (problem := preload.find_doubt(set(changes))):
+    message, outputs = _wait_for_round(int(descriptor), preload)
+    environment, changes, import_log = marshal.loads(message)
+    if preload is None or (problem := preload.enter_round(environment["RANK"], set(changes))):
         print(f"rallypoint: rank {environment.get('RANK')} starts cold: {problem}", file=sys.stderr, flush=True)
         _redirect_outputs(outputs)
         os.execve(sys.executable, sys.orig_argv, environment)
@@ -185,6 +178,8 @@ def _become_worker(setting: str) -> None:
             os.environ[name] = value
     sys.path_importer_cache.clear()
     preload.warn_of_late_variables()
+    if import_log:
+        sys.meta_path.insert(0, ImportRecorder(import_log))
 
 
 def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:
@@ -193,9 +188,7 @@ def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.path.dirname(__file__), os.getenv("PYTHONPATH")]))
     try:
         preload = Preload(modules)
-        torch = sys.modules["torch"]
-        devices = [vars(torch)[name] for name in ("cuda", "npu") if name in vars(torch)]
-        problem = "an import has initialized a device" if any(device.is_initialized() for device in devices) else ""
+        problem = "an import has initialized a device" if _is_device_initialized() else ""
     except RoundVariableError as error:
         problem = f"an import has copied {error}, which only the round sets"
     except (Exception, SystemExit) as error:
@@ -205,15 +198,46 @@ def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:
     return preload
 
 
-def _wait_for_round(descriptor: int) -> "tuple[dict[str, str], dict[str, str | None], list[int]]":
+def _is_device_initialized() -> bool:
+    torch = vars(sys.modules["torch"])
+    return any(torch[name].is_initialized() for name in ("cuda", "npu") if name in torch)
+
+
+def _wait_for_round(descriptor: int, preload: "Preload | None") -> "tuple[bytes, list[int]]":
     connection = _socket.socket(fileno=descriptor)
     connection.settimeout(None)  # A preloaded module may have set a default.
-    message, ancillary, _, _ = connection.recvmsg(MAX_MESSAGE_BYTES, _socket.CMSG_SPACE(4 * len(OUTPUTS)))
-    connection.close()
-    if not message:  # The agent has died.
-        os._exit(0)
-    environment, changes = marshal.loads(message)
-    return environment, changes, list(memoryview(ancillary[0][2]).cast("i"))
+    while True:
+        message, ancillary, _, _ = connection.recvmsg(MAX_MESSAGE_BYTES, _socket.CMSG_SPACE(4 * len(OUTPUTS)))
+        if not message:  # The agent has died, or will replace this process.
+            os._exit(0)
+        descriptors = list(memoryview(ancillary[0][2]).cast("i"))
+        if message != LEARN:
+            connection.close()
+            return message, descriptors
+        lesson, report = descriptors
+        if preload is not None and not preload.refusals:
+            entries, skipped = marshal.loads(os.pread(lesson, os.fstat(lesson).st_size, 0))
+            preload.learn(entries, skipped, report, lambda: _has_message(connection))
+            if preload.refusals:
+                connection.shutdown(_socket.SHUT_RD)  # A round that has come already is still received.
+        os.close(lesson)
+        os.close(report)
+
+
+def _has_message(connection: _socket.socket) -> bool:
+    try:
+        connection.recv(1, _socket.MSG_PEEK | _socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _find_file(module: object) -> object:
+    """Asking a lazy module for an attribute would load it."""
+    try:
+        return object.__getattribute__(module, "__dict__").get("__file__")
+    except AttributeError:
+        return None
 
 
 def _create_nameless_file() -> int:
