@@ -13,6 +13,7 @@ RESULTS := $(VENV)/tests.xml
 WHOLE := $(if $(ARGS),,$(CI)$(SLOW))
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
+FRAMEWORKS := $(VENV)/frameworks/ready
 ARCHIVE := $(VENV)/archive-ready
 # Written last, so a set-up that was cut short is never taken for a finished one.
 READY := $(VENV)/ready
@@ -28,7 +29,7 @@ unexport PYTHONPATH PYTHONHOME
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup check test lint matrix figures clean
+.PHONY: help setup check test lint matrix figures frameworks clean
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
@@ -36,13 +37,14 @@ help:
 	@echo 'make lint    ruff, and mypy --strict on the package'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
+	@echo 'make frameworks  install Trainer, accelerate, Lightning and torchx for the tests of examples/; CI=1 does so, too'
 	@echo 'make setup   only the set-up that the others do when it is due'
 	@echo 'make clean   remove everything that the others made'
 
 check: setup $(ARCHIVE)
 	@$(BIN)/rallypoint check $(ARGS)
 
-test: setup $(NPU) $(ARCHIVE)
+test: setup $(NPU) $(ARCHIVE) $(if $(CI)$(SLOW),frameworks)
 	@$(BIN)/python -m pytest -n 6 --dist loadfile --no-loadscope-reorder $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
 	@$(if $(WHOLE),$(BIN)/rallypoint explore --json $(EXPLORED) >$(VENV)/explored.txt || { tail -n 3 $(VENV)/explored.txt; exit 1; }; \
 	    $(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
@@ -52,6 +54,12 @@ test: setup $(NPU) $(ARCHIVE)
 $(NPU): | setup
 	@$(PIP) -q --no-deps --target $(VENV)/npu torch-npu PyYAML >>$(LOG) 2>&1 && touch $(NPU) || \
 	    echo 'not checked: NPU workers (no torch-npu for this platform: see $(LOG))'
+
+# Apart, too, and with pins of their own: torchx needs an older urllib3.
+frameworks: setup
+	@cmp -s tests/examples/frameworks.txt $(FRAMEWORKS) || { rm -rf $(VENV)/frameworks && \
+	    $(BIN)/python -m pip install -q --no-deps --target $(VENV)/frameworks -r tests/examples/frameworks.txt && \
+	    cp tests/examples/frameworks.txt $(FRAMEWORKS); }
 
 # It shortens each start of TLC. Everything works without it.
 $(ARCHIVE): | setup
@@ -67,7 +75,7 @@ matrix: setup
 	@$(BIN)/python -m rallypoint.cli.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 
 # On a machine that does nothing else. ARGS=--resume goes on with what was interrupted. ft_launcher is in .venv/ft.
-figures: setup
+figures: setup frameworks
 	@$(PIP) -q matplotlib
 	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/run.py $(ARGS)
 	$(BIN)/python benchmarks/report.py

@@ -33,6 +33,18 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # This is the id that clock_getcpuclockid(3) returns.
 
 
+def is_running(pid: int) -> bool:
+    """Does the process compute, or wait for a core or a disk?"""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] in "RD"
+    return False
+
+
+def anonymous_mib(pid: int) -> float:
+    """Return the resident memory without the pages of files, which all processes of a machine share."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]) / 1024
+
+
 class CpuLoad:
     """Measures which share of all cores has been busy since it was created."""
 

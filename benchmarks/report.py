@@ -28,7 +28,7 @@ from launchers import (
     TIMEOUT_S,
     Launcher,
 )
-from results import ALONE, RESULTS, RUNS, SIDE_BY_SIDE, Record, Results
+from results import ALONE, RECIPE_FAULTS, RESULTS, RUNS, SIDE_BY_SIDE, Record, Results
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/reference/benchmarks.md"
@@ -46,7 +46,9 @@ EVENTS = {
 }
 FAULT_PERIOD_S = 30
 KILL, SILENT, HANG = "training-kill", "training-silent", "training-hang"
+TRAINER = "trainer"
 FAULTS = {
+    TRAINER: ("Trainer: a node is killed", (C10D_TUNED, FT, OUR_C10D, OUR_PRELOAD)),
     KILL: ("a node is killed", (C10D_TUNED, FT, OUR_C10D, OUR_PRELOAD)),
     SILENT: (f"a node falls silent (timeout {TIMEOUT_S} s)", (C10D_TUNED, FT_HEARTBEATS, OUR_HEARTBEATS)),
     HANG: (f"a worker hangs (timeout {TIMEOUT_S} s)", (FT_HEARTBEATS, OUR_HANG_TIMEOUT)),
@@ -57,6 +59,8 @@ ENGLISH = {
     "head": "Seconds from a fault to the next step of [the example training](examples/train.py), on 2 nodes with a "
     "core each and a standby (median of {runs} faults, `make figures`). `c10d` of torch {torch} and ft_launcher {ft} "
     "are tuned. The last row is computed from the time that a kill costs.",
+    "trainer": " The first row is [a script with Hugging Face's Trainer](examples/train_trainer.py) ({runs} faults), "
+    "for which `preload` costs {mib} MiB per worker.",
     "earlier": f"{EARLIER} was measured at an earlier commit or on another processor. ",
     "link": "[Settings, ranges, and up to 1,024 nodes](docs/reference/benchmarks.md).",
 }
@@ -64,6 +68,9 @@ CHINESE = {
     "head": "从故障发生到[示例训练](examples/train.py)完成下一步所需的秒数：2 个节点各占一核，另有一个备用节点"
     "（{runs} 次故障的中位数，`make figures`）。torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。"
     "最后一行由每次杀死节点所损失的时间算出。",
+    "trainer": "第一行是[使用 Hugging Face Trainer 的脚本](examples/train_trainer.py)（{runs} 次故障），"
+    "`preload` 为它的每个 worker 多占用 {mib} MiB 内存。",
+    FAULTS[TRAINER][0]: "Trainer：节点被杀死",
     "earlier": f"{EARLIER} 表示在较早的提交或另一种处理器上测得。",
     "link": "[设置、波动范围，以及多达 1,024 个节点的结果](docs/reference/benchmarks.md)。",
     FAULTS[KILL][0]: "节点被杀死",
@@ -96,7 +103,7 @@ def cell(results: Results, runs: Sequence[Record], name: str, *, brief: bool = F
     problems = Counter(run.problem or "not measured" for run in runs if name not in run.values)
     texts = [digits(statistics.median(values)) if brief else spread(values)] if values else []
     texts += [text if count == len(runs) else f"{count} of {len(runs)}: {text}" for text, count in problems.items()]
-    if len(runs) < RUNS:
+    if len(runs) < RECIPE_FAULTS.get(runs[0].part, RUNS):
         texts.append("1 run" if len(runs) == 1 else f"{len(runs)} runs")
     return "; ".join(texts) + " †" * (runs[0].mode == SIDE_BY_SIDE) + _age_mark(results, runs)
 
@@ -151,6 +158,30 @@ def _training_table(results: Results, part: str, **more_columns: str) -> str:
     title, launchers = FAULTS[part]
     rows = [[label(one), *(training_cell(results, part, one, name) for name in columns)] for one in launchers]
     return table([title, *columns.values()], rows)
+
+
+def _speedup(results: Results, recipe: str, rival: Launcher) -> str:
+    """Return how many times as long the rival takes as ``preload``, if both were measured on the same code."""
+    slow, fast = (results.runs(recipe, one.name, 2) for one in (rival, OUR_PRELOAD))
+    if not slow or not fast or slow[0].origin != fast[0].origin or any(run.problem for run in (*slow, *fast)):
+        return "not measured"
+    slow_s, fast_s = (statistics.median(run.values["seconds"] for run in runs) for runs in (slow, fast))
+    return digits(slow_s / fast_s)
+
+
+def _recipe_table(results: Results) -> str:
+    head = ["recipe", "faults", "cold, s", "`preload`, s", "cold ÷ `preload`", "worker, MiB", "warm interpreter, MiB"]
+    rows = [
+        [
+            f"`train_{recipe}.py`",
+            str(faults),
+            *(training_cell(results, recipe, one, "seconds") for one in (OUR_C10D, OUR_PRELOAD)),
+            _speedup(results, recipe, OUR_C10D),
+            *(training_cell(results, recipe, OUR_PRELOAD, name, brief=True) for name in ("worker_mib", "warm_mib")),
+        ]
+        for recipe, faults in RECIPE_FAULTS.items()
+    ]
+    return table(head, rows)
 
 
 def _large_table(results: Results) -> str:
@@ -221,6 +252,10 @@ def page(results: Results) -> str:
             ["seconds", *EVENTS.values()],
             [[label(one), *(event_cell(results, event, one) for event in EVENTS)] for one in AGENTS],
         ),
+        trainer=_training_table(results, TRAINER),
+        trainer_faults=RECIPE_FAULTS[TRAINER],
+        trainer_speedup=_speedup(results, TRAINER, FT),
+        recipes=_recipe_table(results),
         killed=_training_table(results, KILL, lost_s="time lost, s", percent="time spent training, %"),
         silent=_training_table(results, SILENT),
         hung=_training_table(results, HANG),
@@ -248,12 +283,16 @@ def summary(results: Results, words: dict[str, str]) -> str:
         [FAULTS[HANG][0], "not noticed", *cells(HANG), "–"],
         [SHARE, *cells(KILL, "percent")],
     ]
+    trainer = ""
+    if results.runs(TRAINER, OUR_PRELOAD.name, 2):
+        lines.insert(1, [FAULTS[TRAINER][0], *cells(TRAINER)])
+        trainer = words["trainer"].format(runs=RECIPE_FAULTS[TRAINER], mib=cells(TRAINER, "warm_mib")[-1])
     titles, *rows = ([words.get(text, text) for text in line] for line in lines)
     figures = table(titles, rows)
     torch = str(results.versions.get("torch")).partition("+")[0]
     head = words["head"].format(runs=RUNS, torch=torch, ft=results.versions.get(FT.name, ""))
     caveat = words["earlier"] if EARLIER in figures else ""
-    return f"{head}\n\n{figures}\n\n{caveat}{words['link']}\n"
+    return f"{head}{trainer}\n\n{figures}\n\n{caveat}{words['link']}\n"
 
 
 def draw(results: Results) -> None:

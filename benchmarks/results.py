@@ -18,6 +18,8 @@ from rallypoint.impl.etcd_server import find_etcd
 
 RESULTS = Path(__file__).parent / "results" / "rendezvous.json"
 RUNS = 5
+RECIPE_FAULTS = {"trainer": 3, "accelerate": 1, "lightning": 1}
+"""The recipes of examples/ that are measured. They take long to import, so they suffer fewer faults."""
 ALONE, OWN_CORE, STAGGERED, SIDE_BY_SIDE = "alone", "on a core of its own", "staggered", "side by side"
 Values = dict[str, float]
 

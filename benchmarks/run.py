@@ -1,4 +1,4 @@
-"""Measure the figures of docs/reference/benchmarks.md. It takes about 45 minutes, on a machine that does nothing else.
+"""Measure the figures of docs/reference/benchmarks.md. It takes about 50 minutes, on a machine that does nothing else.
 
 Every run has a network of its own, and replaces the stored one when it ends, so you can interrupt this at any time.
 The exit code is 1 if the harness failed in a run.
@@ -14,6 +14,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
@@ -45,6 +46,7 @@ from machine import CpuLoad
 from results import (
     ALONE,
     OWN_CORE,
+    RECIPE_FAULTS,
     RESULTS,
     RUNS,
     SIDE_BY_SIDE,
@@ -60,6 +62,7 @@ from results import (
 from rallypoint.live.processes.network import isolated, why_unavailable
 
 PARTS: dict[str, Callable[[Launcher, int], Values | Iterator[Values]]] = {
+    **{recipe: partial(training.kill_recipe_nodes, recipe) for recipe in RECIPE_FAULTS},
     "training-kill": training.kill_nodes,
     "training-silent": training.silence_nodes,
     "training-hang": training.hang_workers,
@@ -109,6 +112,8 @@ def _runs(
 
 ONCE = range(1)
 PLAN = (
+    *(Run("trainer", launcher, 2, 0, ALONE, RECIPE_FAULTS["trainer"]) for launcher in (FT, C10D_TUNED)),
+    *(Run(part, one, 2, 0, ALONE, faults) for part, faults in RECIPE_FAULTS.items() for one in (OUR_PRELOAD, OUR_C10D)),
     *(Run("training-kill", launcher, 2, 0, ALONE, RUNS) for launcher in (OUR_PRELOAD, OUR_C10D, FT, C10D_TUNED)),
     *(Run("training-silent", launcher, 2, 0, ALONE, RUNS) for launcher in (OUR_HEARTBEATS, FT_HEARTBEATS, C10D_TUNED)),
     *(Run("training-hang", launcher, 2, 0, ALONE, RUNS) for launcher in (OUR_HANG_TIMEOUT, FT_HEARTBEATS)),
@@ -248,7 +253,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         run.launcher.import_modules()
     inspect.stack()  # PyTorch's handlers call it, and the first call looks at every module.
     gc.freeze()  # Otherwise a collection in a fork would copy all of torch.
-    print(f"{len(runs)} runs; all {len(PLAN)} take about 45 minutes", flush=True)
+    print(f"{len(runs)} runs; all {len(PLAN)} take about 50 minutes", flush=True)
     failed = False
     for run, outcome in execute(runs):
         title = f"{run.part}, {run.launcher.name}, {run.size} nodes"

@@ -1,4 +1,4 @@
-"""The time from a fault to the next step of examples/train.py. Call these functions in an isolated network.
+"""The time from a fault to the next step of a script in examples/. Call these functions in an isolated network.
 
 Each starts one job, and yields the values of one fault after the other.
 """
@@ -20,13 +20,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from launchers import Launcher
-from machine import cpu_seconds, process_tree
+from machine import anonymous_mib, cpu_seconds, is_running, process_tree
 from recovery import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, START_TIMEOUT_S, Job
 from results import NotReachedError, Values
 
 from rallypoint.impl.workers.spares import REFILL_DELAY_S
 
 WORKER = Path(__file__).with_name("timed_training.py")
+RECIPE_WORKER = WORKER.with_name("timed_recipe.py")
+FRAMEWORKS = Path(__file__).resolve().parents[1] / ".venv" / "frameworks"
 STABLE_STEPS = 12  # A round with fewer steps is no recovery. hang_timeout counts ten collectives as the start-up.
 STANDBY_START_S = 0.7
 QUIET_S = 0.3
@@ -46,9 +48,10 @@ class Note(NamedTuple):
 class Training(Job):
     """A job in which each place has a core. A standby shares the last one with the node that it will replace."""
 
-    def __init__(self, launcher: Launcher, size: int) -> None:
+    def __init__(self, launcher: Launcher, size: int, recipe: str = "") -> None:
         super().__init__(launcher, str(size), max_restarts=100)
-        self.command = [sys.executable, str(WORKER), "--steps=1000000"]
+        program = [str(RECIPE_WORKER), recipe] if recipe else [str(WORKER)]
+        self.command = [sys.executable, *program, "--steps=1000000"]
         self.touch("steps")
         self.members = string.ascii_uppercase[:size]
         self._cores = sorted(os.sched_getaffinity(0))[:size]
@@ -94,10 +97,29 @@ class Training(Job):
         self.add(standby)
         time.sleep(REFILL_DELAY_S if self.launcher.preloads else STANDBY_START_S)
         deadline = time.monotonic() + START_TIMEOUT_S
-        while self._background_load() > QUIET_CPU_SHARE:
+        while self._background_load() > QUIET_CPU_SHARE or any(map(is_running, self.warm_interpreters())):
             if time.monotonic() > deadline:
                 raise RuntimeError(f"the agents stay busy:\n{self.logs()}")
         return standby
+
+    def warm_interpreters(self) -> list[int]:
+        """They have the workers' command line, but have not started the script."""
+        workers, found = {notes[0].pid for notes in self.latest_workers()}, []
+        for pid in process_tree(os.getpid()) if self.launcher.preloads else ():
+            with suppress(OSError):
+                if pid not in workers and self.command[1] in Path(f"/proc/{pid}/cmdline").read_text():
+                    found.append(pid)
+        return found
+
+    def replace_last_member(self, standby: str, number: int) -> Values:
+        """Send a signal to all processes of that node, and wait for the next step."""
+        victim, fault = self.members[-1], time.monotonic()
+        self.signal_node(victim, number)
+        self.members = self.members.replace(victim, standby)
+        values = self.wait_for_step(fault, RECOVERY_TIMEOUT_S)
+        self.check_warm_starts()
+        self.signal_node(victim, signal.SIGKILL)
+        return values
 
     def check_warm_starts(self) -> None:
         if any(" cold" in self.log(node) for node in self.agents):
@@ -138,15 +160,26 @@ def kill_nodes(launcher: Launcher, size: int, number: int = signal.SIGKILL) -> I
     standby = job.add_standby()
     while True:
         _wait_for_random_phase()
-        victim, before = job.members[-1], job.latest_workers()[0][-1]
-        fault = time.monotonic()
-        job.signal_node(victim, number)
-        job.members = job.members.replace(victim, standby)
-        values = job.wait_for_step(fault, RECOVERY_TIMEOUT_S)
-        job.check_warm_starts()
-        job.signal_node(victim, signal.SIGKILL)
+        before = job.latest_workers()[0][-1]
+        values = job.replace_last_member(standby, number)
         standby = job.add_standby()
         yield {**values, "lost_s": lost_seconds(before, job.latest_workers()[0][1:])}
+
+
+def kill_recipe_nodes(recipe: str, launcher: Launcher, size: int) -> Iterator[Values]:
+    """The same for a recipe, which has saved a checkpoint within its ``STABLE_STEPS``."""
+    if not (FRAMEWORKS / "ready").exists():
+        raise RuntimeError(f"{FRAMEWORKS} is missing: run `make frameworks`")
+    path = os.pathsep.join(filter(None, [str(FRAMEWORKS), os.getenv("PYTHONPATH")]))
+    os.environ.update(PYTHONPATH=path, HF_HUB_OFFLINE="1")
+    job = Training(launcher, size, recipe)
+    while True:
+        standby = job.add_standby()
+        _wait_for_random_phase()
+        memory = {"worker_mib": anonymous_mib(job.latest_workers()[0][0].pid)}
+        if launcher.preloads:
+            memory["warm_mib"] = max(map(anonymous_mib, job.warm_interpreters()))
+        yield {**job.replace_last_member(standby, signal.SIGKILL), **memory}
 
 
 def silence_nodes(launcher: Launcher, size: int) -> Iterator[Values]:

@@ -152,7 +152,7 @@ def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
 
 def test_the_plan_measures_every_figure_and_those_of_the_readme_without_load(run: ModuleType) -> None:
     names = ("seconds", "restart_s", "lost_s", "rendezvous_s", "idle_kb_s", "first_noticed_s", "rejoin_s")
-    values = dict.fromkeys((*names, "requests", "etcd_cpu_s", "mb", "cpu_share"), 3.0)
+    values = dict.fromkeys((*names, "requests", "etcd_cpu_s", "mb", "cpu_share", "worker_mib", "warm_mib"), 3.0)
     records = [
         Record(*one.key[:3], one.repetition + fault, 1.0, values, mode=one.mode, commit="new")
         for one in run.PLAN
@@ -165,6 +165,7 @@ def test_the_plan_measures_every_figure_and_those_of_the_readme_without_load(run
     summary = report.summary(results, report.ENGLISH)
     assert [text for text in ("†", "‡", "not measured", "; ") if text in summary] == []
     assert "| 90.0 | 90.0 | 90.0 | 90.0 |" in summary
+    assert "| Trainer: a node is killed | 3.0 | 3.0 | 3.0 | 3.0 |" in summary
 
 
 def test_a_run_replaces_only_its_predecessor() -> None:
