@@ -39,7 +39,7 @@ help:
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
 	@echo 'make frameworks  install Trainer, accelerate, Lightning and torchx for the tests of examples/; CI=1 does so, too'
 	@echo 'make setup   only the set-up that the others do when it is due'
-	@echo 'make clean   remove everything that the others made'
+	@echo 'make clean   remove .venv, build and the caches; .matrix stays'
 
 check: setup $(ARCHIVE)
 	@$(BIN)/rallypoint check $(ARGS)

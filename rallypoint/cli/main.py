@@ -127,7 +127,7 @@ class LazyGroup(click.Group):
 @click.version_option(package_name="rallypoint", prog_name="rallypoint", message="%(prog)s %(version)s")
 @click.pass_context
 def rallypoint(ctx: click.Context) -> None:
-    """A formally verified rendezvous for torchrun."""
+    """A formally modelled rendezvous for torchrun."""
     if ctx.invoked_subcommand is None:
         raise UnusableError("no command", f"there are {', '.join(SUB_COMMANDS)}", "see `rallypoint --help`")
 

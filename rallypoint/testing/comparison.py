@@ -91,7 +91,8 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
     for backend, result in results.items():
         without_verdict = f"; {len(result.errors)} more gave no verdict" if result.errors else ""
         lines.append(_row(f"`{backend}`", result.unusable or result.size + without_verdict))
-    lines += ["", "## The violations", "", _row("backend", "property", "what was seen"), "|---|---|---|"]
+    legend = "N1, N2 and so on are nodes, and R1 and R2 replace lost ones. `N1:0/2` is a worker of N1 with rank 0 of 2."
+    lines += ["", "## The violations", "", legend, "", _row("backend", "property", "what was seen"), "|---|---|---|"]
     for backend, result in results.items():
         names = [name for properties in SECTIONS.values() for name in properties if name in result.findings]
         lines += [_row(f"`{backend}`", name, result.findings[name].violation.evidence) for name in names]
