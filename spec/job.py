@@ -8,7 +8,7 @@ from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.planning import RESUME
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, RUNNING, SUSPECTED, WITHDRAWN, WORKER_FAILURE
-from rallypoint.model.job.state import ALIVE, State, Worker
+from rallypoint.model.job.state import ALIVE, FATAL, State, Worker
 from rallypoint.model.job.system import Config, role_of, worker_count
 from rallypoint.spec.liveness import Liveness
 
@@ -25,6 +25,10 @@ def _is_calm(config: Config, state: State) -> bool:
     of_agents = ("crashes", "agent_kills", "signals", "blocks", "stalls")
     of_network = ("expiries", "refusals", "lost_replies", "bad_addresses")
     return all(getattr(state.left, fault) == getattr(config.budget, fault) for fault in of_agents + of_network)
+
+
+def _has_no_failure(config: Config, state: State) -> bool:
+    return (state.left.failures, state.left.fatal_exits) == (config.budget.failures, config.budget.fatal_exits)
 
 
 def _ranks(node: Worker, first: int) -> set[int]:
@@ -73,7 +77,7 @@ def round_agrees(config: Config, state: State) -> bool:
 def only_failures_cost(config: Config, state: State) -> bool:
     """A node that joins, leaves or is lost costs no restart, and a worker failure costs one at most."""
     record = state.store.record
-    fatal = record.phase == FAILED and record.cause == WORKER_FAILURE
+    fatal = record.phase == FAILED and record.cause == WORKER_FAILURE and not record.is_fatal
     return record.restarts + fatal <= config.budget.failures - state.left.failures
 
 
@@ -123,7 +127,7 @@ def failing_node_yields(config: Config, state: State) -> bool:
 def finished_may_leave(config: Config, state: State) -> bool:
     """In a job of fixed size without faults, a finished node that exits interrupts nobody."""
     is_due = _is_calm(config, state) and config.rules.min_nodes == config.rules.max_nodes
-    is_due &= state.left.failures == config.budget.failures
+    is_due &= _has_no_failure(config, state)
     return not is_due or state.store.record.phase not in (INTERRUPTED, FAILED)
 
 
@@ -180,6 +184,31 @@ def whole_units(config: Config, state: State) -> bool:
     return len(state.store.members) % config.rules.node_unit == 0
 
 
+def growth_spares_saves(config: Config, state: State) -> bool:
+    """Without a fault, a round does not end while a member says that it saves, unless the wait has had its limit."""
+    store = state.store
+    is_due = _is_calm(config, state) and _has_no_failure(config, state) and not store.save_overdue
+    return not (is_due and store.record.phase in (INTERRUPTED, REGROUPING) and store.saving)
+
+
+def fatal_exit_is_final(config: Config, state: State) -> bool:
+    """After a fatal exit code, a node never joins again. When it exits, the job has failed or has left that round."""
+    record = state.store.record
+    return not any(
+        node.pc in ("queuing", "joining")
+        or (node.pc in ("exited", "departed") and node.given.round == record.round and record.phase != FAILED)
+        for node in state.workers
+        if node.failure == FATAL
+    )
+
+
+def _keeps_newcomer_out(config: Config, state: State) -> bool:
+    able = {node.id for node in state.workers if node.pc in ALIVE}
+    all_fit = config.rules.min_nodes <= len(able) == config.rules.round_size(len(able))
+    can_grow = state.store.record.phase in (RUNNING, REGROUPING, INTERRUPTED) and state.left.rounds > 0
+    return all_fit and can_grow and not able <= set(_members(state))
+
+
 def _awaits_decision(config: Config, state: State) -> bool:
     able = [node for node in state.workers if node.pc in ALIVE]
     is_between = state.store.record.phase in (SUSPECTED, REGROUPING, INTERRUPTED)
@@ -206,6 +235,8 @@ INVARIANTS: dict[str, Check] = {
     "NoStaleWorkerJoins": no_stale_worker_joins,
     "OnlyCulpritYields": only_culprit_yields,
     "WholeUnits": whole_units,
+    "GrowthSparesSaves": growth_spares_saves,
+    "FatalExitIsFinal": fatal_exit_is_final,
 }
 
 NEVER: dict[str, Check] = {
@@ -216,5 +247,9 @@ NEVER: dict[str, Check] = {
     ),
 }
 
-LIVENESS: dict[str, Liveness] = {"JobMovesOn": Liveness("JobMovesOn", _awaits_decision)}
-"""While MIN nodes can act, a job does not stay between rounds forever: it resumes, starts a round, or ends."""
+LIVENESS: dict[str, Liveness] = {
+    # While MIN nodes can act, a job does not stay between rounds forever: it resumes, starts a round, or ends.
+    "JobMovesOn": Liveness("JobMovesOn", _awaits_decision),
+    # A node for which a running job has room becomes a member, even if a save never ends.
+    "NewcomerGetsIn": Liveness("NewcomerGetsIn", _keeps_newcomer_out),
+}

@@ -69,6 +69,9 @@ AgentKills == 0     \* the process of an agent dies, and its workers go on
 GuardKills == 0     \* the process of a guard dies
 Refusals == 0       \* a connection to a member is refused, whether or not that member is dead
 Marks == 0          \* the end of a member is recorded at any time, and not to settle a doubt
+Saves == 0          \* the workers of a node begin to write a checkpoint
+Announcements == 0  \* a leaving node gets its signal into the record
+FatalExits == 0     \* a worker exits with a code that forbids a restart
 
 \* JobProof assumes that an agent is never blocked while its guard is dead.  TRUE lets that happen.
 UnguardedBlocks == FALSE
@@ -130,6 +133,8 @@ RecordType ==
      expected : Nat,                    \* how many nodes are on their way into the next rendezvous
      full : BOOLEAN,                    \* they are enough to fill it, so a standby needs to be admitted
      admitted : SUBSET Slots,
+     announced : BOOLEAN,               \* a leaving node asks all members to pass its signal on to their workers
+     is_fatal : BOOLEAN,                \* the job has failed by an exit code that forbids a restart
      doubt : BOOLEAN]                   \* no member of this round can be found
 
 \* An offer names the last round in which the node had workers, its rank there, and whether those workers still run.
@@ -154,9 +159,10 @@ CoordinatorType ==
      absent : SUBSET Slots,             \* those that had left or had no heartbeat,
      stopped : SUBSET Slots]            \* and those whose workers were known to have stopped
 
-\* What a member can report, and how its workers can have failed: by themselves, with a peer, or waiting for one.
+\* What a member can report, and how its workers can have failed: by themselves, with a peer, waiting for one,
+\* or with an exit code that forbids a restart.
 Reports == {"", "present", "finished", "left", "withdrawn"}
-FailureKinds == {"", "own", "peer", "waited"}
+FailureKinds == {"", "own", "peer", "waited", "fatal"}
 
 \* Every variable has its type.
 TypeOK ==
@@ -177,7 +183,9 @@ TypeOK ==
            unpublished : SUBSET Slots,          \* the nodes that cannot see their mail yet
            collapsed : BOOLEAN,                 \* a worker of the recorded round has died, so collectives fail
            culprit : Slots \cup {Nobody},       \* whose workers have failed by themselves, or hang; no node reads it
-           hangs : BOOLEAN]
+           hangs : BOOLEAN,
+           saving : SUBSET Slots,               \* the members that say that their workers write a checkpoint
+           save_overdue : BOOLEAN]              \* newcomers have waited for that as long as they have to
     /\ w \in [Slots ->
           [pc : Alive \cup {"blocked", "killed", "hosting", "departed", "exited", "not needed", "crashed"},
            given : AssignmentType,              \* the assignment with which it has last started workers
@@ -192,7 +200,7 @@ TypeOK ==
 \* The values that stand for "none yet".
 NoRecord == [round |-> 0, phase |-> "not started", restarts |-> 0, cause |-> "", suspect |-> Nobody,
              last_suspect |-> Nobody, streak |-> 0, replace_suspect |-> FALSE, missing |-> {}, probed |-> Nobody,
-             expected |-> 0, full |-> FALSE, admitted |-> {}, doubt |-> FALSE]
+             expected |-> 0, full |-> FALSE, admitted |-> {}, announced |-> FALSE, is_fatal |-> FALSE, doubt |-> FALSE]
 NoRanks == [group_rank |-> 0, group_world_size |-> 0, first_rank |-> 0, world_size |-> 0,
             first_role_rank |-> 0, role_world_size |-> 0]
 NoAssignment == [action |-> "", round |-> 0, restarts |-> 0, master |-> 0, port |-> 0, members |-> {}, ranks |-> NoRanks]
@@ -207,13 +215,14 @@ Init ==
                 failures |-> [i \in Slots |-> ""], confirmed |-> {}, port |-> 0, busy_ports |-> {},
                 living |-> {}, joining |-> {}, intact |-> {}, coordinator |-> NoCoordinator, stalled |-> NoCoordinator,
                 mail |-> [i \in Slots |-> NoAssignment], unpublished |-> {},
-                collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE]
+                collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE, saving |-> {}, save_overdue |-> FALSE]
     /\ w = [i \in Slots |-> Fresh]
     /\ left = [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, hangs |-> Hangs, crashes |-> Crashes,
                blocks |-> Blocks, signals |-> Signals, expiries |-> Expiries, outages |-> Outages,
                timeouts |-> Timeouts, lost_replies |-> LostReplies, stalls |-> Stalls,
                bad_addresses |-> BadAddresses, probes |-> Probes, agent_kills |-> AgentKills,
-               guard_kills |-> GuardKills, refusals |-> Refusals, marks |-> Marks]
+               guard_kills |-> GuardKills, refusals |-> Refusals, marks |-> Marks, saves |-> Saves,
+               announcements |-> Announcements, fatal_exits |-> FatalExits]
     /\ hist = [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
 
 \* The record, and the set of its round's members.
@@ -234,6 +243,10 @@ Interrupted(r) == [r EXCEPT !.phase = "interrupted", !.cause = "membership chang
 
 \* The record that starts a roll call, because the workers of node i are the first to have failed.
 Suspected(r, i) == [r EXCEPT !.phase = "suspected", !.suspect = i, !.last_suspect = r.suspect]
+
+\* The record that ends the job without a roll call, because a worker of node i has exited with a fatal code.
+FailedFatally(r, i) ==
+    [r EXCEPT !.phase = "failed", !.cause = "worker failure", !.suspect = i, !.replace_suspect = FALSE, !.is_fatal = TRUE]
 
 -----------------------------------------------------------------------------
 (* The rules.  JobVariants has a replacement for most of them, which violates a property. *)
@@ -307,6 +320,18 @@ HasSucceeded(call) == call.finished = Elements(call.members)
 
 \* Healthy workers restart for newcomers only if these complete a unit.
 WouldGrow(call) == Unit = 1 \/ RoundSize(call.available) > Len(call.members)
+
+\* A round in which nothing has failed does not end for newcomers while a worker writes a checkpoint.
+SparesSaves == TRUE
+
+\* Newcomers wait for a checkpoint only for a limited time, because some workers never stop writing.
+LimitsSaveWait == TRUE
+
+\* A leaving node has its signal sent to all workers only if its own still run, so that the round is lost.
+AnnouncesSignal(workers) == workers = "running"
+
+\* An exit code that the user has named as fatal ends the job, whatever restarts are left.
+HeedsFatalExit == TRUE
 
 \* A node exits with 0 without work only if its own command has run.  A running job takes in no other command.
 IsOwnJob(i) == \E j \in Members : (j \in Others) = (i \in Others)
@@ -433,11 +458,16 @@ JudgeFailure(seen) ==
         ELSE Write([r EXCEPT !.phase = "failed", !.cause = "membership change",
                              !.missing = {RankIn(call.members, j) : j \in call.missing \cup call.silent}])
 
+\* Newcomers are the only reason to end the round, and they have to wait for a checkpoint.
+CanRestartWait(seen) == seen.newcomers /\ seen.record.phase = "running" /\ seen.call.missing \cup seen.call.withdrawn = {}
+WaitsForSave(seen) == seen.saving /\ SparesSaves /\ ~(seen.save_overdue /\ LimitsSaveWait)
+
 \* Whether a round in which no worker has failed is complete, goes on, or must be given up.
 JudgeRound(me, seen) ==
     LET r == seen.record
         call == seen.call
     IN  IF HasSucceeded(call) THEN Write([r EXCEPT !.phase = "succeeded"])
+        ELSE IF CanRestartWait(seen) /\ WaitsForSave(seen) THEN Do("wait")
         ELSE IF call.withdrawn # {} \/ (seen.newcomers /\ r.phase = "running" /\ WouldGrow(call)) THEN Interrupt(seen)
         ELSE IF r.phase = "running" /\ ~me.leaving /\ (me.node \in call.missing \/ call.missing = {})
              THEN Write(Regrouping(r, call))
@@ -449,8 +479,10 @@ JudgeRound(me, seen) ==
 Decision(me, seen) ==
     LET r == seen.record
         action ==
-            IF r.round # me.round \/ r.phase = "interrupted" THEN Do("restart")
+            IF r.round # me.round THEN Do("restart")
             ELSE IF r.phase \in Ended THEN Do("exit")
+            ELSE IF me.fatal_exit /\ HeedsFatalExit THEN Write(FailedFatally(r, me.node))
+            ELSE IF r.phase = "interrupted" THEN Do("restart")
             ELSE IF r.doubt THEN Write([r EXCEPT !.doubt = FALSE])
             ELSE IF r.probed = me.rank THEN Write([r EXCEPT !.probed = Nobody])
             ELSE IF r.phase = "regrouping" THEN (IF me.leaving THEN Write(Interrupted(r)) ELSE Do("regroup"))
@@ -468,7 +500,7 @@ Decision(me, seen) ==
 Self(i) ==
     [node |-> i, round |-> w[i].given.round, rank |-> w[i].given.ranks.group_rank,
      serves |-> i \in Host \/ w[i].given.ranks.group_rank = 0,
-     workers |-> w[i].workers, report |-> w[i].report, leaving |-> w[i].leaving]
+     workers |-> w[i].workers, report |-> w[i].report, leaving |-> w[i].leaving, fatal_exit |-> w[i].failure = "fatal"]
 
 \* What member i finds out.  If it is `late`, its grace period and its wait at the exit barrier are over.  A live node
 \* is `settling` for a moment after an outage.  That only delays it, which any node may be here.
@@ -476,6 +508,7 @@ Observation(i, late) ==
     [record |-> Record, broken |-> i \notin store.intact,
      newcomers |-> i \in store.intact /\ store.joining # {} /\ Cardinality(store.intact) < Max,
      grace_over |-> late, barrier_over |-> late, settling |-> FALSE,
+     saving |-> store.saving # {}, save_overdue |-> store.save_overdue,
      call |-> RollCall, culprit |-> FindCulprit(Record.suspect)]
 
 -----------------------------------------------------------------------------
@@ -530,7 +563,8 @@ Perform(i, action) ==
           [] action.kind = "report" ->
                 Become(i, Reported(withEvidence, i, Record.round, report), [w[i] EXCEPT !.report = report])
           [] action.kind = "regroup" -> Offer(i, Delivered(i))
-          [] action.kind = "restart" -> Stop(i, store, "queuing")
+          [] action.kind = "restart" ->
+                IF Self(i).fatal_exit /\ HeedsFatalExit THEN LeaveWithError(i, store) ELSE Stop(i, store, "queuing")
           [] action.kind = "depart" -> Stop(i, gone, "departed")
           [] action.kind = "exit" -> Stop(i, gone, "exited")
           [] OTHER -> FALSE
@@ -595,10 +629,17 @@ StopHosting(i) ==
 -----------------------------------------------------------------------------
 (* The steps of a member and of its workers. *)
 
-\* A member that is leaving first stops its workers, and tells nobody meanwhile.  So the others keep theirs.
+\* A member that is leaving first stops its workers, and reports nothing meanwhile.  So the others keep theirs.
 IsStopping(i) == w[i].leaving /\ w[i].workers = "running"
 StopWorkers(i) == w[i].pc = "running" /\ IsStopping(i) /\ Free /\ Stop(i, store, "running")
 Acts(i) == w[i].pc = "running" /\ ~IsStopping(i)
+
+\* Before that, it announces its signal.  It does not wait long for the store, so this step may not happen.
+AnnounceSignal(i) ==
+    /\ w[i].pc = "running" /\ w[i].leaving /\ AnnouncesSignal(w[i].workers) /\ Pay("announcements")
+    /\ w[i].given.round = Record.round /\ Len(store.members) > 1
+    /\ Record.phase \in {"running", "finishing"} /\ ~Record.announced
+    /\ Become(i, [store EXCEPT !.record.announced = TRUE], w[i])
 
 \* A member acts on what it sees.  Its look and its write are one step, because the write is a compare-and-set.
 Decide(i) ==
@@ -638,6 +679,18 @@ WorkersHang(i) == Works(i) /\ IsWell /\ Pay("hangs") /\ Become(i, [store EXCEPT 
 \* Healthy workers fail because a peer hangs, or because a peer has died.
 WorkersTimeOut(i) == Works(i) /\ store.hangs /\ ~store.collapsed /\ Pay("failures") /\ Fail(i, store, "waited")
 WorkersFailWithPeer(i) == Works(i) /\ store.collapsed /\ Free /\ Fail(i, store, "peer")
+
+\* A worker exits with a fatal code.  In a round that is over, this stands for an exit while the workers are stopped.
+WorkersExitFatally(i) == Works(i) /\ Pay("fatal_exits") /\ Fail(i, store, "fatal")
+
+\* Workers exit on the signal that their agent has passed on.  They have not finished, whatever their exit code.
+WorkersObeySignal(i) == Works(i) /\ Record.announced /\ Record.phase \in Active /\ Free /\ Fail(i, store, "peer")
+
+\* A member says that its workers write a checkpoint, or no longer do.  A live member says so up to one poll late.
+BeginSave(i) ==
+    /\ Works(i) /\ i \notin store.saving /\ Record.phase = "running" /\ Pay("saves")
+    /\ Become(i, [store EXCEPT !.saving = @ \cup {i}], w[i])
+EndSave(i) == Works(i) /\ i \in store.saving /\ Free /\ Become(i, [store EXCEPT !.saving = @ \ {i}], w[i])
 
 \* An agent is told to leave, or dies with its workers.
 Signal(i) == w[i].pc = "running" /\ ~w[i].leaving /\ Pay("signals") /\ Become(i, store, [w[i] EXCEPT !.leaving = TRUE])
@@ -688,6 +741,11 @@ StoreBecomes(s) == store' = s /\ UNCHANGED <<w, hist>>
 HasHeartbeat(i) == w[i].pc \in Alive \cup {"blocked"} /\ KeepsHeartbeat(w[i].pc)
 Expire(i) == i \in store.living /\ ~HasHeartbeat(i) /\ Free /\ StoreBecomes(Without(store, i))
 ExpireEarly(i) == i \in store.living /\ HasHeartbeat(i) /\ Pay("expiries") /\ StoreBecomes(Without(store, i))
+
+\* Newcomers have waited for a checkpoint as long as they have to.
+ReachSaveLimit ==
+    /\ store.saving # {} /\ store.joining # {} /\ Record.phase = "running" /\ ~store.save_overdue /\ Free
+    /\ StoreBecomes([store EXCEPT !.save_overdue = TRUE])
 
 \* A node without a place lets the next round form without it, as long as the nodes with places are there.
 HoldsBack(i) ==
@@ -754,7 +812,7 @@ Plan ==
                          !.members = PlanRound.ordered, !.port = port, !.busy_ports = busy \cup {port},
                          !.reports = [i \in Slots |-> IF i \in Coordinator.withdrawn THEN "withdrawn" ELSE ""],
                          !.failures = [i \in Slots |-> ""], !.confirmed = {},
-                         !.collapsed = FALSE, !.culprit = Nobody, !.hangs = FALSE]
+                         !.collapsed = FALSE, !.culprit = Nobody, !.hangs = FALSE, !.saving = {}, !.save_overdue = FALSE]
                    /\ hist' = [record |-> Record, members |-> store.members,
                                ranks |-> {<<o.node, o.last_rank>> :
                                              o \in {p \in Chosen : p.round > 0 /\ p.round = Record.round}}]
@@ -830,11 +888,12 @@ CoordinatorStep == Meet \/ ReadRecord \/ Publish \/ AbandonPlan \/ ReleasePort
 
 \* Every step, including faults and timeouts.
 Next ==
-    \/ CoordinatorStep \/ Plan \/ Conflict \/ LoseReply \/ Stall \/ Wake
+    \/ CoordinatorStep \/ Plan \/ Conflict \/ LoseReply \/ Stall \/ Wake \/ ReachSaveLimit
     \/ \E i \in Slots :
           \/ NodeStep(i) \/ Expire(i) \/ LearnOfStop(i)
           \/ TimeOut(i) \/ GiveUpWaiting(i) \/ OutlastOutage(i) \/ Probe(i) \/ AddressUnreachable(i)
           \/ WorkersSucceed(i) \/ WorkersFail(i) \/ WorkersHang(i) \/ WorkersTimeOut(i) \/ WorkersFailWithPeer(i)
+          \/ WorkersExitFatally(i) \/ WorkersObeySignal(i) \/ BeginSave(i) \/ EndSave(i) \/ AnnounceSignal(i)
           \/ Signal(i) \/ Crash(i) \/ Block(i) \/ KillAgent(i) \/ KillGuard(i) \/ ExpireEarly(i)
           \/ RefuseConnection(i) \/ HearGuard(i) \/ FindPortFree(i) \/ MarkStopped(i)
 
@@ -845,6 +904,7 @@ Spec == Init /\ [][Next]_vars
 \* The last line follows from weak fairness of Plan and Conflict, which takes TLC much longer to evaluate.
 Fairness ==
     /\ WF_vars(CoordinatorStep) /\ WF_vars(\E i \in Slots : Expire(i)) /\ WF_vars(\E i \in Slots : LearnOfStop(i))
+    /\ WF_vars(ReachSaveLimit)
     /\ \A i \in Slots : WF_vars(NodeStep(i))
     /\ []<>(~Coordinator.has_read \/ left.rounds = 0 \/ store.busy_ports = Ports)
 Fair == Init /\ [][Next]_vars /\ Fairness
@@ -863,6 +923,9 @@ IsCalm ==
     /\ left.crashes = Crashes /\ left.expiries = Expiries /\ left.signals = Signals /\ left.blocks = Blocks
     /\ left.lost_replies = LostReplies /\ left.stalls = Stalls /\ left.bad_addresses = BadAddresses
     /\ left.agent_kills = AgentKills /\ left.refusals = Refusals
+
+\* So far, no worker has failed by itself.
+HasNoFailure == left.failures = Failures /\ left.fatal_exits = FatalExits
 
 \* No two workers of a round have the same RANK, and no two of one role the same ROLE_RANK.
 WorkerRanksUnique ==
@@ -896,7 +959,7 @@ WholeUnits == Len(store.members) % Unit = 0
 
 \* A node that joins, leaves or is lost costs no restart, and a worker failure costs one at most.
 OnlyFailuresCost ==
-    LET fatal == IF Record.phase = "failed" /\ Record.cause = "worker failure" THEN 1 ELSE 0
+    LET fatal == IF Record.phase = "failed" /\ Record.cause = "worker failure" /\ ~Record.is_fatal THEN 1 ELSE 0
     IN  Record.restarts + fatal <= Failures - left.failures
 
 \* The job restarts at most MaxRestarts times, and without other faults every worker failure is counted.
@@ -931,7 +994,7 @@ FailingNodeYields ==
 OnlyCulpritYields == Record.replace_suspect => Record.suspect = store.culprit
 
 \* In a job of fixed size without faults, a finished node that exits interrupts nobody.
-FinishedMayLeave == IsCalm /\ Min = Max /\ left.failures = Failures => Record.phase \notin {"interrupted", "failed"}
+FinishedMayLeave == IsCalm /\ Min = Max /\ HasNoFailure => Record.phase \notin {"interrupted", "failed"}
 
 \* The node that hosts the store exits only before the first round, or when the job has ended for all.
 HostStaysOrEnds == Record.phase \in Ended \/ Record.round = 0 \/ \A i \in Host : w[i].pc \in Alive \cup {"hosting"}
@@ -949,6 +1012,23 @@ IdleExitIsEarned ==
 NoForeignNode ==
     \A i \in Members : Len(hist.members) > 0 /\ w[i].given.round = 0 =>
         \E j \in Elements(hist.members) : (j \in Others) = (i \in Others)
+
+\* Without a fault, a round does not end while a member says that it saves, unless the wait has had its limit.
+GrowthSparesSaves ==
+    IsCalm /\ HasNoFailure /\ ~store.save_overdue /\ Record.phase \in {"interrupted", "regrouping"} => store.saving = {}
+
+\* After a fatal exit code, a node never joins again.  When it exits, the job has failed or has left that round.
+FatalExitIsFinal ==
+    \A i \in Slots : w[i].failure = "fatal" =>
+        /\ w[i].pc \notin {"queuing", "joining"}
+        /\ w[i].pc \in {"exited", "departed"} /\ w[i].given.round = Record.round => Record.phase = "failed"
+
+\* A node for which a running job has room becomes a member, even if a save never ends.
+KeepsNewcomerOut ==
+    LET able == {i \in Slots : w[i].pc \in Alive}
+    IN  /\ Cardinality(able) >= Min /\ RoundSize(Cardinality(able)) = Cardinality(able) /\ ~(able \subseteq Members)
+        /\ Record.phase \in {"running", "regrouping", "interrupted"} /\ left.rounds > 0
+NewcomerGetsIn == KeepsNewcomerOut ~> ~KeepsNewcomerOut
 
 \* While Min nodes can act, a job does not stay between rounds forever: it resumes, starts a round, or ends.
 AwaitsDecision ==

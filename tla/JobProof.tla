@@ -25,7 +25,7 @@ ConstantLemmas == AnyWorkerCounts /\ AnyRoles
 
 Records == [round : Nat, phase : STRING, restarts : Int, cause : Any, suspect : Any, streak : Any,
             replace_suspect : Any, missing : Any, expected : Any, full : Any, admitted : Any,
-            last_suspect : Any, probed : Any, doubt : BOOLEAN]
+            last_suspect : Any, probed : Any, announced : Any, is_fatal : Any, doubt : BOOLEAN]
 Offers == FiniteSubsets([node : Slots, round : Int, last_rank : Int, workers_running : BOOLEAN])
 Ranks == [group_rank : Int, group_world_size : Any, first_rank : Int, world_size : Int,
           first_role_rank : Int, role_world_size : Any]
@@ -38,7 +38,7 @@ Types ==
     /\ store \in [record : Records, members : Seq(Int), reports : [Slots -> STRING], failures : Any,
                   confirmed : SUBSET Int, port : Int, busy_ports : SUBSET Int, living : Any, joining : Offers,
                   intact : Any, coordinator : Coordinators, stalled : Coordinators, mail : [Slots -> Assignments],
-                  unpublished : Any, collapsed : Any, culprit : Any, hangs : Any]
+                  unpublished : Any, collapsed : Any, culprit : Any, hangs : Any, saving : Any, save_overdue : Any]
     /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, failure : Any, report : STRING,
                         leaving : BOOLEAN, guarded : BOOLEAN]]
     /\ left \in Any     \* so the proof holds for all budgets, also for those with a default

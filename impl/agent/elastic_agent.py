@@ -59,9 +59,11 @@ from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.machine.actions import (
     CheckDevices,
     CheckHealth,
+    DetectSave,
     EnterExitBarrier,
     ExamineWorkers,
     ExchangeAsPyTorch,
+    ForwardSignal,
     Handover,
     LimitLifetime,
     PassBarrierAsPyTorch,
@@ -80,6 +82,7 @@ from rallypoint.model.job.machine.events import (
     Event,
     RanksExchanged,
     Released,
+    SaveDetected,
     WorkersExamined,
     WorkersStopped,
 )
@@ -134,6 +137,8 @@ class RallypointAgent(_AgentSelector):
     _result = RunResult(WorkerState.INIT)
     _stop_order = StopOrder(Sequel.ERROR)
     """How ``_shutdown`` stops the workers."""
+    _fatal_exit: Failure | None = None
+    """What ``find_fatal_exit`` has found at the end of the last stop."""
     _handover: Handover | None = None
     """What the machine has last asked of this agent."""
 
@@ -198,7 +203,8 @@ class RallypointAgent(_AgentSelector):
             with suppress(_NoRoundError):
                 self._run_rounds()
         except BaseException as error:
-            self._driver.run(Aborted(int(error.sigval) if isinstance(error, SignalException) else 0))
+            with self._signals.held():
+                self._driver.run(Aborted(int(error.sigval) if isinstance(error, SignalException) else 0))
             raise
         if isinstance(self._handover, RaiseError):
             raise self._explain(self._handover)
@@ -222,7 +228,7 @@ class RallypointAgent(_AgentSelector):
         """Tell the machine that the last handover is done, and run it until the next one."""
         event: Event = Entered() if self._handover is None else Done(self._handover)
         if isinstance(self._handover, RestartWorkers):
-            event = WorkersStopped(self._result.is_failed())
+            event = WorkersStopped(self._result.is_failed(), self._fatal_exit)
         self._handover = self._driver.run(event)
         return self._handover
 
@@ -246,6 +252,10 @@ class RallypointAgent(_AgentSelector):
                 return WorkersExamined(workers.evidence(), workers.was_killed)
             case ExamineWorkers():
                 return WorkersExamined(Evidence(), was_killed=False)
+            case DetectSave():
+                return SaveDetected(workers is not None and workers.is_saving())
+            case ForwardSignal(number) if workers is not None and number in self._signals.handled:
+                workers.forward_signal(number)
             case StopWorkers(order):
                 self._stop_order = replace(order, received_signal=0)
                 self._stop(order)
@@ -264,6 +274,9 @@ class RallypointAgent(_AgentSelector):
 
     def has_guard_struck(self) -> bool:
         return (workers := self._workers) is not None and workers.processes.has_expired
+
+    def find_fatal_exit(self) -> Failure | None:
+        return None if self._workers is None else self._workers.find_exit(self._handler.options.fatal_exit_codes)
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
         """PyTorch's own method runs, with its events, metrics and log, but it is the machine that joins."""
@@ -387,6 +400,11 @@ class RallypointAgent(_AgentSelector):
         if state == WorkerState.FAILED:
             self._workers.note_failures({each.local_rank: each.exitcode for each in self._result.failures.values()})
             return FAILED
+        if state == WorkerState.SUCCEEDED:
+            self._workers.note_failures({})
+            if self._workers.has_failed:  # They have only just exited, on another node's signal.
+                self._result = RunResult(WorkerState.HEALTHY)
+                return FAILED
         if state not in (WorkerState.HEALTHY, WorkerState.SUCCEEDED):
             raise UnhealthyNodeError(f"the workers of this node are {state.name}: repair it and start it again")
         return RUNNING if state == WorkerState.HEALTHY else SUCCEEDED
@@ -443,6 +461,7 @@ class RallypointAgent(_AgentSelector):
             has_anything_failed=order.has_lost_peer or order.root_cause is not None or self._workers.has_failed,
         )
         self._workers.stop(stop, order.root_cause, attend)
+        self._fatal_exit = self.find_fatal_exit()
         if not received or order.sequel is Sequel.END_OF_WORK:
             self._collect_failures(self._workers, order.root_cause)
 

@@ -29,7 +29,7 @@ class Signals:
         self.handled = {number for name, number in signal.Signals.__members__.items() if name in names}
         self.received: list[signal.Signals] = []
         self._acknowledged = 0
-        self._is_deferring = self._is_repeating = False
+        self._is_deferring = self._is_holding = self._is_repeating = False
         self._pid = os.getpid()
         self._previous: dict[signal.Signals, Any] = {}
         self._ignored: set[signal.Signals] = set()
@@ -82,7 +82,7 @@ class Signals:
             self.received.append(signal.Signals(number))
             if len(self.received) == 1 and not self._closed.is_set():  # Then the interrupted code is not in ``set``.
                 self._repeater_is_needed.set()
-        if not self._is_deferring:
+        if not (self._is_deferring or self._is_holding):
             self.check()
 
     def check(self) -> None:
@@ -91,7 +91,16 @@ class Signals:
             raise _exception_for(self.received[self._acknowledged])
 
     def acknowledge(self) -> None:
-        self._acknowledged = len(self.received)
+        self._acknowledged, self._is_holding = len(self.received), False
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Only record further signals until ``acknowledge``, so that the workers get the first one first."""
+        self._is_holding = len(self.received) > self._acknowledged
+        try:
+            yield
+        finally:
+            self._is_holding = False
 
     @contextmanager
     def deferred(self) -> Iterator[None]:

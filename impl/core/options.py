@@ -64,6 +64,7 @@ class Options:
     hang_timeout: float | None = None
     preload: tuple[str, ...] = ()
     node_unit: int = 1
+    fatal_exit_codes: tuple[int, ...] = ()
     hook: bool = True
 
 
@@ -173,6 +174,13 @@ def _parse_count(name: str, value: object) -> int:
     return int(str(value))
 
 
+def _parse_exit_codes(name: str, value: object) -> tuple[int, ...]:
+    texts = list(map(str, value)) if isinstance(value, list | tuple) else str(value).split("+")
+    if not all(re.fullmatch("[0-9]{1,3}", text) and 1 <= int(text) <= 255 for text in texts):
+        raise ValueError(f"{name}={redacted(value)}: it must be exit codes from 1 to 255, such as 42+43")
+    return tuple(map(int, texts))
+
+
 def _parse_ports(name: str, value: object) -> tuple[int, ...]:
     if isinstance(value, tuple) and value and all(type(port) is int and 0 <= port <= 65535 for port in value):
         return value
@@ -214,6 +222,7 @@ OPTION_TABLE = {
         ("preload", _parse_modules, "true, or A+B", "keeps a warm interpreter for each worker, with modules imported"),
         ("hook", _parse_flag, "true, false", "whether a thread in each worker tells the agent of errors and hangs"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
+        ("fatal_exit_codes", _parse_exit_codes, "A+B", "exit codes of a worker that fail the job without a restart"),
     ),
     **_rows(
         ("c10d",),

@@ -18,6 +18,7 @@ from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.impl.core.policy import Watchdog
+from rallypoint.impl.job.announcer import Announcer
 from rallypoint.impl.job.connections import Connections
 from rallypoint.impl.job.problems import EXPECTED_ERRORS, Problems
 from rallypoint.impl.job.record import JobStore
@@ -25,12 +26,15 @@ from rallypoint.impl.job.requests import perform_on_keys, perform_on_run
 from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.admission import LastCall
+from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.limits import compute_limits
 from rallypoint.model.job.machine import life
 from rallypoint.model.job.machine.actions import (
     Action,
+    AnnounceSignal,
     AwaitNews,
+    AwaitWallTime,
     BestEffort,
     ExchangeAction,
     Handover,
@@ -79,6 +83,9 @@ class Agent(Protocol):
 
     def has_guard_struck(self) -> bool: ...
 
+    def find_fatal_exit(self) -> Failure | None:
+        """Return the failure of a worker that has exited with one of ``fatal_exit_codes``."""
+
 
 class Driver:
     """It is also the ``JoinPolicy`` of its rendezvous, whose questions become events. Raises ValueError."""
@@ -92,10 +99,12 @@ class Driver:
         self.name = secrets.token_hex(6)
         self.connections = Connections(handler, rules, self.name)
         self.problems = Problems()
-        setup = self._describe_setup(rules, spec)
+        bell = rendezvous.job_bell()
+        setup = self._describe_setup(rules, spec, is_notified=bell is not None)
         _runs_of_this_process.add(handler.run_id)
         self._trace = JobTrace(setup)
-        self._job = JobStore(rendezvous.job_store(), rendezvous.job_bell(), self._trace)
+        self._job = JobStore(rendezvous.job_store(), bell, self._trace)
+        self._announcer = Announcer(self._job)
         self._ready = life.begin(setup)
         self.watchdog = Watchdog(setup.limits.blocked_s, self._is_awaited)
         handler.attach_agent(self)
@@ -140,7 +149,12 @@ class Driver:
                 return self._await_news(action)
             case RunAction():
                 return perform_on_run(action, self._handler)
+            case AwaitWallTime(moment, limit_s):
+                time.sleep(max(0.0, min(limit_s, moment - time.time())))
+            case AnnounceSignal():
+                return self._announcer.announce(action)
             case KeyAction():
+                self._announcer.finish()
                 return perform_on_keys(action, self._job, self._rendezvous)
             case JoinAction():
                 return self.connections.join(action)
@@ -175,7 +189,9 @@ class Driver:
         elif wait.seconds:
             time.sleep(wait.seconds)
         sign = neighbour.sign if neighbour.refused.is_set() else None
-        return News(workers, workers == FAILED and self._agent.has_guard_struck(), sign, self._job.may_have_changed())
+        has_guard_struck = workers == FAILED and self._agent.has_guard_struck()
+        fatal_exit = self._agent.find_fatal_exit() if workers == FAILED else None
+        return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit)
 
     def _read_link(self) -> Link:
         rendezvous = self._rendezvous
@@ -191,7 +207,7 @@ class Driver:
             self.connections.standby.witness,
         )
 
-    def _describe_setup(self, rules: Rules, spec: NodeSpec) -> Setup:
+    def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:
         handler, rendezvous, options = self._handler, self._rendezvous, self._handler.options
         limits = compute_limits(
             join_s=rendezvous.timeout,
@@ -222,6 +238,7 @@ class Driver:
             ran_before=handler.run_id in _runs_of_this_process,
             started_at=time.monotonic(),
             wall_time=time.time(),
+            is_notified=is_notified,
         )
 
     def _is_awaited(self) -> bool:

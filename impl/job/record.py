@@ -4,6 +4,7 @@ record              the job record (``model/job/record.py``); small, because eve
 roster/ROUND_ID     the members of that round and the job's history; written before the record names the round
 report/TICKET       what one member has reported in its round
 evidence/TICKET     how that member's workers had failed when it answered the roll call
+saving/TICKET       while newcomers wait: whether that member's workers write a checkpoint
 dead/TICKET         that member's workers have stopped, its process has ended with them, or it refuses connections
 ports               the ports of the workers' stores that a worker may still connect to
 """
@@ -27,6 +28,7 @@ from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.fates import Fates
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
+from rallypoint.model.job.machine.values import SaveStatus
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import FINISHED, LEFT, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
@@ -183,6 +185,18 @@ class JobStore:
                 found.append(None)
         return tuple(found)
 
+    def write_save_status(self, ticket: str, status: SaveStatus) -> None:
+        with _connection_errors():
+            if status is SaveStatus.UNKNOWN:
+                self._store.delete_key(f"saving/{ticket}")
+            else:
+                self._store.set(f"saving/{ticket}", status.value.encode())
+
+    def read_save_statuses(self, members: Sequence[Member]) -> tuple[SaveStatus, ...]:
+        known = {status.value.encode(): status for status in SaveStatus}
+        texts = self._read_many([f"saving/{member.ticket}" for member in members])
+        return tuple(known.get(text, SaveStatus.UNKNOWN) for text in texts)
+
     def read_ports(self) -> tuple[GivenPort, ...]:
         self._ports_text = self._read("ports")
         return decode_stored(_Ports, self._ports_text).given if self._ports_text else ()
@@ -205,7 +219,7 @@ class JobStore:
     def delete_reports(self, tickets: Sequence[str]) -> None:
         """Delete what is stored about these members of earlier rounds."""
         with _connection_errors():
-            for ticket, kind in product(tickets, ("report", "evidence", "dead")):
+            for ticket, kind in product(tickets, ("report", "evidence", "saving", "dead")):
                 self._store.delete_key(f"{kind}/{ticket}")
 
     def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:

@@ -35,6 +35,7 @@ from rallypoint.model.job.machine.actions import (
     ReadPorts,
     ReadRecord,
     ReadRound,
+    ReadSaveStatuses,
     ReplacePorts,
     ReplaceRecord,
     RunAction,
@@ -42,6 +43,7 @@ from rallypoint.model.job.machine.actions import (
     WriteEvidence,
     WriteReport,
     WriteRoster,
+    WriteSaveStatus,
 )
 from rallypoint.model.job.machine.events import (
     ClosedRead,
@@ -59,6 +61,7 @@ from rallypoint.model.job.machine.events import (
     RecordUpdated,
     RollCalled,
     RoundRead,
+    SaveStatusesRead,
 )
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import ACTIVE
@@ -92,6 +95,10 @@ def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous)
             job.write_evidence(ticket, evidence)
         case WriteReport(ticket, report):
             job.write_report(ticket, report)
+        case WriteSaveStatus(ticket, status):
+            job.write_save_status(ticket, status)
+        case ReadSaveStatuses(call):
+            return SaveStatusesRead(call, job.read_save_statuses(call.members))
         case MarkDead(ticket, is_proved):
             job.mark_dead(ticket, is_proved=is_proved)
         case MarkStopped(ticket):

@@ -4,6 +4,7 @@
 
 * A limit that only saves requests or gathers evidence has always run out. The step can still come at any later moment.
 * The grace period and the exit barrier have either just begun (``Decide``), or have run out (``TimeOut``).
+* The wait for a checkpoint has either just begun, or has run out (after ``ReachSaveLimit``).
 * A doubt is looked at in the last moment in which the guard may still let workers run, or infinitely late. So a machine
   that waits too briefly, or that trusts a hint, takes over from running workers, and the explorer finds two groups.
 
@@ -17,6 +18,7 @@ import math
 from dataclasses import replace
 from functools import cache, lru_cache
 
+from rallypoint.model.job import FAILED
 from rallypoint.model.job.assignments import Neighbour
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.fencing import Sign
@@ -25,8 +27,11 @@ from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.model.job.machine import life
 from rallypoint.model.job.machine.actions import (
     Action,
+    AnnounceSignal,
     CallRoll,
+    DetectSave,
     ExamineWorkers,
+    ForwardSignal,
     Join,
     JoinBriefly,
     MarkDead,
@@ -34,9 +39,14 @@ from rallypoint.model.job.machine.actions import (
     ReadMembership,
     ReadRecord,
     ReadRound,
+    ReadSaveStatuses,
     ReturnResult,
+    WriteSaveStatus,
 )
 from rallypoint.model.job.machine.events import (
+    Aborted,
+    Done,
+    Entered,
     Event,
     Failed,
     JoinAbandoned,
@@ -47,7 +57,10 @@ from rallypoint.model.job.machine.events import (
     RecordRead,
     RollCalled,
     RoundRead,
+    SaveDetected,
+    SaveStatusesRead,
     WorkersExamined,
+    WorkersStopped,
 )
 from rallypoint.model.job.machine.phases import (
     Arriving,
@@ -62,11 +75,13 @@ from rallypoint.model.job.machine.phases import (
     Round,
     Running,
     ShutOut,
+    Stopping,
     Timers,
 )
 from rallypoint.model.job.machine.running import FINISHING_PROBES
-from rallypoint.model.job.machine.state import NodeState, Ready, Setup
-from rallypoint.model.job.machine.values import Link, Problem, SignOfLife, Trouble
+from rallypoint.model.job.machine.state import NodeState, Ready, SaveWait, Setup
+from rallypoint.model.job.machine.updates import ScheduleSignal
+from rallypoint.model.job.machine.values import Link, Problem, SaveStatus, SignOfLife, Trouble
 from rallypoint.model.job.node import Node
 from rallypoint.model.job.record import RUNNING, Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
@@ -77,6 +92,7 @@ NOW = 0.0
 LONG_AGO = -math.inf
 _MEMBER = Member("member", "ticket", "lease", lifetime=DEFAULT_LIMITS.lifetime_s)
 _NEIGHBOUR = Neighbour(0, _MEMBER, "", 0)
+_SIGNAL, _SIGNAL_TIME = 15, 1.0
 _SIGNALLED = Problem(Trouble.ABORTED)
 
 
@@ -152,9 +168,33 @@ def is_not_needed(rules: Rules, record: Record, launch: Launch, launches: tuple[
     return ready.phase == Reporting(ReturnResult(was_needed=False))
 
 
+@cache
+def announce_signal(rules: Rules, me: Node, record: Record, size: int) -> Record:
+    """Return the record after this member has received a signal, and before it stops its workers."""
+    running = Running(Round(me, size, _NEIGHBOUR, record), NOW)
+    match _feed(running, _node(rules), Aborted(_SIGNAL), Entered()).actions:
+        case [AnnounceSignal(round_id, number)]:
+            return ScheduleSignal(round_id, number, _SIGNAL_TIME)(record)
+    return record
+
+
+@cache
+def forwards_signal(rules: Rules, record: Record) -> bool:
+    running = Running(Round(Node("self", record.round_id, 1), 2, _NEIGHBOUR, NO_RECORD), NOW)
+    return ForwardSignal(_SIGNAL) in _feed(running, _node(rules), RecordRead(record, NOW)).actions
+
+
 @lru_cache(maxsize=1 << 16)
 def look(
-    rules: Rules, me: Node, record: Record, membership: MembershipRead, call: RollCall, *, time_is_up: bool
+    rules: Rules,
+    me: Node,
+    record: Record,
+    membership: MembershipRead,
+    call: RollCall,
+    saving: frozenset[str],
+    *,
+    time_is_up: bool,
+    save_overdue: bool,
 ) -> Action | Phase:
     """Answer a member's reads, and return its first other action, or the phase for which it leaves its round."""
     since = LONG_AGO if time_is_up else NOW
@@ -163,16 +203,24 @@ def look(
     )
     round = Round(me._replace(failure=Failure()), len(call.members), _NEIGHBOUR, record)
     phase = Departing(round, NOW, problem=_SIGNALLED) if me.leaving else Running(round, NOW)
+    statuses = tuple(SaveStatus.SAVING if it.node in saving else SaveStatus.NOT_SAVING for it in call.members)
+    node = _node(rules)._replace(save_wait=SaveWait(LONG_AGO if save_overdue else NOW - DEFAULT_LIMITS.save_watch_s))
     answers: dict[type[Action], Event] = {
         ReadRecord: RecordRead(record, NOW),
         ReadMembership: membership,
         ReadRound: RoundRead(record, Roster(call.members)),
         CallRoll: RollCalled(call),
+        DetectSave: SaveDetected(me.name in saving),
+        ReadSaveStatuses: SaveStatusesRead(call, statuses),
         ExamineWorkers: WorkersExamined(Evidence(), was_killed=False),
     }
-    ready = _feed(replace(phase, timers=timers, failed_probes=FINISHING_PROBES), _node(rules), News(me.workers))
+    ready = _feed(replace(phase, timers=timers, failed_probes=FINISHING_PROBES), node, News(me.workers))
     while isinstance(ready.phase, Running):
-        if (answer := answers.get(type(ready.actions[-1]))) is None:
-            return ready.actions[-1]
+        action = ready.actions[-1]
+        answer = Done(action) if isinstance(action, WriteSaveStatus) else answers.get(type(action))
+        if answer is None:
+            return action
         ready = _feed(ready.phase, ready.node, answer)
+    if isinstance(ready.phase, Stopping):
+        ready = _feed(ready.phase, ready.node, WorkersStopped(me.workers == FAILED, me.fatal_exit))
     return ready.phase

@@ -15,13 +15,14 @@ NODE_ACTIONS = {
 }  # fmt: skip
 """What a node does by itself. The steps of each node form one fairness class, whose number is its slot."""
 
-COORDINATOR, WRITE, EXPIRY, TAKEOVER = -1, -2, -3, -4
+COORDINATOR, WRITE, EXPIRY, TAKEOVER, SAVE_LIMIT = -1, -2, -3, -4, -5
 OTHER_CLASSES = {
     **dict.fromkeys(("Meet", "ReadRecord", "Publish", "AbandonPlan", "ReleasePort"), COORDINATOR),
     "Plan": WRITE,
     "Conflict": WRITE,
     "Expire": EXPIRY,
     "LearnOfStop": TAKEOVER,
+    "ReachSaveLimit": SAVE_LIMIT,
 }
 
 

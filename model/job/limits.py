@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
 from rallypoint.model.job.record import Member
+from rallypoint.model.workers.saves import QUIET_S
 
 GRACE_S = 60.0
 KILL_DELAY_S = 1.0  # The guard leaves it to the agent to kill workers that have not stopped in time.
@@ -49,6 +50,14 @@ class Limits:
     """An agent that is blocked keeps its heartbeat while others wait for it."""
     survivors_s: float
     """A job with no restart left waits for the members that it has counted on."""
+    save_s: float
+    """A newcomer waits for workers that write a checkpoint. It is half of ``join_timeout``."""
+    save_watch_s: float = QUIET_S
+    """A newcomer waits in any case while the workers go on, because they may be between two files of a checkpoint."""
+    save_answer_s: float = 5.0
+    """A newcomer waits for a member that does not say whether its workers save. A slow store adds to this."""
+    announce_s: float = 0.8
+    """A node that has received a signal may take to tell the others, before it passes the signal to its workers."""
     grace_s: float = GRACE_S
     """Healthy workers keep running without a node that nobody could replace."""
     store_grace_s: float = 10.0
@@ -85,6 +94,11 @@ class Limits:
         """
         return CLOCK_RATE_MARGIN * max((member.lifetime or self.lifetime_s for member in members), default=0.0)
 
+    def signal_lead_s(self, nodes: int, *, is_notified: bool) -> float:
+        """Return how far ahead a signal is announced, so that all members have read the record by then."""
+        poll_s = poll_interval_s(nodes)
+        return min(self.announce_s, poll_s / 2 if is_notified else poll_s + MIN_POLL_INTERVAL_S)
+
     def rejoin_s(self, members: Iterable[Member], slack_s: float) -> float:
         """Return how long these members may take to join again, as far as this node can wait for them."""
         seconds = max((member.stop_timeout for member in members), default=0.0) + STOP_MARGIN_S + self.health_check_s
@@ -118,6 +132,7 @@ def compute_limits(
         idle_poll_s=min(IDLE_POLL_INTERVAL_S, outage_s / 10),
         blocked_s=stop_s + STOP_MARGIN_S,
         survivors_s=silence_s(stop_s) + last_call_s + health_check_s,
+        save_s=join_s / 2,
     )
 
 

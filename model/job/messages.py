@@ -56,6 +56,8 @@ def describe_end(record: Record, roster: Roster, fates: Fates) -> str:
         why = "the node that hosts the store has left. To survive that, use an etcd backend"
     elif record.cause == ADDRESS_UNREACHABLE:
         why = "a node cannot reach MASTER_ADDR. Set --local-addr on the node with rank 0, or --rdzv-conf=ports=..."
+    elif record.is_fatal:
+        why = describe_fatal_exit(_root_cause(record, None))
     elif record.cause == WORKER_FAILURE:
         suspect = next((member for member in roster.members if member.node == record.suspect), None)
         why = _root_cause(record, suspect).describe(", and --max-restarts is exhausted")
@@ -67,6 +69,10 @@ def describe_end(record: Record, roster: Roster, fates: Fates) -> str:
     if record.first_failure is not None and record.first_failure != record.root_cause:
         why += f". The first failure was in round {record.first_failure.round}, when {record.first_failure}"
     return f"the job has failed {figures}: {why}"
+
+
+def describe_fatal_exit(failure: Failure) -> str:
+    return failure.describe(", and fatal_exit_codes forbids a restart")
 
 
 def describe_repeated_loss(host: str) -> str:

@@ -6,8 +6,8 @@ A node decides by what is there now, so a refused or repeated write only leads t
 Failed workers do not say why they failed: a collective also fails when a peer is lost. So the first node whose workers
 fail starts a roll call. If every node answers, it was a worker failure. Otherwise it was a change of membership.
 
-A node that is told to leave stops its workers first, and tells the others afterwards. So they keep their workers for as
-long as the leaving node's workers may need them to write a checkpoint.
+A node that is told to leave announces its signal, stops its workers, and only then reports that it has left. So the
+others keep their workers for as long as the leaving node's workers may need them to write a checkpoint.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from rallypoint.model.job.record import (
     WORKER_FAILURE,
     Record,
     RollCall,
+    failed_fatally,
     interrupted,
     suspected,
 )
@@ -51,7 +52,7 @@ class Node(NamedTuple):
 
     ``workers`` is RUNNING, SUCCEEDED or FAILED. ``serves`` is true if it hosts the rendezvous store or the workers'
     store. ``leaving`` is true once its agent has been told to exit, and has stopped its workers. ``failure`` says
-    how its workers have failed.
+    how its workers have failed, and ``fatal_exit`` which of them has exited with a code that forbids a restart.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Node(NamedTuple):
     report: str = ""
     leaving: bool = False
     failure: Failure | None = None
+    fatal_exit: Failure | None = None
 
 
 class Observation(NamedTuple):
@@ -71,6 +73,7 @@ class Observation(NamedTuple):
     ``grace_over``: a missing or silent node has had its time to come back. ``barrier_over``: this node has waited long
     enough for the others to finish. ``call`` is taken after the record was read. ``settling``: this node has just been
     through an outage of the store, so the nodes that seem missing may only be a moment behind.
+    ``saving``: a member may be writing a checkpoint. ``save_overdue``: the newcomers have waited long enough for that.
     """
 
     record: Record
@@ -80,6 +83,8 @@ class Observation(NamedTuple):
     barrier_over: bool = False
     call: RollCall | None = None
     settling: bool = False
+    saving: bool = False
+    save_overdue: bool = False
 
 
 class Action(NamedTuple):
@@ -107,6 +112,8 @@ def _decide(rules: Rules, node: Node, seen: Observation) -> Action:
         return Action(RESTART)
     if record.phase in ENDED:
         return Action(EXIT)
+    if node.fatal_exit is not None and rules.heeds_fatal_exit():
+        return Action(WRITE, failed_fatally(record, node.name, node.fatal_exit))
     if record.phase == INTERRUPTED:
         return Action(STAND_DOWN if record.replace_suspect and record.suspect == node.name else RESTART)
     if record.doubt:
@@ -184,6 +191,8 @@ def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) ->
     record = seen.record
     if rules.has_succeeded(call):
         return Action(WRITE, record._replace(phase=SUCCEEDED))
+    if can_restart_wait(seen, call) and _waits_for_save(rules, seen):
+        return Action(WAIT)
     if call.withdrawn or (seen.newcomers and record.phase == RUNNING and rules.would_grow(call)):
         return _interrupt(record, call)
     if record.phase == RUNNING and not node.leaving and (node.rank in call.missing or not call.missing):
@@ -193,9 +202,19 @@ def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) ->
     return Action(DEPART if node.report == FINISHED and seen.barrier_over and not node.serves else WAIT)
 
 
+def can_restart_wait(seen: Observation, call: RollCall) -> bool:
+    """Are newcomers the only reason to end this round?"""
+    return seen.newcomers and seen.record.phase == RUNNING and not (call.missing or call.withdrawn)
+
+
+def _waits_for_save(rules: Rules, seen: Observation) -> bool:
+    return seen.saving and rules.spares_saves() and not (seen.save_overdue and rules.limits_save_wait())
+
+
 def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool) -> bool:
     """Does a node that cannot reach the store exit, instead of waiting for the store to come back?"""
-    return node.leaving or (barrier_over and not node.serves) or (node.workers == FAILED and restarts_left <= 0)
+    cannot_restart = node.workers == FAILED and (restarts_left <= 0 or node.fatal_exit is not None)
+    return node.leaving or (barrier_over and not node.serves) or cannot_restart
 
 
 def succeeds_without_store(node: Node, last_seen: Record) -> bool:

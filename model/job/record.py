@@ -4,6 +4,7 @@
     running, finishing --a node's workers fail--> suspected --roll call--> interrupted, or failed
     running, finishing --a node joins, leaves or is lost--> interrupted --the next round--> running
     running --the rendezvous broke, but the workers are well--> regrouping --> running, or interrupted
+    any of these before the job's end --a worker exits with a fatal code--> failed
 
 This module says what is stored. Who writes it is in ``planning.py`` (between rounds) and ``node.py`` (in a round).
 """
@@ -72,13 +73,17 @@ class Record(NamedTuple):
     first_round: int = 1
     """The number of the job's first round. The numbers go on when a new job takes over a run id."""
     stop_signal: int = 0
-    """The signal that a node received which has left this round."""
+    """The signal that a node received which leaves this round."""
     root_cause: Failure | None = None
     """The worker failure that has ended this round. During the roll call, it is the suspect's."""
     first_failure: Failure | None = None
     """The first worker failure of the job."""
     last_suspect: str = ""
     """During a roll call: the node to which ``streak`` refers."""
+    signal_time: float = 0.0
+    """The Unix time at which all members pass ``stop_signal`` on to their workers, or 0 if none is announced."""
+    is_fatal: bool = False
+    """Whether the job has failed because the exit code of ``root_cause`` forbids a restart."""
 
 
 class Member(NamedTuple):
@@ -157,3 +162,18 @@ def interrupted(record: Record) -> Record:
 def suspected(record: Record, node: str, failure: Failure | None = None) -> Record:
     """Start a roll call, because the workers of ``node`` are the first to have failed."""
     return record._replace(phase=SUSPECTED, suspect=node, last_suspect=record.suspect, root_cause=failure)
+
+
+def failed_fatally(record: Record, node: str, failure: Failure) -> Record:
+    """End the job without a roll call, because a worker of ``node`` has exited with a code that forbids a restart."""
+    failure = failure._replace(round=record.round)
+    is_first = record.first_failure is None or record.first_failure.round == record.round
+    return record._replace(
+        phase=FAILED,
+        cause=WORKER_FAILURE,
+        suspect=node,
+        replace_suspect=False,
+        root_cause=failure,
+        first_failure=failure if is_first else record.first_failure,
+        is_fatal=True,
+    )

@@ -19,6 +19,7 @@ from rallypoint.model.job.record import (
     ENDED,
     NOT_STARTED,
     REGROUPING,
+    RUNNING,
     STORE_HOST_LEFT,
     Record,
     RollCall,
@@ -125,6 +126,22 @@ class Rules:
     def would_grow(self, call: RollCall) -> bool:
         """Healthy workers restart for newcomers only if these complete a unit."""
         return self.node_unit == 1 or self.round_size(call.available) > len(call.members)
+
+    def spares_saves(self) -> bool:
+        """A round in which nothing has failed does not end for newcomers while a worker writes a checkpoint."""
+        return True
+
+    def limits_save_wait(self) -> bool:
+        """Newcomers wait for a checkpoint only for a limited time, because some workers never stop writing."""
+        return True
+
+    def announces_signal(self, workers: str) -> bool:
+        """A leaving node has its signal sent to all workers only if its own still run, so that the round is lost."""
+        return workers == RUNNING
+
+    def heeds_fatal_exit(self) -> bool:
+        """An exit code that the user has named as fatal ends the job, whatever restarts are left."""
+        return True
 
     def runs_other_command(self, mine: Launch, launches: Sequence[Launch], *, is_relaunch: bool) -> bool:
         """A running job takes in no node of another job."""

@@ -10,6 +10,7 @@ from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import Member, Record, RollCall
 
 STOPPED = "stopped"
+FATAL = "fatal"  # The kind of a failure whose exit code forbids a restart.
 NO_RANKS = Ranks(0, 0, 0, 0, 0, 0)
 NO_RECORD = Record()
 ALIVE = ("queuing", "joining", "running")
@@ -37,6 +38,9 @@ class Budget:
     guard_kills: int = 0
     refusals: int = 0
     marks: int = 0
+    saves: int = 0
+    announcements: int = 0
+    fatal_exits: int = 0
 
 
 class Assignment(NamedTuple):
@@ -110,6 +114,10 @@ class Store(NamedTuple):
     culprit: str = ""
     """The node whose workers have failed by themselves in this round, or hang. No node can read this."""
     hangs: bool = False
+    saving: frozenset[str] = frozenset()
+    """The members that say that their workers write a checkpoint."""
+    save_overdue: bool = False
+    """Whether newcomers have waited for that as long as they have to."""
 
 
 class Worker(NamedTuple):

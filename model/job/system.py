@@ -18,19 +18,20 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
 
-from rallypoint.model.job import FAILED, SUCCEEDED, abstraction, admission, node, planning
-from rallypoint.model.job.evidence import IDLE, OWN, PEER, WAITED, WAITING, Evidence, Failure, Progress
+from rallypoint.model.job import abstraction, admission, node, planning
+from rallypoint.model.job.evidence import IDLE, WAITING, Evidence, Failure, Progress
 from rallypoint.model.job.fencing import Sign, find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.machine.actions import ReplaceRecord, WriteReport
 from rallypoint.model.job.machine.events import MembershipRead
-from rallypoint.model.job.machine.phases import Concluding, Regrouping, Reporting, Returning, Stopping
+from rallypoint.model.job.machine.phases import Concluding, Failing, Regrouping, Reporting, Returning
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import ACTIVE, ENDED, PRESENT, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import (
     ALIVE,
+    FATAL,
     STOPPED,
     Assignment,
     Budget,
@@ -41,6 +42,7 @@ from rallypoint.model.job.state import (
     Store,
     Worker,
 )
+from rallypoint.model.job.training import worker_moves
 from rallypoint.model.relation import Event, Move
 
 FIRST_ROUND_ID = "1"
@@ -91,7 +93,7 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
         yield Move("Crash", *_stopped(store, worker, "crashed"), "crashes")
     if worker.pc == "running":
         yield from _member_moves(config, store, worker)
-        yield from _worker_moves(store, worker)
+        yield from worker_moves(config.rules, store, worker)
     elif store.record.phase in ENDED:
         launch = _launch(config, worker.id)
         pc = "not needed" if abstraction.is_not_needed(config.rules, store.record, launch, store.launches) else "exited"
@@ -122,6 +124,8 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> Iterator[Ev
     for name in sorted(store.living):
         action, cost = ("ExpireEarly", "expiries") if name in held else ("Expire", None)
         yield Event(action, _without(store, name), cost, name)
+    if store.saving and store.joining and store.record.phase == RUNNING and not store.save_overdue:
+        yield Event("ReachSaveLimit", store._replace(save_overdue=True), None)
     yield from _meetings(rules, store)
     yield from _coordinator_events(rules, store)
     yield from _fencing_events(rules, store, held)
@@ -291,6 +295,8 @@ def _planned(rules: Rules, store: Store, seen: Snapshot) -> Iterator[Event]:
             collapsed=False,
             culprit="",
             hangs=False,
+            saving=frozenset(),
+            save_overdue=False,
             launches=merge_launches(offer.launch for offer in plan.nodes),
         )
     assignments = {offer.member.node: Assignment(plan.action_of(offer)) for offer in offers}
@@ -396,28 +402,14 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
         yield Move("Withdraw", *_stopped(store, worker, "queuing"))
 
 
-def _worker_moves(store: Store, worker: Worker) -> Iterator[Move]:
-    """Yield the ways in which the workers of a member can end or hang."""
-    name = worker.id
-    is_hanging = store.hangs and store.culprit == name
-    if worker.workers != RUNNING or worker.leaving or worker.given.round != store.record.round or is_hanging:
-        return
-    collapsed = store._replace(collapsed=True)
-    yield Move("WorkersSucceed", store, worker._replace(workers=SUCCEEDED), "finishes")
-    if store.collapsed:
-        yield Move("WorkersFailWithPeer", store, worker._replace(workers=FAILED, failure=PEER))
-    elif store.hangs:
-        yield Move("WorkersTimeOut", collapsed, worker._replace(workers=FAILED, failure=WAITED), "failures")
-    else:
-        failed = worker._replace(workers=FAILED, failure=OWN)
-        yield Move("WorkersFail", collapsed._replace(culprit=name), failed, "failures")
-        yield Move("WorkersHang", store._replace(culprit=name, hangs=True), worker, "hangs")
-
-
 def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     name, record = worker.id, store.record
     if not worker.leaving:
         yield Move("Signal", store, worker._replace(leaving=True), "signals")
+    else:
+        announced = abstraction.announce_signal(config.rules, _self(config, worker), record, len(store.members))
+        if announced != record:
+            yield Move("AnnounceSignal", store._replace(record=announced), worker, "announcements")
     awaits_new_guard = not worker.guarded and config.rules.replaces_guard()
     if int(name) not in config.host and (config.unguarded_blocks or not awaits_new_guard):
         yield Move("Block", store, worker._replace(pc="blocked"), "blocks")
@@ -436,9 +428,9 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
         yield Move("TimeOut", *decided, "timeouts")
 
 
-def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) -> tuple[Store, Worker] | None:
+def _self(config: Config, worker: Worker) -> node.Node:
     name, rank = worker.id, worker.given.ranks.group_rank
-    me = node.Node(
+    return node.Node(
         name,
         str(worker.given.round),
         rank,
@@ -446,11 +438,17 @@ def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) 
         workers=worker.workers,
         report=worker.report,
         leaving=worker.leaving,
+        fatal_exit=Failure() if worker.failure == FATAL else None,
     )
+
+
+def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) -> tuple[Store, Worker] | None:
+    name, me = worker.id, _self(config, worker)
     broken = name not in store.intact
     newcomers = bool(store.joining) and len(store.intact) < config.rules.max_nodes
     membership, call = MembershipRead(broken, newcomers), _roll_call(store)._replace(evidence=_evidence(store))
-    match abstraction.look(config.rules, me, store.record, membership, call, time_is_up=time_is_up):
+    seen = store.record, membership, call, store.saving
+    match abstraction.look(config.rules, me, *seen, time_is_up=time_is_up, save_overdue=store.save_overdue):
         case ReplaceRecord(after=record):  # No decision depends on the descriptions of failures.
             return store._replace(record=record._replace(root_cause=None, first_failure=None)), worker
         case WriteReport(report=report):
@@ -459,9 +457,11 @@ def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) 
             return _reported(store, name, worker.given.round, report), worker._replace(report=report)
         case Regrouping():
             return _joined(config, store, worker)
-        case Stopping(then=Returning()):
+        case Failing():
+            return _failed(config, store, worker)
+        case Returning():
             return _stopped(store, worker, "queuing")
-        case Concluding() | Stopping() | Reporting():
+        case Concluding() | Reporting():
             knows_end = store.record.phase in ENDED and store.record.round == worker.given.round
             return _exited(config, store, worker, "exited" if knows_end else "departed")
     return None

@@ -134,7 +134,8 @@ def leaving_node_stops_first(history: History) -> Iterator[str]:
         own_end = max(worker.ended_at or math.inf for worker in before.workers if worker.node == name)
         for worker in before.workers:
             is_stopped = worker.node != name and worker.outcome is Outcome.STOPPED
-            if is_stopped and (worker.ended_at or math.inf) < min(own_end, until):
+            handler_s = history.nodes[worker.node].spec.stop_s or math.inf  # A worker with a handler gets the signal.
+            if is_stopped and (worker.ended_at or math.inf) < min(own_end, until, incident.time + handler_s):
                 yield f"the worker with rank {worker.rank} was stopped before those of {name}, which leaves"
         deadline = incident.time + node.spec.stop_s + PROMPT_EXIT_S
         if deadline < min(until, own_end if history.hosts_store(name) else node.exited_at) or node.exit_code == 0:

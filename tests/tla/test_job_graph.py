@@ -39,7 +39,7 @@ def test_both_sides_have_the_same_graph(runs):
         if config.expected.verdict == "holds":
             assert not compare(graph, spaces.graph(config)), config.name
             actions |= {action for _, action, _ in graph.edges}
-    assert len(actions) == 45
+    assert len(actions) == 51
 
 
 def released(path: str) -> str:

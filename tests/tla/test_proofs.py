@@ -187,7 +187,7 @@ def steps_of_tlc(folder: Path, name: str, constants: dict, variables: list[str],
     (folder / "Walks.tla").write_text("\n".join(lines))
     given = " ".join(f"{one} = {values.show(value)}" for one, value in constants.items())
     if name == "job":
-        given += " AgentKills = 1 GuardKills = 1 Refusals = 1 Marks = 1"
+        given += " AgentKills = 1 GuardKills = 1 Refusals = 1 Marks = 1 Saves = 1 Announcements = 1 FatalExits = 1"
     lemmas = "StateLemmas" if load(name).defines("StateLemmas") else ""
     (folder / "Walks.cfg").write_text(f"INIT Init NEXT Walk INVARIANT Invariant Proved {lemmas} CONSTANT {given}")
     java = [find_java().path, "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", find_jar().path, "tlc2.TLC"]

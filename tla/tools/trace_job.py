@@ -208,7 +208,7 @@ def _decision(opened: Opened, event: Decided) -> Mapping[str, object]:
     if first is not None:
         finding = Rules(opened.min_nodes, opened.max_nodes, opened.node_unit).find_culprit(call, first)
         culprit = {"node": finding.node, "certain": finding.is_certain}
-    conditions = ("broken", "newcomers", "grace_over", "barrier_over", "settling")
+    conditions = ("broken", "newcomers", "grace_over", "barrier_over", "settling", "saving", "save_overdue")
     observation = {
         **{name: getattr(seen, name) for name in conditions},
         "record": tla_record(record, slot),
@@ -229,7 +229,7 @@ def _decision(opened: Opened, event: Decided) -> Mapping[str, object]:
         **_options(opened),
         "kind": "decision",
         "max_restarts": 0 if first is None else call.members[first].max_restarts,
-        "me": {**own, "node": slot(me.name), "round": own_round},
+        "me": {**own, "node": slot(me.name), "round": own_round, "fatal_exit": me.fatal_exit is not None},
         "seen": observation,
         "action": done,
     }

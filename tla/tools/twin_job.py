@@ -15,8 +15,9 @@ from rallypoint.tla.tools import manifest, twin
 from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.values import Value, canonical, function
 
-_SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports")
-_DEFAULTS = {"AgentKills": 0, "GuardKills": 0, "Refusals": 0, "Marks": 0, "UnguardedBlocks": False}
+_SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports", "saving")
+_OPTIONAL_BUDGETS = ("AgentKills", "GuardKills", "Refusals", "Marks", "Saves", "Announcements", "FatalExits")
+_DEFAULTS = {**dict.fromkeys(_OPTIONAL_BUDGETS, 0), "UnguardedBlocks": False}
 """A manifest may leave these out, because ``Job.tla`` defines them."""
 
 
@@ -44,12 +45,13 @@ def tla_state(config: Config, state: State) -> tla.State:
 
 def tla_record(record: Record, slot: Callable[[str], int] = int) -> dict[str, object]:
     """Return a record with the fields that the specification has. ``slot`` gives the number for a node's name."""
-    plain = ("round", "phase", "restarts", "cause", "streak", "replace_suspect", "expected")
+    plain = ("round", "phase", "restarts", "cause", "streak", "replace_suspect", "expected", "is_fatal")
     return {
         **{name: getattr(record, name) for name in plain},
         "suspect": slot(record.suspect) if record.suspect else -1,
         "last_suspect": slot(record.last_suspect) if record.last_suspect else -1,
         "probed": -1 if record.probed is None else record.probed,
+        "announced": bool(record.signal_time),
         "doubt": bool(record.doubt),
         "missing": set(record.missing),
         "full": record.admitted is not None,
@@ -101,7 +103,7 @@ def _store(store: Store, size: int) -> Value:
             "failures": {slot: failures.get(str(slot), "") for slot in range(size)},
             "culprit": int(store.culprit or -1),
             "joining": set(map(_offer, store.joining)),
-            **{name: getattr(store, name) for name in ("collapsed", "hangs", "port")},
+            **{name: getattr(store, name) for name in ("collapsed", "hangs", "port", "save_overdue")},
             **{name: set(map(int, getattr(store, name))) for name in _SETS_OF_NUMBERS},
             **{name: _coordinator(getattr(store, name)) for name in ("coordinator", "stalled")},
         }

@@ -12,7 +12,7 @@ from rallypoint.model.job.assignments import Address, Application, Assignment, N
 from rallypoint.model.job.events import Decided, Planned, Started
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.fencing import GivenPort
-from rallypoint.model.job.machine.values import Problem, StopOrder, WorkerStart
+from rallypoint.model.job.machine.values import Problem, SaveStatus, StopOrder, WorkerStart
 from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
@@ -57,6 +57,14 @@ class AwaitNews(Action):
     heeds_notifications: bool = False
     is_job_ending: bool = False
     has_workers: bool = True
+
+
+@dataclass(frozen=True)
+class AwaitWallTime(Action):
+    """Sleep until this Unix time. It comes from another node's clock, so the sleep has a limit."""
+
+    moment: float
+    limit_s: float
 
 
 @dataclass(frozen=True)
@@ -152,6 +160,29 @@ class WriteEvidence(KeyAction):
 class WriteReport(KeyAction):
     ticket: str
     report: str
+
+
+@dataclass(frozen=True)
+class WriteSaveStatus(KeyAction):
+    ticket: str
+    status: SaveStatus
+
+
+@dataclass(frozen=True)
+class ReadSaveStatuses(KeyAction):
+    """It is answered by ``SaveStatusesRead``."""
+
+    call: RollCall
+
+
+@dataclass(frozen=True)
+class AnnounceSignal(KeyAction):
+    """Record that all workers get this signal in ``lead_s``. ``SignalAnnounced`` follows within ``limit_s``."""
+
+    round_id: str
+    number: int
+    lead_s: float
+    limit_s: float
 
 
 @dataclass(frozen=True)
@@ -410,6 +441,18 @@ class CheckHealth(WorkerAction):
 @dataclass(frozen=True)
 class ExamineWorkers(WorkerAction):
     """It is answered by ``WorkersExamined``."""
+
+
+@dataclass(frozen=True)
+class DetectSave(WorkerAction):
+    """It is answered by ``SaveDetected``."""
+
+
+@dataclass(frozen=True)
+class ForwardSignal(WorkerAction):
+    """Send another node's signal to the workers that catch it."""
+
+    number: int
 
 
 @dataclass(frozen=True)

@@ -16,11 +16,23 @@ from rallypoint.model.job.machine.actions import (
     Retried,
     RetriedOnce,
     ReturnResult,
+    UpdateRecord,
 )
 from rallypoint.model.job.machine.common import close_run, end_work, order_stop, reconsider_predecessor
-from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, News, RecordRead, RoundRead, Woken
-from rallypoint.model.job.machine.phases import Concluding, Reporting, ShutOut, Stopping
+from rallypoint.model.job.machine.events import (
+    Done,
+    Entered,
+    Event,
+    Failed,
+    News,
+    RecordRead,
+    RecordUpdated,
+    RoundRead,
+    Woken,
+)
+from rallypoint.model.job.machine.phases import Concluding, Failing, Reporting, ShutOut, Stopping
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
+from rallypoint.model.job.machine.updates import NoteFatalExit
 from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
 from rallypoint.model.job.record import ENDED, RUNNING
 from rallypoint.model.job.roster import Roster
@@ -55,6 +67,23 @@ def _announce_end(phase: Concluding, node: NodeState, summary: str) -> Ready:
     outcome = phase.round.record.phase
     line = Log(summary, "INFO" if outcome == SUCCEEDED else "ERROR")
     return perform(replace(phase, summary=summary), node, line, close_run(node, outcome))
+
+
+def step_failing(phase: Failing, event: Event, node: NodeState, now: float) -> Ready | None:
+    """If the job has gone on to another round meanwhile, only this node exits."""
+    why = messages.describe_fatal_exit(phase.failure)
+    match event:
+        case Entered() if phase.round_id:
+            update = UpdateRecord(NoteFatalExit(phase.round_id, node.setup.name, phase.failure))
+            return perform(phase, node, Log(why, "ERROR"), Retried(update, node.limits.store_grace_s))
+        case Entered():
+            return perform(phase, node, Log(why, "ERROR"), close_run(node, FAILED))
+        case RecordUpdated(record) if record.round_id == phase.round_id:
+            return perform(phase, node, close_run(node, record.phase))
+        case RecordUpdated() | Done() | Failed():
+            result = ReturnResult() if node.had_workers_failed else RaiseError(Problem(Trouble.CLOSED, why))
+            return enter(Reporting(result), node, "its workers must not start again")
+    return None
 
 
 def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> Ready | None:

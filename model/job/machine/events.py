@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rallypoint.model.job.assignments import Address, Application, Assignment, LastRound
-from rallypoint.model.job.evidence import Evidence
+from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.fates import NO_FATES, Fates
 from rallypoint.model.job.fencing import GivenPort, Sign
 from rallypoint.model.job.machine.actions import Action
-from rallypoint.model.job.machine.values import Meeting, Problem, SignOfLife, Topic
+from rallypoint.model.job.machine.values import Meeting, Problem, SaveStatus, SignOfLife, Topic
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
@@ -100,6 +100,19 @@ class RollCalled(Event):
     call: RollCall | None
     """It is None if the roster is gone."""
     living: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class SaveStatusesRead(Event):
+    call: RollCall
+    statuses: tuple[SaveStatus, ...]
+    """They are in the order of the members' ranks."""
+
+
+@dataclass(frozen=True)
+class SignalAnnounced(Event):
+    moment: float
+    """The record's ``signal_time``, or 0 if the store has not answered in time."""
 
 
 @dataclass(frozen=True)
@@ -231,6 +244,13 @@ class News(Event):
     """A sign of the neighbour's end."""
     may_have_changed: bool = True
     """It is false if the store would have notified this node of a change of the record."""
+    fatal_exit: Failure | None = None
+    """A worker that has exited with one of ``fatal_exit_codes``."""
+
+
+@dataclass(frozen=True)
+class SaveDetected(Event):
+    is_saving: bool
 
 
 @dataclass(frozen=True)
@@ -249,6 +269,7 @@ class DevicesChecked(Event):
 @dataclass(frozen=True)
 class WorkersStopped(Event):
     had_failed: bool
+    fatal_exit: Failure | None = None
 
 
 # The results with which an errand returns to its caller.

@@ -7,7 +7,8 @@ round and records the plan. A node that gets no place is *benched*. The others *
 
 A member watches its workers and the job's record. If only the rendezvous breaks, the members *regroup* and keep their
 workers. If the round ends, each one *stops* its workers and *returns* to the queue. If the job ends, it *concludes*. A
-node that gets a signal or an error stops its workers, too, and then *departs*, which tells the others. At last it
+node that gets a signal or an error stops its workers, too, and then *departs*, which tells the others. It *announces*
+a signal first, so that all workers get it. After a fatal exit code, it *fails* the job and does not return. At last it
 *reports* its result and *leaves*. The host of the store goes on *hosting* for as long as the others need it.
 
 All of this is decided by ``step``, which reads no clock and sends no request. A phase, an event and the time go in. The
@@ -21,9 +22,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from rallypoint.model.job.machine.advising import step_advising
+from rallypoint.model.job.machine.announcing import step_announcing
 from rallypoint.model.job.machine.arriving import step_arriving, step_inspecting
 from rallypoint.model.job.machine.doubting import step_doubting
-from rallypoint.model.job.machine.ending import step_concluding, step_reporting, step_shut_out
+from rallypoint.model.job.machine.ending import step_concluding, step_failing, step_reporting, step_shut_out
 from rallypoint.model.job.machine.events import Aborted, Event, Failed, Released
 from rallypoint.model.job.machine.exchanging import step_coordinating, step_exchanging
 from rallypoint.model.job.machine.joining import step_benched, step_entering, step_joining, step_withdrawing
@@ -37,6 +39,7 @@ from rallypoint.model.job.machine.leaving import (
 from rallypoint.model.job.machine.mixed import step_mixed
 from rallypoint.model.job.machine.phases import (
     Advising,
+    Announcing,
     Arriving,
     AwaitingDevices,
     AwaitingReaders,
@@ -54,6 +57,7 @@ from rallypoint.model.job.machine.phases import (
     Evicting,
     Exchanging,
     Exited,
+    Failing,
     Hosting,
     Inspecting,
     Joining,
@@ -113,12 +117,14 @@ TABLE: Mapping[type[Phase], Row] = {
     CheckingAddress: Row(step_checking_address, (Confirming, Probing)),
     AwaitingDevices: Row(step_awaiting_devices, (Confirming,)),
     Confirming: Row(step_confirming),
-    Running: Row(step_running, (Evicting, Probing, Regrouping, Concluding, Stopping)),
+    Running: Row(step_running, (Evicting, Probing, Regrouping, Concluding, Announcing, Stopping)),
     Evicting: Row(step_evicting, (Probing,)),
     Probing: Row(step_probing),
     Regrouping: Row(step_regrouping, (Advising, Queuing, Exchanging, Running, Stopping)),
     Mixed: Row(step_mixed, (AwaitingDevices, Stopping)),
-    Stopping: Row(step_stopping, (Returning, Departing, Reporting)),
+    Announcing: Row(step_announcing, (Stopping,)),
+    Stopping: Row(step_stopping, (Returning, Departing, Failing, Reporting)),
+    Failing: Row(step_failing, (Reporting,)),
     Returning: Row(step_returning, (Queuing,)),
     Departing: Row(step_departing, (Evicting, Probing, Reporting)),
     Concluding: Row(step_concluding, (Stopping,)),
@@ -130,7 +136,7 @@ TABLE: Mapping[type[Phase], Row] = {
     ClosingStore: Row(step_closing_store, (Exited,)),
     Exited: Row(step_exited),
 }
-WAYS_OUT = (Stopping, ShutOut, Leaving)
+WAYS_OUT = (Announcing, Stopping, ShutOut, Leaving)
 
 
 class UnexpectedEventError(Exception):

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from rallypoint.model.job.assignments import Address, Application, Assignment, Neighbour
+from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.fencing import GivenPort, Sign
 from rallypoint.model.job.machine.actions import Action, RaiseError, ReturnResult
 from rallypoint.model.job.machine.events import Asked
@@ -284,6 +285,15 @@ class Mixed(Phase):
 
 
 @dataclass(frozen=True)
+class Announcing(Phase):
+    """The node has received a signal, and agrees with the others on the moment at which all workers get it."""
+
+    round: Round
+    then: Stopping
+    deadline: float
+
+
+@dataclass(frozen=True)
 class Stopping(Phase):
     """The node stops its workers."""
 
@@ -300,6 +310,15 @@ class Returning(Phase):
     withdraws: bool = False
     """Whether the other members may not know that its workers have stopped."""
     stands_down: bool = False
+
+
+@dataclass(frozen=True)
+class Failing(Phase):
+    """The workers have stopped, and one has exited with a code that forbids a restart. The node ends the job."""
+
+    failure: Failure
+    round_id: str
+    """It is empty after a mixed round, which has no record."""
 
 
 @dataclass(frozen=True)

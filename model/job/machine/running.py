@@ -16,6 +16,7 @@ from rallypoint.model.job.limits import poll_interval_s, roll_call_delay_s, sile
 from rallypoint.model.job.machine.actions import (
     AwaitNews,
     CallRoll,
+    DetectSave,
     EnterExitBarrier,
     ExamineWorkers,
     Listen,
@@ -25,13 +26,16 @@ from rallypoint.model.job.machine.actions import (
     ReadMembership,
     ReadRecord,
     ReadRound,
+    ReadSaveStatuses,
     ReplaceRecord,
     Trace,
     UpdateRecord,
     WatchNeighbour,
     WriteEvidence,
     WriteReport,
+    WriteSaveStatus,
 )
+from rallypoint.model.job.machine.announcing import forward_signal
 from rallypoint.model.job.machine.common import (
     depart_finished,
     end_outage,
@@ -53,6 +57,8 @@ from rallypoint.model.job.machine.events import (
     Returned,
     RollCalled,
     RoundRead,
+    SaveDetected,
+    SaveStatusesRead,
     Woken,
     WorkersExamined,
 )
@@ -68,9 +74,10 @@ from rallypoint.model.job.machine.phases import (
     Round,
     Running,
 )
+from rallypoint.model.job.machine.saving import explain_wait, is_watching, note_published, observe_saves, publish_status
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import NoteSignal
-from rallypoint.model.job.machine.values import Problem, SignOfLife, Trouble
+from rallypoint.model.job.machine.values import Problem, SaveStatus, SignOfLife, Trouble
 from rallypoint.model.job.node import (
     CALL_ROLL,
     DEPART,
@@ -82,6 +89,7 @@ from rallypoint.model.job.node import (
     WRITE,
     Node,
     Observation,
+    can_restart_wait,
     decide,
     gives_up_without_store,
     succeeds_without_store,
@@ -99,19 +107,31 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
     match event:
         case News():
             return _take_news(phase, event, node, now)
+        case MembershipRead(False, True) if phase.look is Look.IDLE and is_watching(phase.seen, node, now):
+            return perform(phase, node, DetectSave())
         case MembershipRead(_, has_waiting_nodes) if phase.look is Look.IDLE:
             return _look(phase, node) if has_waiting_nodes else _end_look(phase, node, now)
         case RecordRead(record):
             node, renewal = renew_lifetime(node, event, phase.round.me.round_id)
             if phase.look is Look.RENEWING:
                 return end_outage(_wait(phase, node, now), now).after(*renewal)
-            return _take_record(phase, node, now, record).after(*renewal)
+            return _take_record(phase, node, now, record).after(*renewal, *forward_signal(phase.round, node, record))
         case MembershipRead():
             return _observe(phase, node, now, event)
+        case SaveDetected(is_saving):
+            status = SaveStatus.SAVING if is_saving else SaveStatus.NOT_SAVING
+            return publish_status(phase, node, now, status) or _decide(phase, node, now)
+        case Done(WriteSaveStatus(status=status)):
+            return _decide(phase, note_published(node, status), now)
+        case SaveStatusesRead(call):
+            seen = observe_saves(phase.seen, event, node, now)
+            return explain_wait(_take_roll_call(replace(phase, seen=seen), node, now, call), seen, event)
         case RoundRead(_, roster, living):
             if not node.link.is_member:  # The run was closed from outside. Its members send no more heartbeats.
                 living = frozenset(member.rendezvous_id for member in roster.members)
             return perform(phase, node, CallRoll(roster.members, living))
+        case RollCalled(RollCall() as call) if can_restart_wait(phase.seen, call):
+            return perform(phase, node, ReadSaveStatuses(call))
         case RollCalled(RollCall() as call):
             return _take_roll_call(phase, node, now, call)
         case RollCalled():
@@ -185,6 +205,8 @@ def _is_barrier_over(phase: Running, node: NodeState, now: float) -> bool:
 
 
 def _take_news(phase: Running, news: News, node: NodeState, now: float) -> Ready:
+    if news.fatal_exit is not None:
+        phase = _with_me(phase, fatal_exit=news.fatal_exit._replace(host=node.setup.label))
     round = phase.round
     if round.me.workers == RUNNING and news.workers == FAILED:
         node = node._replace(down_since=node.down_since or now)
@@ -239,9 +261,25 @@ def _observe(phase: Running, node: NodeState, now: float, membership: Membership
         barrier_over=_is_barrier_over(phase, node, now),
         settling=node.link.had_outage and not has_evicted,
     )
+    phase = replace(phase, round=round, seen=seen)
+    if seen.record.phase != RUNNING or round.later_record is not None:
+        return _decide(phase, node, now)
+    if seen.newcomers:
+        return perform(phase, node, DetectSave())
+    return publish_status(phase, node, now, SaveStatus.UNKNOWN) or _decide(phase, node, now)
+
+
+def _decide(phase: Running, node: NodeState, now: float) -> Ready:
+    round, seen = phase.round, phase.seen
     decision = decide(node.rules, round.me, seen)
+    if decision.kind == CALL_ROLL and not round.me.leaving and is_watching(seen, node, now):
+        assert node.save_wait is not None
+        watch_s = min(node.limits.save_watch_s, node.limits.idle_poll_s)
+        return _end_look(replace(phase, idle_until=node.save_wait.since + watch_s), node, now)
+    if phase.look is Look.IDLE:  # The watch has just ended, and the record was read before it.
+        return _look(phase, node)
     idle_until = now + node.limits.idle_poll_s if decision.kind == WAIT else 0.0
-    phase = replace(phase, round=round, seen=seen, idle_until=idle_until)
+    phase = replace(phase, idle_until=idle_until)
     if decision.kind == CALL_ROLL:
         return _call_roll_when_due(phase, node, now)
     return _act(phase, node, now, decision).after(Trace(Decided(round.me, seen, decision)))

@@ -132,7 +132,11 @@ def _start_workers(phase: Starting, node: NodeState) -> Ready:
     assert phase.address is not None
     attempt = record.restarts if assignment.attempt is None else assignment.attempt
     node = node._replace(
-        restarts=record.restarts, down_since=None, dismissed_witness=node.link.witness, has_had_workers=True
+        restarts=record.restarts,
+        down_since=None,
+        save_wait=None,
+        dismissed_witness=node.link.witness,
+        has_had_workers=True,
     )
     return perform(
         phase,

@@ -11,7 +11,7 @@ from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Action
 from rallypoint.model.job.machine.events import Entered, Event, Failed, Returned
 from rallypoint.model.job.machine.phases import Errand, Phase
-from rallypoint.model.job.machine.values import Link, Problem, Trouble, Witness
+from rallypoint.model.job.machine.values import Link, Problem, SaveStatus, Trouble, Witness
 from rallypoint.model.job.record import Member, Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import NO_RECORD
@@ -41,6 +41,8 @@ class Setup(NamedTuple):
     started_at: float = 0.0
     wall_time: float = 0.0
     """The Unix time at ``started_at``."""
+    is_notified: bool = False
+    """Whether the store notifies the members of a change of the record."""
 
 
 class Place(NamedTuple):
@@ -80,6 +82,15 @@ class Ports(NamedTuple):
     known_since: tuple[tuple[GivenPort, float], ...] = ()
     stopped_rounds: tuple[str, ...] = ()
     """The last rounds whose members have all stopped. A round may break before it has updated the list."""
+
+
+class SaveWait(NamedTuple):
+    """What a member remembers while newcomers wait. It outlives a regrouping, as the member's key does."""
+
+    since: float
+    written: SaveStatus | None = None
+    """What its key says. It is None unless the last write is confirmed."""
+    has_told: bool = False
 
 
 class NodeState(NamedTuple):
@@ -124,6 +135,7 @@ class NodeState(NamedTuple):
     outage_since: float | None = None
     down_since: float | None = None
     joining_since: float = 0.0
+    save_wait: SaveWait | None = None
 
     @property
     def rules(self) -> Rules:

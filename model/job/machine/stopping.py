@@ -18,13 +18,16 @@ from rallypoint.model.job.machine.actions import (
     WatchNeighbour,
     WriteReport,
 )
+from rallypoint.model.job.machine.announcing import should_announce
 from rallypoint.model.job.machine.common import end_work, fail_as_ended, order_stop, queue, remember_round
 from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, WorkersStopped
 from rallypoint.model.job.machine.phases import (
     NO_TIMERS,
+    Announcing,
     Concluding,
     Departing,
     Errand,
+    Failing,
     InRound,
     Mixed,
     Phase,
@@ -45,11 +48,22 @@ def step_stopping(phase: Stopping, event: Event, node: NodeState, now: float) ->
             return perform(phase, node, RestartWorkers(phase.order))
         case Entered():
             return perform(phase, node, StopWorkers(phase.order))
-        case WorkersStopped(had_failed):
-            return enter(phase.then, node._replace(had_workers_failed=had_failed), "its workers have ended")
+        case WorkersStopped(had_failed, fatal_exit):
+            node = node._replace(had_workers_failed=had_failed)
+            if fatal_exit is not None and isinstance(phase.then, Returning) and node.rules.heeds_fatal_exit():
+                failing = Failing(fatal_exit._replace(host=node.setup.label), _round_id_of(phase.then, node))
+                return enter(failing, node, "an exit code forbids the restart")
+            return enter(phase.then, node, "its workers have ended")
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "its workers could not be stopped")
     return None
+
+
+def _round_id_of(returning: Returning, node: NodeState) -> str:
+    """Without a round, the node either withdraws from a regrouping or comes from a mixed round."""
+    if returning.round is not None:
+        return returning.round.me.round_id
+    return node.known.round_id if returning.withdraws else ""
 
 
 def step_returning(phase: Returning, event: Event, node: NodeState, now: float) -> Ready | None:
@@ -95,10 +109,14 @@ def give_up(phase: Phase, problem: Problem, node: NodeState, now: float, signal:
     if round is not None and problem.kind is not Trouble.UNREACHABLE:
         timers = phase.timers if isinstance(phase, Running) else NO_TIMERS
         then = Departing(round, changed_at=now, timers=timers, problem=problem, signal=signal)
-    return enter(Stopping(order, then, round), node, problem.kind.value)
+    stopping = Stopping(order, then, round)
+    if signal and isinstance(phase, Running) and should_announce(phase.round, node):
+        return enter(Announcing(phase.round, stopping, now + node.limits.announce_s), node, "it has received a signal")
+    return enter(stopping, node, problem.kind.value)
 
 
 def _have_workers_failed(phase: Phase) -> bool:
     if isinstance(phase, Running):
-        return phase.round.me.workers == FAILED
+        # Workers that have exited on another node's signal have no error of their own, and may have exited with 0.
+        return phase.round.me.workers == FAILED and not phase.round.record.signal_time
     return isinstance(phase, Mixed) and phase.workers == FAILED

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rallypoint.model.job.record import ACTIVE, Record
+from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.record import ACTIVE, ENDED, FINISHING, RUNNING, Record, failed_fatally
 from rallypoint.model.job.rules import Rules
 
 
@@ -32,7 +33,32 @@ class NoteSignal:
     number: int
 
     def __call__(self, record: Record) -> Record:
-        return record._replace(stop_signal=self.number) if record.round_id == self.round_id else record
+        is_due = record.round_id == self.round_id and not record.signal_time
+        return record._replace(stop_signal=self.number) if is_due else record
+
+
+@dataclass(frozen=True)
+class ScheduleSignal:
+    """If several nodes receive a signal, the first one sets the moment for all."""
+
+    round_id: str
+    number: int
+    moment: float
+
+    def __call__(self, record: Record) -> Record:
+        is_due = record.round_id == self.round_id and record.phase in (RUNNING, FINISHING) and not record.signal_time
+        return record._replace(stop_signal=self.number, signal_time=self.moment) if is_due else record
+
+
+@dataclass(frozen=True)
+class NoteFatalExit:
+    round_id: str
+    node: str
+    failure: Failure
+
+    def __call__(self, record: Record) -> Record:
+        is_due = record.round_id == self.round_id and record.phase not in ENDED
+        return failed_fatally(record, self.node, self.failure) if is_due else record
 
 
 @dataclass(frozen=True)

@@ -120,6 +120,14 @@ class Link(NamedTuple):
     witness: Witness = Witness()
 
 
+class SaveStatus(Enum):
+    """What a member says about its workers while newcomers wait. The values are stored."""
+
+    UNKNOWN = ""
+    SAVING = "saving"
+    NOT_SAVING = "not saving"
+
+
 class SignOfLife(Enum):
     GIVEN = "given"
     MISSING = "missing"

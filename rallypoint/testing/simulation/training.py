@@ -125,8 +125,9 @@ class WorkerProcess:
         self.record = Worker(agent.name, next(agent.world.pids), environment, agent.world.now)
         self.exit_code: int | None = None
         self.group: list[WorkerProcess] = []
-        self.is_hung = self.is_stopping = self.is_saving = self.has_handler = False
         self.device: devices.Device | None = None
+        self.is_hung = self.is_stopping = self.is_saving = False
+        self.has_handler = agent.spec.stop_s > 0
         self._hung_at = math.inf
         self._error = ""
         self.on_exit: list[Callable[[], None]] = []

@@ -39,7 +39,7 @@ def test_a_lost_node_counts_as_a_restart_and_deletes_no_log():
 
 @needs_option("--signals-to-handle")
 @isolated(120)
-def test_the_others_keep_their_workers_while_a_leaving_node_saves_and_then_get_its_signal():
+def test_all_workers_get_the_signal_of_a_leaving_node_once_and_go_on_until_they_have_saved():
     script = """
         signal.signal(signal.SIGUSR1, lambda *_: (say("signalled"), wait_for("saved"), sys.exit()))
         say("started")
@@ -48,14 +48,13 @@ def test_the_others_keep_their_workers_while_a_leaving_node_saves_and_then_get_i
     job = ScriptJob(C10D, "1:2", "--signals-to-handle=SIGTERM,SIGUSR1").runs(script, "AB")
     workers = job.hears("started", 2)
     job.send_signal("B", signal.SIGUSR1)
-    job.hears("signalled", rank=1)
+    job.hears("signalled", 2)
     job.says("B", "waiting up to 30 s for rank 1 to end")
     assert all(is_alive(worker["pid"]) for worker in workers)
-    assert [line["rank"] for line in job.said("signalled")] == [1]
     job.touch("saved")
     job.ends(B=1)
-    job.hears("signalled", rank=0)
     job.hears("started", round=2)
+    assert sorted(line["rank"] for line in job.said("signalled")) == [0, 1]
 
 
 @needs_option("--shutdown-timeout")
