@@ -31,7 +31,7 @@ def test_a_newcomer_waits_for_a_checkpoint_on_another_node_but_not_for_a_log():
             say("saved")
         write_until("finish", f"progress-{RANK}", b"one more step\\n")
     """
-    job = ScriptJob(C10D, "2:3").runs(script, "AB")
+    job = ScriptJob(C10D, "2:3", conf="last_call_timeout=1").runs(script, "AB")
     job.hears("writing", 2)
     job.start("C")
     job.says("A", "write a checkpoint, for up to")
@@ -49,7 +49,7 @@ def test_a_job_with_a_node_of_ee20036_grows_and_passes_a_signal_on(last_release,
         say("started", size=int(os.environ["WORLD_SIZE"]))
         wait_for("finish")
     """
-    job = ScriptJob(C10D, "2:3").runs(script, "")
+    job = ScriptJob(C10D, "2:3", conf="last_call_timeout=1").runs(script, "")
     for node in "AB":
         job.start(node, prepare=(lambda: use_release(last_release, C10D)) if node == old else None)
     job.hears("started", 2, size=2)
