@@ -49,21 +49,25 @@ def with_short_failures(run_test: Callable[[TestCase], None]) -> Callable[[TestC
 
     @wraps(run_test)
     def run(case: TestCase) -> None:
-        __tracebackhide__ = True
-        try:
-            run_test(case)
-        except Exception as error:
-            failures = list(_find_job_failures(error))
-            for failure in failures:
-                vars(failure)["failed_job"].attach_to(failure)
-                if isinstance(failure, Violation):
-                    failure.with_traceback(None)
-            if failures and isinstance(error, Flaky):
-                vars(failures[-1])["__notes__"].append(NOT_REPEATED)
-                raise failures[-1] from None
-            raise
+        _run_jobs(run_test, case)  # pytest shows this frame. Without one, it shows those of unittest.
 
     return run
+
+
+def _run_jobs(run_test: Callable[[TestCase], None], case: TestCase) -> None:
+    __tracebackhide__ = True
+    try:
+        run_test(case)
+    except Exception as error:
+        failures = list(_find_job_failures(error))
+        for failure in failures:
+            vars(failure)["failed_job"].attach_to(failure)
+            if isinstance(failure, Violation):
+                failure.with_traceback(None)
+        if failures and isinstance(error, Flaky):
+            vars(failures[-1])["__notes__"].append(NOT_REPEATED)
+            raise failures[-1] from None
+        raise
 
 
 def _find_job_failures(error: BaseException) -> Iterator[BaseException]:
