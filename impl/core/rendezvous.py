@@ -243,6 +243,10 @@ class Rendezvous(ABC, Generic[W]):
         """Let the heartbeat or lease of another member expire now, because its process is known to have ended."""
 
     @abstractmethod
+    def post_refusal(self) -> None:
+        """Try once to put the notice of ``model/job/refusal.py`` on this member's round, if that is the current one."""
+
+    @abstractmethod
     def job_store(self) -> Store:
         """Return the store of the keys that outlive rounds. Its requests time out within seconds."""
 

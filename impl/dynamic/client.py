@@ -213,6 +213,13 @@ class StateClient:
             if node in self._state.names:
                 self._expired[node] = self._state.heartbeats[node]
 
+    def post_refusal(self, round_number: int) -> None:
+        """Try once to mark this round as refusing. Like a heartbeat, that leaves the document as it is."""
+        with self._lock, unavailable_on_error():
+            document = self.recent_view().document
+            if document.round == round_number and not document.closed and not wire.has_refusal(self._state.parsed):
+                self._write(wire.with_refusal(self._state.parsed))
+
     def delete_keys_before(self, round_number: int) -> None:
         """Delete the keys that this node has written for earlier rounds. Nothing depends on the success."""
         with suppress(DistError):

@@ -305,6 +305,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
             self._driver.client.expire(node_id)
             self._driver.evict_expired_nodes()
 
+    def post_refusal(self) -> None:
+        with self._translated_errors():
+            self._driver.client.post_refusal(self.round_number)
+
     def membership_status(self) -> MembershipStatus:
         driver = self._driver
         with self._translated_errors():

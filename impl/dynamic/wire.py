@@ -20,6 +20,7 @@ from rallypoint.impl.dynamic.safe_pickle import unpickle_state
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic.document import NOTHING, PYTORCH_SUFFIX, Document
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.refusal import NOTICE
 
 FIRST_RALLYPOINT_ID = 1_000_000
 FIRST_FOLLOWER_ID = 1 << 49  # From here on, a node has a key for its heartbeat, and rings when it changes the document.
@@ -27,6 +28,8 @@ SIZE = "rallypoint/size"  # with the size of a round in the place of the process
 BOUNDS = "rallypoint/nnodes"  # with the lowest and the highest number of nodes
 INDEX = "rallypoint/index"  # counts the changes of the document: it orders the records of all nodes
 OUTCOMES = {_NodeDesc(outcome, 0, 0): outcome for outcome in (SUCCEEDED, FAILED)}
+REFUSAL = _NodeDesc("rallypoint/refusal", 0, 0)  # A state with this mark is stored behind the notice.
+PICKLED_NOTICE = pickle.GLOBAL + NOTICE.encode() + b"refusal\n"  # No module has this name, and the error quotes it.
 
 
 def name_of(node: _NodeDesc) -> str:
@@ -115,11 +118,23 @@ def state_of(document: Document, before: _RendezvousState, me: str, last_call: f
         state.redundancy_list.add(_NodeDesc(BOUNDS, *document.bounds))
     if document.size:
         state.redundancy_list.add(_NodeDesc(SIZE, document.size, document.round))
+    if has_refusal(before) and document.round == before.round and not document.closed:
+        state.redundancy_list.add(REFUSAL)
     if document.outcome:  # in the wait list it calls all members back, PyTorch's too, and they find the run closed
         (state.wait_list if document.outcome == FAILED else state.redundancy_list).add(
             _NodeDesc(document.outcome, 0, 0)
         )
     return state
+
+
+def has_refusal(state: _RendezvousState) -> bool:
+    return REFUSAL in state.redundancy_list
+
+
+def with_refusal(state: _RendezvousState) -> _RendezvousState:
+    after = copy(state)
+    after.redundancy_list = state.redundancy_list | {REFUSAL}
+    return after
 
 
 def with_heartbeat(state: _RendezvousState, me: str) -> _RendezvousState:
@@ -138,11 +153,12 @@ def with_heartbeats(state: _RendezvousState, times: dict[str, datetime]) -> _Ren
 
 def load_state(text: bytes | None) -> _RendezvousState:
     """Return the state in an untrusted pickle, or an empty one for None. Raises RendezvousStateError."""
-    return _RendezvousState() if text is None else unpickle_state(text)
+    return _RendezvousState() if text is None else unpickle_state(text.removeprefix(PICKLED_NOTICE))
 
 
 def dump_state(state: _RendezvousState) -> bytes:
-    return pickle.dumps(state)
+    notice = PICKLED_NOTICE if has_refusal(state) else b""
+    return notice + pickle.dumps(state)
 
 
 assert document_of(_RendezvousState()) == NOTHING

@@ -40,8 +40,11 @@ from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as requests
 from rallypoint.model.etcd import worker as machine
+from rallypoint.model.etcd.participant import is_mixed
 from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job.admission import PYTORCH_ARRIVAL_S
+from rallypoint.model.job.refusal import NOTICE
 
 if TYPE_CHECKING:
     import etcd
@@ -59,6 +62,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def __init__(self, client: EtcdV2, rules: Rules) -> None:
         super().__init__(client, rules, machine, Worker(""))
         self._refusals = 0
+        self.expects_pytorch_node = False
+        self._held_open_until = 0.0
 
     @property
     def slack(self) -> float:
@@ -76,6 +81,15 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     def _count_joined(self, worker: Worker) -> int:
         return 0 if worker.seen is None else docs.size(docs.parse(worker.seen))
+
+    def _next_look_in_last_call(self, worker: Worker, ends_at: float) -> float | None:
+        """The agent cannot see a waiting node of PyTorch. If it misses the round, it calls the members back again."""
+        if self.expects_pytorch_node:
+            self.expects_pytorch_node = False
+            self._held_open_until = min(ends_at, time.monotonic() + PYTORCH_ARRIVAL_S)
+        if time.monotonic() < self._held_open_until and worker.seen and not is_mixed(docs.parse(worker.seen)):
+            return self._held_open_until
+        return super()._next_look_in_last_call(worker, ends_at)
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.agent_store is not None and machine.lacks_address(worker):
@@ -184,8 +198,21 @@ class EtcdRendezvous(Rendezvous[Worker]):
         with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
             self._http.call("DELETE", key, {}, self._deadline_after(POLL_TIMEOUT_S))
 
+    def post_refusal(self) -> None:
+        deadline = self._deadline_after(POLL_TIMEOUT_S)
+        with self._translated_errors():
+            text = self._read_document(deadline)
+            if text is None or text.startswith(NOTICE):
+                return
+            document = docs.parse(text)
+            if document.status == docs.FINAL and document.version == self._worker.version:
+                write = requests.Cas(machine.active_version_key(self.rules), text, NOTICE + text)
+                EtcdV2(self._http, "").perform(write, deadline)
+
     def membership_status(self) -> MembershipStatus:
         text, document, keys = self._read_round(self._deadline_after(POLL_TIMEOUT_S))
+        if document is not None and document.status == docs.FINAL:  # PyTorch's nodes wait without an id.
+            self._driver.expects_pytorch_node = (document.num_workers_waiting or 0) > len(document.waiters or ())
         self._driver.worker = machine.notice(self.rules, self._worker, text)
         if self._worker.pc in (machine.MEMBER, "closed"):
             return machine.membership_status(self.rules, self._worker, text, keys)

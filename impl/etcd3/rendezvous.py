@@ -31,8 +31,10 @@ from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as requests
 from rallypoint.model.etcd3 import worker as machine
+from rallypoint.model.etcd3.requests import unchanged
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job.refusal import NOTICE
 
 STORE_TTL_S = 600.0  # seconds that a store outlives the last of its writers
 
@@ -218,6 +220,17 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     def expire(self, node_id: str) -> None:
         with self._translated_errors():  # In a trace this is an expiry, not a request of this node.
             EtcdV3(self._http).perform(requests.Revoke(node_id), self._deadline_after(POLL_TIMEOUT_S))
+
+    def post_refusal(self) -> None:
+        deadline = self._deadline_after(POLL_TIMEOUT_S)
+        with self._translated_errors():
+            view = self._client.view(machine.watched_prefix(self.rules, self._worker), deadline)
+            if (found := machine.find_document(self.rules, view)) is None:
+                return
+            entry, document = found
+            if self.node_id in document.members and not entry.value.startswith(NOTICE):
+                write = requests.Put(entry.key, NOTICE + entry.value, document.leader)
+                EtcdV3(self._http).perform(requests.Txn(compare=unchanged(entry), then=(write,)), deadline)
 
     def membership_status(self) -> MembershipStatus:
         deadline = self._deadline_after(POLL_TIMEOUT_S)

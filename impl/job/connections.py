@@ -40,6 +40,7 @@ from rallypoint.model.job.machine.actions import (
     PublishAddress,
     PublishAssignments,
     PublishOffer,
+    RefuseAddress,
     Rejoin,
     SocketAction,
     WatchAsStandby,
@@ -142,6 +143,8 @@ class Connections:
             case PublishAddress(address, ports, round_id):
                 self._exchange.publish_address(address, ports, round_id)
                 return AddressKnown(address, ports)
+            case RefuseAddress():
+                self._exchange.refuse_address()
             case AwaitAddress(round_id):
                 return AddressKnown(*self._exchange.wait_for_address(round_id))
         return None

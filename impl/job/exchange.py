@@ -23,6 +23,7 @@ from rallypoint.model.job.assignments import Address, Application, Assignment
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.planning import REFUSE
+from rallypoint.model.job.refusal import NOTICE
 
 OFFER_TIMEOUT = timedelta(seconds=10)
 _KEYS = "rallypoint/job"
@@ -90,6 +91,9 @@ class RankExchange:
 
     def publish_address(self, address: Address, ports: tuple[GivenPort, ...], round_id: str) -> None:
         self._store.set(f"{_KEYS}/address", encode(_Announcement(address.host, address.port, ports, round_id)))
+
+    def refuse_address(self) -> None:
+        self._store.set(f"{_KEYS}/address", NOTICE)
 
     def wait_for_address(self, round_id: str) -> tuple[Address, tuple[GivenPort, ...]]:
         """Return the address of the workers' store, and the ports that are in use."""

@@ -26,6 +26,7 @@ from rallypoint.model.job.machine.actions import (
     Listen,
     MarkDead,
     MarkStopped,
+    PostRefusal,
     ReadClosed,
     ReadEvidence,
     ReadLastRound,
@@ -155,6 +156,8 @@ def perform_on_run(action: RunAction, handler: AnyHandler) -> Event | None:
             rendezvous.leave()
         case Expire(rendezvous_id):
             rendezvous.expire(rendezvous_id)
+        case PostRefusal():
+            rendezvous.post_refusal()
         case CloseRun(outcome):
             if not rendezvous.is_closed() and not handler.end_job(outcome):
                 handler.set_closed()

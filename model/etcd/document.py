@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.job.refusal import NOTICE
 from rallypoint.model.text import is_number
 
 Status: TypeAlias = Literal["setup", "joinable", "frozen", "final", "closed"]
@@ -182,7 +183,7 @@ def _address(fields: dict[str, Any]) -> str | None:
 def parse(text: str) -> Document:
     """Read the JSON text. Raises BrokenDocumentError unless it is a document that the protocol can produce."""
     try:
-        fields = json.loads(text)
+        fields = json.loads(text.removeprefix(NOTICE))
     except (ValueError, RecursionError) as error:
         raise _broken(f"no JSON ({error})") from None
     if not isinstance(fields, dict):

@@ -20,6 +20,7 @@ from functools import lru_cache
 from typing import Final, Literal, TypeAlias
 
 from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.job.refusal import NOTICE
 
 Status: TypeAlias = Literal["joinable", "frozen", "final"]
 
@@ -81,7 +82,7 @@ def render(document: Document) -> str:
 def parse(text: str) -> Document:
     """Read a text that ``render`` has written. Raises BrokenDocumentError for any other text."""
     try:
-        fields = json.loads(text)
+        fields = json.loads(text.removeprefix(NOTICE))
         document = Document(**{**fields, "members": tuple(fields["members"])})
         is_valid = _is_valid(document)
     except (ValueError, TypeError, KeyError, RecursionError):

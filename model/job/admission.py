@@ -17,6 +17,8 @@ from rallypoint.model.job import planning
 from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
 
+PYTORCH_ARRIVAL_S = 2.0  # PyTorch's etcd handler sleeps for a second if it finds the next round being opened.
+
 
 class LastCall(Enum):
     """What becomes of a last call."""

@@ -137,6 +137,9 @@ def complete_plan(
         max(before.largest_size, len(members)),
         before.total_down_s + down_s,
         losses=losses,
+        min_nodes=rules.min_nodes,
+        max_nodes=rules.max_nodes,
+        node_unit=rules.node_unit,
     )
 
 

@@ -195,4 +195,6 @@ def _refused(conflict: tuple[Offer, Offer], offers: Sequence[Offer], last: Recor
     """A job that has not started yet fails as a whole. A running job only turns the newcomers away."""
     if all(offer.last_rank is None for offer in offers):
         return tuple(offers)
-    return tuple(offer for offer in conflict if offer.known.round_id != last.round_id)
+    outsiders = tuple(offer for offer in conflict if offer.known.round_id != last.round_id)
+    # A member is among them if the last round broke before it got its ranks.
+    return tuple(offer for offer in outsiders if offer.last_rank is None) or outsiders

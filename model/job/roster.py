@@ -48,6 +48,10 @@ class Roster(NamedTuple):
     largest_size: int = 0
     total_down_s: float = 0.0
     losses: tuple[Loss, ...] = ()
+    min_nodes: int = 0
+    max_nodes: int = 0
+    node_unit: int | None = None
+    """It is None if the coordinator is of an earlier release, which records none of these three options."""
 
     def has_member_among(self, rendezvous_ids: Collection[str]) -> bool:
         """Return whether one of these leases or heartbeats is that of a member."""

@@ -282,6 +282,11 @@ class Expire(RunAction):
 
 
 @dataclass(frozen=True)
+class PostRefusal(RunAction):
+    """Put the notice of ``model/job/refusal.py`` on this node's round, unless it is there."""
+
+
+@dataclass(frozen=True)
 class ReadLiving(RunAction):
     """It is answered by ``LivingRead``. In the dynamic protocol, it sends the heartbeat, too."""
 
@@ -353,6 +358,11 @@ class PublishAssignments(ExchangeAction):
 @dataclass(frozen=True)
 class AwaitAssignment(ExchangeAction):
     """It is answered by ``Assigned``."""
+
+
+@dataclass(frozen=True)
+class RefuseAddress(ExchangeAction):
+    """Put the notice in the place of the address, for which an early agent waits whatever the state says."""
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,8 @@ from rallypoint.model.job.machine.events import (
     RollCalled,
     RoundRead,
 )
-from rallypoint.model.job.machine.phases import Arriving, Inspecting
+from rallypoint.model.job.machine.phases import Arriving, ComparingOptions, Inspecting
+from rallypoint.model.job.machine.refusing import describe_other_options
 from rallypoint.model.job.machine.state import NodeState, Ready, Setup, enter, fail, finish, perform
 from rallypoint.model.job.machine.values import Problem, Trouble
 from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, Member
@@ -52,6 +53,9 @@ def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) ->
             if phase.record.phase in ENDED:
                 node = node._replace(predecessor=phase.record)
             return perform(phase, node, RetriedOnce(ReadRound(phase.record, living=True)))
+        case RoundRead() if not phase.has_compared_options and describe_other_options(node.rules, event):
+            comparing = ComparingOptions(Arriving(phase.record, has_compared_options=True), now, now)
+            return enter(comparing, node, "the recorded job has other options")
         case RoundRead():
             return _assess_job(phase, event, node)
         case RollCalled(call, living):

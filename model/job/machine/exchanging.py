@@ -51,7 +51,7 @@ from rallypoint.model.job.machine.events import (
     RecordReplaced,
     Returned,
 )
-from rallypoint.model.job.machine.phases import Coordinating, Exchanging
+from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Refusing
 from rallypoint.model.job.machine.queuing import may_be_kept_out, owns_place
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, finish, perform
 from rallypoint.model.job.machine.values import Trouble
@@ -75,9 +75,20 @@ def step_exchanging(phase: Exchanging, event: Event, node: NodeState, now: float
             return enter(Coordinating(phase), node, "it has rank 0 in the rendezvous")
         case Done() | Returned():
             return perform(phase, node, _request(phase, AwaitAssignment()))
+        case FoundMixed() | Assigned() if _disregards_unit(event, node.rules.node_unit):
+            deadline = phase.regroup_until or now + node.limits.grace_s
+            return enter(Refusing(phase, deadline), node, "a node knows nothing of node_unit")
         case FoundMixed() | Assigned():
             return finish(phase, node, event)
     return None
+
+
+def _disregards_unit(result: FoundMixed | Assigned, node_unit: int) -> bool:
+    """PyTorch's exchange gives ranks to all nodes, and so does a coordinator of an early release."""
+    if isinstance(result, FoundMixed):
+        return node_unit > 1
+    ranks = result.assignment.ranks
+    return ranks is not None and ranks.group_world_size % node_unit != 0
 
 
 def _request(phase: Exchanging, action: Action) -> Action:

@@ -157,8 +157,6 @@ def _exchange(phase: Entering, node: NodeState, now: float) -> Ready:
 
 
 def _enter_mixed_round(phase: Entering, node: NodeState, ranks: Ranks) -> Ready:
-    if node.rules.node_unit > 1:
-        return fail(phase, node, Trouble.INVALID, "node_unit needs rallypoint's agent on all nodes: upgrade the others")
     meeting = phase.meeting
     start = WorkerStart(meeting.number, ranks, meeting.address, node.restarts, node.restarts)
     line = f"{meeting.size} nodes, some of PyTorch or of an earlier release: PyTorch's rules apply"

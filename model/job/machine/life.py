@@ -47,6 +47,7 @@ from rallypoint.model.job.machine.phases import (
     CheckingAddress,
     ChoosingPort,
     ClosingStore,
+    ComparingOptions,
     Concluding,
     Confirming,
     Coordinating,
@@ -66,6 +67,7 @@ from rallypoint.model.job.machine.phases import (
     Phase,
     Probing,
     Queuing,
+    Refusing,
     Regrouping,
     Reporting,
     Returning,
@@ -78,6 +80,7 @@ from rallypoint.model.job.machine.phases import (
 )
 from rallypoint.model.job.machine.probing import step_evicting, step_probing
 from rallypoint.model.job.machine.queuing import step_queuing, step_standing_aside
+from rallypoint.model.job.machine.refusing import step_comparing_options, step_refusing
 from rallypoint.model.job.machine.regrouping import step_regrouping
 from rallypoint.model.job.machine.running import step_departing, step_running
 from rallypoint.model.job.machine.starting import (
@@ -100,7 +103,8 @@ class Row(NamedTuple):
 
 
 TABLE: Mapping[type[Phase], Row] = {
-    Arriving: Row(step_arriving, (Inspecting, Queuing)),
+    Arriving: Row(step_arriving, (ComparingOptions, Inspecting, Queuing)),
+    ComparingOptions: Row(step_comparing_options),
     Inspecting: Row(step_inspecting),
     Queuing: Row(step_queuing, (StandingAside, Joining)),
     StandingAside: Row(step_standing_aside),
@@ -108,8 +112,9 @@ TABLE: Mapping[type[Phase], Row] = {
     Advising: Row(step_advising),
     Doubting: Row(step_doubting, (Inspecting, Queuing)),
     Entering: Row(step_entering, (StandingAside, Queuing, Exchanging, Withdrawing, Benched, Mixed, Starting)),
-    Exchanging: Row(step_exchanging, (Coordinating,)),
+    Exchanging: Row(step_exchanging, (Coordinating, Refusing)),
     Coordinating: Row(step_coordinating),
+    Refusing: Row(step_refusing),
     Withdrawing: Row(step_withdrawing, (Joining,)),
     Benched: Row(step_benched, (Queuing,)),
     Starting: Row(step_starting, (ChoosingPort, CheckingAddress, AwaitingDevices, Confirming, Withdrawing, Running)),

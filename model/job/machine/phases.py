@@ -56,6 +56,15 @@ class Arriving(Phase):
     """The node finds out what has happened under its run id so far."""
 
     record: Record = NO_RECORD
+    has_compared_options: bool = False
+
+
+@dataclass(frozen=True)
+class ComparingOptions(Errand):
+    """The recorded job has another ``--nnodes`` or ``node_unit``. The node stays out until it knows if that lives."""
+
+    since: float
+    seen_alive_at: float
 
 
 @dataclass(frozen=True)
@@ -138,6 +147,13 @@ class Coordinating(Errand):
     applications: tuple[Application, ...] = ()
     publication: tuple[Action, ...] = ()
     """What is to be done once the plan is recorded."""
+
+
+@dataclass(frozen=True)
+class Refusing(Errand):
+    """The rendezvous has taken in a node that cannot keep to ``node_unit``. The others wait until it has exited."""
+
+    deadline: float
 
 
 @dataclass(frozen=True)

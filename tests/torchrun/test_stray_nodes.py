@@ -1,0 +1,114 @@
+"""A job with node_unit refuses a node of PyTorch or of an early release, and that node cannot close the run."""
+
+import contextlib
+import shutil
+from pathlib import Path
+
+import pytest
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.torchrun_agents import ENDPOINT, Agents, wait_until
+
+WORKER = Path(__file__).parents[2] / "rallypoint/live/processes/torchrun_worker.py"
+pytestmark = pytest.mark.ci
+
+
+@contextlib.contextmanager
+def endpoint_for(backend):
+    if backend == "c10d":
+        yield ENDPOINT
+    else:
+        with EtcdServer() as server:
+            yield server.get_endpoint()
+
+
+def handler_of(backend, endpoint):
+    return get_rendezvous_handler(RendezvousParameters(backend, endpoint, "job", 1, 1, "127.0.0.1"))
+
+
+def running_job(backend, endpoint, conf):
+    job = Agents(backend, "2:4", endpoint=endpoint, conf=f"last_call_timeout=3,{conf}", options=("--max-restarts=1",))
+    for node in "AB":
+        job.start(node)
+    assert job.met("AB", 120), job.log("A")
+    return job
+
+
+def check_that_job_outlives(stray, job):
+    stray.start("X")
+    assert wait_until(lambda: stray.ended() == {"X": 1}, 120), job.log("A")
+    assert job.ended() == {}, job.log("A")
+    assert job.met("AB", 120, job.kill_worker("B")), job.log("A")
+    assert "refusing a node" in job.log("A") + job.log("B")
+    assert {start.world for start in job.told()} == {2}
+    assert job.let_go(90) == {"A": 0, "B": 0}
+
+
+@pytest.mark.parametrize("backend", ["c10d", "etcd", "etcd-v2"])
+@isolated(600)
+def test_a_node_of_pytorch_gets_the_error(backend):
+    with endpoint_for(backend) as endpoint:
+        job = running_job(f"rallypoint-{backend}", endpoint, "node_unit=2")
+        stray = Agents(backend, "2:4", endpoint=endpoint, conf="last_call_timeout=3")
+        check_that_job_outlives(stray, job)
+        assert ("JSONDecodeError" if backend == "etcd" else "the job uses node_unit") in stray.log("X")
+
+
+@pytest.fixture
+def early_release(unpack_release, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # Python would find today's package in its working directory.
+    return unpack_release("1e64590")
+
+
+@isolated(600)
+def test_a_node_of_an_early_release_gets_the_error(early_release):
+    with endpoint_for("etcd3") as endpoint:
+        job = running_job("rallypoint-etcd3", endpoint, "node_unit=2")
+        release = {"environment": {"PYTHONPATH": early_release}, "worker": [shutil.copy(WORKER, early_release)]}
+        stray = Agents("rallypoint-etcd3", "2:4", endpoint=endpoint, conf="last_call_timeout=3", **release)
+        check_that_job_outlives(stray, job)
+        assert "the job uses node_unit" in stray.log("X")
+
+
+@isolated(600)
+def test_a_newcomer_with_node_unit_does_not_refuse_the_members_of_a_mixed_job():
+    job = Agents("c10d", "2:4", conf="last_call_timeout=3", environment={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
+    for node in "AB":
+        job.start(node)
+    assert job.met("AB", 180), job.log("A")
+    stray = Agents("rallypoint-c10d", "2:4", conf="last_call_timeout=3,node_unit=2")
+    stray.start("X")
+    assert wait_until(lambda: stray.ended() == {"X": 1}, 120), stray.log("X")
+    assert "node_unit needs rallypoint's agent on all nodes" in stray.log("X")
+    assert job.ended() == {}
+
+
+@pytest.mark.parametrize("backend", ["c10d", "etcd", "etcd-v2", "etcd3"])
+@isolated(300)
+def test_the_run_can_be_closed_during_a_refusal(backend):
+    with endpoint_for(backend) as endpoint:
+        member = handler_of(f"rallypoint-{backend}", endpoint)
+        member.next_rendezvous()
+        member.rendezvous.post_refusal()
+        handler_of(f"rallypoint-{backend}", endpoint).set_closed()
+        assert wait_until(member.is_closed, 60)
+        member.rendezvous.leave()
+
+
+@pytest.mark.parametrize("backend", ["c10d", "etcd", "etcd-v2"])
+@isolated(300)
+def test_pytorch_can_close_the_run_again_after_a_refusal(backend):
+    with endpoint_for(backend) as endpoint:
+        member = handler_of(f"rallypoint-{backend}", endpoint)
+        member.next_rendezvous()
+        for _ in range(3):  # A heartbeat can come between the read and the write.
+            member.rendezvous.post_refusal()
+        with pytest.raises((ModuleNotFoundError, ValueError), match=r"is refused|Expecting value"):
+            handler_of(backend, endpoint).set_closed()
+        member.next_rendezvous()
+        handler_of(backend, endpoint).set_closed()
+        assert wait_until(member.is_closed, 60)
+        member.rendezvous.leave()
