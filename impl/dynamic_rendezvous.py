@@ -79,7 +79,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             if not store.serves() and store.holds_closed_run():
                 store.wait_for_previous_job(min(_host_exit_timeout(store, params.run_id), options.timeout))
         if params.max_nodes == 1 and store.serves() and (is_alone or not port):
-            options = replace(options, outage_timeout=MAX_DURATION_S)  # No other node can take this job over.
+            # No other node can take this job over.
+            options = replace(options, outage_timeout=MAX_DURATION_S, is_outage_timeout_set=True)
         port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (

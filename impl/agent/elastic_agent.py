@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import os
-import signal
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -18,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import torch
 from torch.distributed.elastic.agent.server.api import RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.metrics.api import put_metric
@@ -31,13 +27,13 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
     RendezvousStoreInfo,
 )
-from torch.distributed.elastic.utils.api import macros
 from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
 
+from rallypoint.impl.agent.environment import recorder_variables, round_variables, spare_commands
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
-from rallypoint.impl.agent.patches import read_failure, replaced, starting_from, why_no_spares
+from rallypoint.impl.agent.patches import read_failure, replaced, starting_from
 from rallypoint.impl.agent.preloading import learning_imports
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.core.errors import UnhealthyNodeError
@@ -46,12 +42,12 @@ from rallypoint.impl.core.log import tell
 from rallypoint.impl.job.driver import Driver, NodeSpec
 from rallypoint.impl.workers.failures import with_root_cause
 from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.hangs import WorkerWatch, recorder_variables
+from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.health import check_health
 from rallypoint.impl.workers.hooks import HookedFunction, startup_path
 from rallypoint.impl.workers.log_folders import LogFolders
 from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.impl.workers.spares import Command, Spares
+from rallypoint.impl.workers.spares import Spares
 from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.impl.workers.workers import LocalWorkers
 from rallypoint.model.job import FAILED, SUCCEEDED
@@ -89,13 +85,10 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import RUNNING
-from rallypoint.model.workers.stopping import Stop
+from rallypoint.model.workers.stopping import plan_stop
 
 logger = logging.getLogger(__name__)
 
-ROUND_VARIABLE = "RALLYPOINT_ROUND"
-FAILURES_VARIABLE = "RALLYPOINT_FAILURE_COUNT"
-ATTEMPT_VARIABLE = "TORCHELASTIC_RESTART_COUNT"
 EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 DEFAULT_STOP_TIMEOUT_S = 30  # For a PyTorch that has no --shutdown-timeout.
 
@@ -156,7 +149,8 @@ class RallypointAgent(_AgentSelector):
         self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
         self._told_of_hangs: set[str] = set()
         self._log_folders = LogFolders()
-        self._spares = Spares(self._handler.options.preload, self._spare_commands(spec))
+        commands = spare_commands(spec, self._handler, getattr(self, "_set_local_rank_env", None))
+        self._spares = Spares(self._handler.options.preload, commands)
         with without_traceback(ValueError):
             self._driver = Driver(self._handler, self._describe_node(spec), self)
         at_once = False
@@ -345,10 +339,8 @@ class RallypointAgent(_AgentSelector):
         self._environments = envs
         self._log_folders.make_room(self._round.attempt, self._round.number)
         for local_rank, environment in envs.items():
-            environment[ROUND_VARIABLE] = str(self._round.number)
-            environment[ATTEMPT_VARIABLE] = str(self._round.attempt)
-            environment[FAILURES_VARIABLE] = str(self._round.failures)
-            environment.update(self._workers.processes.environment(local_rank), **self._recorder_variables())
+            environment.update(round_variables(self._round), **recorder_variables(self._handler.options))
+            environment.update(self._workers.processes.environment(local_rank))
             if not self._handler.options.hook:
                 environment.pop(HOOK_VARIABLE, None)
             if isinstance(self.get_worker_group().spec.entrypoint, str) and (
@@ -356,34 +348,6 @@ class RallypointAgent(_AgentSelector):
             ):
                 environment["PYTHONPATH"] = startup_path()
         super()._setup_local_watchdog(envs)
-
-    def _recorder_variables(self) -> dict[str, str]:
-        version = tuple(map(int, torch.__version__.split(".")[:2]))
-        return recorder_variables(version) if self._handler.options.hang_timeout else {}
-
-    def _spare_commands(self, spec: WorkerSpec) -> list[Command]:
-        if not self._handler.options.preload:
-            return []
-        if problem := why_no_spares(spec):
-            tell(f"the workers start cold in spite of preload: {problem}", logging.WARNING)
-            return []
-        commands = []
-        for local_rank in range(spec.local_world_size):
-            variables: dict[str, Any] = {
-                "LOCAL_RANK": str(local_rank),
-                "LOCAL_WORLD_SIZE": str(spec.local_world_size),
-                "ROLE_NAME": spec.role,
-                "TORCHELASTIC_MAX_RESTARTS": str(spec.max_restarts),
-                "TORCHELASTIC_RUN_ID": self._handler.get_run_id(),
-                "TORCHELASTIC_USE_AGENT_STORE": str(self._handler.use_agent_store),
-                "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
-                **self._recorder_variables(),
-            }
-            if select_device := getattr(self, "_set_local_rank_env", None):
-                select_device(variables, local_rank, spec)
-            arguments = macros.substitute(list(spec.args), str(local_rank))
-            commands.append(Command((sys.executable, *map(str, arguments)), variables))
-        return commands
 
     def wait_for_workers(self, seconds: float, alarms: Sequence[int], *, is_job_ending: bool) -> str:
         assert self._workers is not None
@@ -435,34 +399,16 @@ class RallypointAgent(_AgentSelector):
             tell(ChildFailedError("The workers", self._result.failures), logging.ERROR)
 
     def _end_processes(self, order: StopOrder) -> None:
-        """End all processes of the round, with the signal that this node or a leaving node has received."""
         if self._workers is None or self._workers.is_stopped:
             return
-        if self._result.state == WorkerState.SUCCEEDED and order.sequel is Sequel.END_OF_WORK:
-            self._workers.processes.release()  # What they have left behind may be uploading the result.
+        has_succeeded, has_failed = self._result.state == WorkerState.SUCCEEDED, self._workers.has_failed
+        stop = plan_stop(order, self._signals.handled, self._stop_timeout, has_succeeded, has_failed)
+        if stop is None:
+            self._workers.processes.release()
             return
-        signals, received = self._signals, signal.Signals(order.received_signal) if order.received_signal else None
-        forwarded = min(1, len(signals.received)) if received else 0
-        number = received or signal.SIGTERM
-        if not received and order.peer_signal in signals.handled:
-            number = signal.Signals(order.peer_signal)
-
-        def attend() -> Sequence[signal.Signals]:
-            nonlocal forwarded
-            new = signals.received[forwarded:]
-            forwarded += len(new)
-            return new
-
-        stop = Stop(
-            number=number,
-            timeout_s=self._stop_timeout,
-            is_forwarded=received is not None,
-            is_final=order.sequel is not Sequel.NEXT_ROUND,
-            has_anything_failed=order.has_lost_peer or order.root_cause is not None or self._workers.has_failed,
-        )
-        self._workers.stop(stop, order.root_cause, attend)
+        self._workers.stop(stop, order.root_cause, self._signals.follow(skips_first=stop.is_forwarded))
         self._fatal_exit = self.find_fatal_exit()
-        if not received or order.sequel is Sequel.END_OF_WORK:
+        if not stop.is_forwarded or order.sequel is Sequel.END_OF_WORK:
             self._collect_failures(self._workers, order.root_cause)
 
     def _collect_failures(self, workers: LocalWorkers, cause: Failure | None) -> None:

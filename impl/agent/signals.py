@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -89,6 +89,18 @@ class Signals:
         """Raise SignalException if a signal has not been acknowledged."""
         if len(self.received) > self._acknowledged:
             raise _exception_for(self.received[self._acknowledged])
+
+    def follow(self, *, skips_first: bool) -> Callable[[], list[signal.Signals]]:
+        """Return a function that returns the signals which it has not returned yet."""
+        known = min(1, len(self.received)) if skips_first else 0
+
+        def take_new() -> list[signal.Signals]:
+            nonlocal known
+            new = self.received[known:]
+            known += len(new)
+            return new
+
+        return take_new
 
     def acknowledge(self) -> None:
         self._acknowledged, self._is_holding = len(self.received), False

@@ -66,6 +66,7 @@ class Options:
     node_unit: int = 1
     fatal_exit_codes: tuple[int, ...] = ()
     hook: bool = True
+    is_outage_timeout_set: bool = False
 
 
 DEFAULTS = Options()
@@ -306,7 +307,7 @@ def parse_options(config: Mapping[str, Any], backend: str) -> Options:
             logger.warning("the rendezvous option %s has no effect with this backend", name)
         elif values.setdefault(own, value := OPTION_TABLE[own].read(name, text)) != value:
             raise ValueError(f"{own} and {OPTION_TABLE[own].aliases[0]}: one option, and two values")
-    return Options(**values)
+    return Options(**values, is_outage_timeout_set="outage_timeout" in values)
 
 
 def check_run_id(run_id: object) -> str:

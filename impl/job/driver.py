@@ -16,7 +16,6 @@ from rallypoint.impl.core import outage
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.open_files import reserve_open_files
-from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.job.announcer import Announcer
 from rallypoint.impl.job.connections import Connections
@@ -217,7 +216,7 @@ class Driver:
             stop_s=spec.stop_timeout,
             barrier_s=spec.barrier_timeout,
             outage_s=options.outage_timeout,
-            is_outage_timeout_set=options.outage_timeout != DEFAULTS.outage_timeout,
+            is_outage_timeout_set=options.is_outage_timeout_set,
         )
         return Setup(
             rules=rules,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import time
 from contextlib import suppress
 from datetime import timedelta
@@ -24,15 +23,6 @@ WATCHDOG_KEY = "exception_dump"  # NCCL's watchdog sets it before it aborts a ra
 STORE_TIMEOUT = timedelta(seconds=1)
 HOOK_TIMEOUT_S = 10.0
 GROUP_TIMEOUT_S = 60.0
-RECORDER_ENTRIES = "100"
-
-
-def recorder_variables(torch_version: tuple[int, ...]) -> dict[str, str]:
-    """Return the variables that turn on the flight recorders that are off by default, unless the user has chosen."""
-    names = ["TORCH_HCCL_TRACE_BUFFER_SIZE"]
-    if torch_version < (2, 11) and "TORCH_FR_BUFFER_SIZE" not in os.environ:
-        names.append("TORCH_NCCL_TRACE_BUFFER_SIZE")
-    return {name: RECORDER_ENTRIES for name in names if name not in os.environ}
 
 
 class WorkerWatch:
@@ -70,8 +60,10 @@ class WorkerWatch:
         )
         if amounts is not None:
             with suppress(DistError):
-                counters = Counters(*map(self._store.add, (PROGRESS_KEY, ACTIVITY_KEY), amounts))
-                self._watch = hangs.take_counters(self._watch, counters, self._clock)
+                progress = self._store.add(PROGRESS_KEY, amounts.progress)
+                if not amounts.progress:
+                    counters = Counters(progress, self._store.add(ACTIVITY_KEY, amounts.activity))
+                    self._watch = hangs.take_counters(self._watch, counters, self._clock)
         local_rank = hangs.find_hang(self._watch, self._current, self._clock)
         return None if local_rank is None else (local_rank, self._clock - self._watch.progress_at)
 

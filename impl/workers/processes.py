@@ -26,7 +26,7 @@ from rallypoint.model.workers.stopping import Leftover
 logger = logging.getLogger(__name__)
 
 DATA_LOADER_NAME = b"pt_data_worker"  # PyTorch names them so, after it has replaced their handler for SIGTERM.
-LISTING_INTERVAL_S = 1.0  # A list of all processes takes milliseconds, so it is made only while no collective advances.
+LISTING_INTERVAL_S = 1.0  # A list of all processes takes milliseconds.
 WORK_CPU_S = 0.2
 GPU_QUERY = ("nvidia-smi", "--query-compute-apps=pid", "--format=csv,noheader")
 GPU_QUERY_TIMEOUT_S = 5.0
@@ -47,6 +47,8 @@ class WorkerProcesses:
         self._error_files: Mapping[int, str] = {}
         self._all_pids: frozenset[int] = frozenset()
         self._signalled: set[int] = set()
+        self._shielded: set[int] = set()
+        self._reaped_at = -math.inf
         self._known: set[int] = set()
         self._survivors: set[int] = set()
         self._counts: list[Mapping[str, int]] = []
@@ -101,6 +103,12 @@ class WorkerProcesses:
             except ChildProcessError:  # It was reaped already, or it is the child of a fork server.
                 if self._descriptors.get(local_rank) in ready or not os.path.exists(f"/proc/{pid}"):
                     self._note_exit(local_rank, None)
+        if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
+            self._reaped_at = time.monotonic()
+            self._reap_orphans()
+
+    def awaits_child(self, local_rank: int) -> bool:
+        return procfs.awaits_child(self._hooks.pid_of(local_rank) or self._pids[local_rank])
 
     def exit_alarms(self) -> list[int]:
         return self._hooks.descriptors()
@@ -118,7 +126,7 @@ class WorkerProcesses:
         others = [it for it in guard.list_processes() if it.group == worker != it.pid]
         relayed = {it.pid for it in others if number in RELAYED_SIGNALS and _has_relay(it, RELAY_BASE + number)}
         self._signalled |= {it.pid for it in others} - relayed
-        self._known |= relayed
+        self._shielded |= relayed
         if not relayed:
             guard.send_signal(worker, number)
             return
@@ -129,12 +137,21 @@ class WorkerProcesses:
     def list_leftovers(self) -> tuple[Leftover, ...]:
         leftovers = []
         for process in self._reap_orphans():
-            if process.parent in self._signalled and process.pid not in self._known:
+            if process.parent in self._signalled and process.pid not in self._known | self._shielded:
                 self._signalled.add(process.pid)  # A handler may have started it.
             usage = procfs.read_usage([process.pid])
             work = usage.written_bytes + int(usage.cpu_s / WORK_CPU_S)
             is_loader = process.name == DATA_LOADER_NAME
-            leftovers.append(Leftover(process.pid, process.is_fork, is_loader, process.pid in self._signalled, work))
+            leftovers.append(
+                Leftover(
+                    process.pid,
+                    process.is_fork,
+                    is_loader,
+                    process.pid in self._signalled,
+                    work,
+                    process.pid in self._shielded,
+                )
+            )
             self._known.add(process.pid)
         return tuple(leftovers)
 
@@ -158,8 +175,6 @@ class WorkerProcesses:
         return self._hooks.read_status()
 
     def read_samples(self) -> dict[int, Sample]:
-        if orphans.has_ended_child():
-            self._reap_orphans()
         statuses = self.read_status()
         counts = [status.collectives for status in statuses.values()]
         if any(counts) and counts == self._counts and time.monotonic() > self._listed_at + LISTING_INTERVAL_S:

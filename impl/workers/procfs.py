@@ -22,6 +22,12 @@ def catches(pid: int, number: int) -> bool:
     return bool(int(_read_fields(pid, "status").get(b"SigCgt", b"0"), 16) >> (number - 1) & 1)
 
 
+def awaits_child(pid: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/wchan").read_bytes() == b"do_wait"
+    return False
+
+
 def read_usage(pids: Iterable[int]) -> Usage:
     ticks = read_bytes = written_bytes = 0
     for pid in pids:

@@ -16,9 +16,7 @@ from rallypoint.model.job.evidence import (
     ABORT_CODES,
     HUNG,
     MAX_MESSAGE_LENGTH,
-    OWN,
     PEER,
-    SUDDEN,
     WAITED,
     Evidence,
     Failure,
@@ -30,6 +28,7 @@ from rallypoint.model.workers.failures import (
     classify_failure,
     describe_progress,
     has_waited_to_the_end,
+    is_failing,
     killing_signal,
     most_telling,
 )
@@ -47,8 +46,6 @@ from rallypoint.model.workers.stopping import (
     TerminateLeftovers,
     step_stop,
 )
-
-HANDLING_TIME_S = 0.1
 
 
 class LocalWorkers:
@@ -175,7 +172,8 @@ class LocalWorkers:
             has_handler = self.processes.catches(local_rank, stop.number)
             has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
             workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection))
-        return Survey(tuple(workers), (), signals)
+        awaits_children = all(map(self.processes.awaits_child, self.processes.running))
+        return Survey(tuple(workers), self.processes.list_leftovers() if awaits_children else (), signals)
 
     def _perform(self, action: StopAction, stop: Stop) -> None:
         match action:
@@ -194,7 +192,9 @@ class LocalWorkers:
                     awaited = f"{self._name_ranks(cleaning_up)} to finish handling an exception"
                 elif running:
                     awaited = f"{self._name_ranks(running)} to end"
-                offer = "; another Ctrl-C kills the workers" if stop.number == signal.SIGINT else ""
+                offer = (
+                    "; another Ctrl-C kills the workers" if stop.is_forwarded and stop.number == signal.SIGINT else ""
+                )
                 tell(f"waiting up to {stop.timeout_s:g} s for {awaited}{offer}")
 
     def _failed_exits(self) -> dict[int, int]:
@@ -216,20 +216,9 @@ class LocalWorkers:
         return Failure(kind, self._first_rank + local_rank, exit_code, message)
 
     def _failures_in_progress(self, workers: Mapping[int, WorkerStatus]) -> list[Failure]:
-        """Return the failures of the workers that have raised, and have not ended yet."""
-        failures, doubtful = [], {}
-        for local_rank, status in workers.items():
-            if status.errors and local_rank in self.processes.running:
-                failure = self._describe(local_rank, None, status)
-                if status.is_uncaught or failure.kind in (PEER, WAITED):
-                    failures.append(failure)
-                elif failure.kind in (OWN, SUDDEN) and not status.collectives:  # It may have destroyed its groups.
-                    doubtful[local_rank] = failure
-        if doubtful:  # A healthy program handles exceptions, too, but only for a moment.
-            time.sleep(HANDLING_TIME_S)
-            later = self.processes.read_status()
-            failures += [failure for rank, failure in doubtful.items() if later[rank].errors == workers[rank].errors]
-        return failures
+        running = sorted(self.processes.running & workers.keys())
+        failures = ((workers[rank], self._describe(rank, None, workers[rank])) for rank in running)
+        return [failure for status, failure in failures if is_failing(status, failure.kind)]
 
     def _log_failures(self) -> None:
         """Log a failure before the others learn of it: a scheduler may cancel this node when the first one exits."""

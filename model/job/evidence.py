@@ -26,6 +26,7 @@ LEFT: Final = "left"  # It has closed its groups or is about to, so the devices 
 UNCLEAR: Final = "unclear"
 
 MAX_MESSAGE_LENGTH = 200
+CRASH_CODES = (-9, -11)
 ABORT_CODES = (-6, 134)  # A watchdog ends a worker by SIGABRT, and so does a failed assertion.
 
 
@@ -108,7 +109,10 @@ def find_root_cause(evidence: Sequence[Evidence | None], first: int) -> Finding:
 
     if own := nodes_with(OWN):  # An error that several nodes have, such as a loss of NaN, says nothing against one.
         suspects = [node for node in own if _was_killed(failures[node])] or own
-        return Finding(failures[suspects[0]], suspects[0], is_certain=len(suspects) == 1)
+        node, failure = suspects[0], failures[suspects[0]]
+        if failure.exit_code not in CRASH_CODES and _is_another_node_awaited(known, node):  # It may have its own timer.
+            return Finding(failure._replace(is_only_noticed=True), node, is_certain=False)
+        return Finding(failure, node, is_certain=len(suspects) == 1)
     is_complete, unexplained = len(known) == len(evidence), nodes_with(SUDDEN) + nodes_with(UNKNOWN)
     left = {node for node, report in known.items() if any(it.posture == LEFT for it in report.collectives)}
     if is_complete and nodes_with(WAITED) and not nodes_with(SUDDEN) and not left:

@@ -63,6 +63,11 @@ def classify_failure(exit_code: int | None, symptom: Symptom, status: WorkerStat
     return SUDDEN if status.uses_torch and not status.is_silent and symptom is not Symptom.COLLECTIVE_ERROR else UNKNOWN
 
 
+def is_failing(status: WorkerStatus, kind: str) -> bool:
+    """Has this worker failed, although it has not ended yet? A healthy program handles exceptions, too."""
+    return bool(status.errors) and (status.is_uncaught or status.has_left_groups or kind in (PEER, WAITED))
+
+
 def has_waited_to_the_end(track: Track | None, last: WorkerStatus) -> bool:
     """``track`` ends before the failure, and ``last`` is the worker's last status, which may be of that time, too."""
     if track is None or not track.may_have_waited:

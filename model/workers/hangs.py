@@ -17,6 +17,7 @@ from rallypoint.model.workers.status import Track
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
 EXCHANGES_PER_TIMEOUT = 8
+PROGRESS_REPORTS_PER_TIMEOUT = 3  # These are all the requests that a job which trains sends.
 SAMPLE_INTERVAL_S = 1.0
 MAX_COUNTED_GAP_S = 1.5
 
@@ -70,7 +71,7 @@ def observe(
     if tracks and all(track.posture == UNCLEAR for track in tracks.values()):
         # No counter shows the progress of these workers. If the job hung, one of them would stand in its wait.
         watch = watch._replace(progress_at=max(watch.progress_at, min(track.moved_at for track in tracks.values())))
-    if has_progress and now >= watch.told_progress_at + interval_s:
+    if has_progress and now >= watch.told_progress_at + watch.timeout_s / PROGRESS_REPORTS_PER_TIMEOUT:
         return watch._replace(told_progress_at=now), Counters(progress=1)
     if is_active and not has_progress and now >= watch.told_activity_at + interval_s:
         return watch._replace(told_activity_at=now), Counters(activity=1)

@@ -118,7 +118,12 @@ def follow(track: Track | None, sample: Sample, now: float) -> Track:
         return Track(sample, now, now, now, now)
     last, seconds = track.sample, now - track.sampled_at
     has_progressed, has_moved = has_advanced(last.status, sample.status), last.status.position != sample.status.position
-    is_active = has_progressed or has_moved or _has_worked(last, sample, seconds)
+    is_active = (
+        has_progressed
+        or has_moved
+        or (sample.status.is_saving and not sample.status.is_in_collective)
+        or _has_worked(last, sample, seconds)
+    )
     has_written = sample.total.written_bytes - last.total.written_bytes > BULK_BYTES_PER_S * seconds
     return Track(
         sample,

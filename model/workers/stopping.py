@@ -9,12 +9,14 @@ Nothing is killed before the timeout, except on a Ctrl-C that comes after the lo
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers.status import WorkerStatus
 
-SIGINT, SIGKILL = 2, 9
+SIGINT, SIGKILL, SIGTERM = 2, 9, 15
 CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
 LEFTOVER_IDLE_S = 3.0  # PyTorch's manager of shared memory waits for 2 s before it cleans up.
 SLOW_STOP_S = 2.0
@@ -53,6 +55,8 @@ class Leftover(NamedTuple):
     was_signalled: bool = False
     work: int = 0
     """It rises whenever the process writes or computes."""
+    was_shielded: bool = False
+    """Whether it has missed the signal of its worker, because it has inherited a handler."""
 
 
 class Survey(NamedTuple):
@@ -60,6 +64,7 @@ class Survey(NamedTuple):
 
     workers: tuple[LivingWorker, ...] = ()
     leftovers: tuple[Leftover, ...] = ()
+    """While workers run, they are listed only if all of those wait for a child."""
     signals: tuple[int, ...] = ()
 
 
@@ -108,6 +113,18 @@ class StopStep(NamedTuple):
     """When the next survey is due at the latest. It is None when the stop is over."""
 
 
+def plan_stop(
+    order: StopOrder, handled_signals: Collection[int], timeout_s: float, has_succeeded: bool, has_failed: bool
+) -> Stop | None:
+    """Return None if nothing is to be stopped: what successful workers leave behind may be uploading their result."""
+    is_final = order.sequel is not Sequel.NEXT_ROUND
+    if has_succeeded and is_final:
+        return None
+    number = order.received_signal or (order.peer_signal if order.peer_signal in handled_signals else SIGTERM)
+    has_anything_failed = has_failed or order.has_lost_peer or order.root_cause is not None
+    return Stop(number, timeout_s, bool(order.received_signal), is_final, has_anything_failed)
+
+
 def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     stop, deadline = state.stop, state.began_at + state.stop.timeout_s
     running = frozenset(worker.local_rank for worker in survey.workers)
@@ -124,18 +141,17 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
             actions.append(SignalWorkers(due - hurried, stop.number))
         state = state._replace(signalled=state.signalled | due)
     for number in survey.signals:
-        is_second_ctrl_c = number == stop.number == SIGINT
-        if (
-            state.has_told or not is_second_ctrl_c
-        ):  # An early one may be the same Ctrl-C, which a wrapper has passed on.
-            actions.append(SignalWorkers(running, SIGKILL if is_second_ctrl_c else number))
-            state = state._replace(signalled=state.signalled | running, is_forced=state.is_forced or is_second_ctrl_c)
+        if not number == stop.number == SIGINT:
+            actions.append(SignalWorkers(running, number))
+            state = state._replace(signalled=state.signalled | running)
+        elif state.has_told and stop.is_forwarded:  # An early one may be the same Ctrl-C, passed on by a wrapper.
+            actions.append(SignalWorkers(running, SIGKILL))
+            state = state._replace(signalled=state.signalled | running, is_forced=True)
     if now >= deadline:
         return StopStep(state, (*actions, KillAll()))
-    if not running:
-        state, pids = _choose_leftovers(state, survey.leftovers, now, is_late)
-        if pids:
-            actions.append(TerminateLeftovers(pids))
+    state, pids = _choose_leftovers(state, survey, now, is_late and not running)
+    if pids:
+        actions.append(TerminateLeftovers(pids))
     if now > state.began_at + SLOW_STOP_S and not state.has_told:
         state = state._replace(has_told=True)
         actions.append(TellOfWait(running - state.signalled, running))
@@ -157,17 +173,18 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
     return stop.has_anything_failed and (status.has_left_groups or worker.has_lost_connection or not worker.has_handler)
 
 
-def _choose_leftovers(
-    state: StopState, leftovers: tuple[Leftover, ...], now: float, is_late: bool
-) -> tuple[StopState, frozenset[int]]:
+def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: bool) -> tuple[StopState, frozenset[int]]:
+    """A worker can wait for a fork that was to end on the signal, and save only afterwards."""
+    if not (leftovers := survey.leftovers):
+        return state._replace(idle_since=None), frozenset()
     work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
     idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since
-    candidates = [leftover for leftover in leftovers if not leftover.was_signalled]
+    candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not survey.workers)]
     if is_late:
         chosen = candidates
     elif now - idle_since >= LEFTOVER_IDLE_S:
         chosen = [leftover for leftover in candidates if leftover.is_fork] or candidates
     else:
-        chosen = [leftover for leftover in candidates if leftover.only_loads_data]
+        chosen = [leftover for leftover in candidates if leftover.only_loads_data and not survey.workers]
     state = state._replace(work=work, idle_since=now if chosen else idle_since)
     return state, frozenset(leftover.pid for leftover in chosen)

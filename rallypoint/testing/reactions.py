@@ -156,14 +156,16 @@ def waiting_node_obeys_its_signal(history: History) -> Iterator[str]:
 
 
 def hung_worker_is_killed(history: History) -> Iterator[str]:
-    """Once its peers have given up, a hung worker is named and killed without waiting for ``--shutdown-timeout``."""
+    """Once its peers have given up, a hung worker is named and ended. One with a handler gets the whole timeout."""
     for incident, before, _, until, _ in reactions(history, {FaultKind.HANG_WORKER}):
         deadline = before.ended_at + EVIDENCE_WAIT_S + PROMPT_RECOVERY_S
         if before.connected_at + START_UP_S < incident.time and deadline < until:
             hung = [worker for worker in before.workers if worker.node == incident.fault.node][-1]
             lines = (line for line in history.cluster.logs() if incident.time <= line.time <= deadline)
             is_named = any(line.text.startswith(f"the stacks of rank {hung.rank}:") for line in lines)
-            if not is_named or (hung.ended_at or math.inf) > deadline:
+            if history.nodes[hung.node].spec.stop_s:
+                deadline += SHUTDOWN_TIMEOUT_S
+            if not is_named or min(hung.ended_at or math.inf, until) > deadline:
                 yield f"rank {hung.rank} of {before} has hung, and was not named and killed by {deadline:.1f} s"
 
 

@@ -338,7 +338,7 @@ def test_workers_meet_on_the_etcd_of_the_manifest() -> None:
 
 def test_the_picture_is_the_one_drawn_from_the_transition_table() -> None:
     [block] = [
-        block for block in BLOCKS if block.language == "mermaid" and block.text.split()[0] == mermaid().split()[0]
+        block for block in BLOCKS if block.language == "mermaid" and block.text.split()[:2] == mermaid().split()[:2]
     ]
     assert block.text == mermaid() + "\n"
 

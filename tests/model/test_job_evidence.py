@@ -64,6 +64,7 @@ def offer(name, max_restarts=1, **more):
         ([TIMED_OUT, at(1, 5, WAITING)], 0, WAITED, False),
         ([at(0, 6, WAITING, Failure(WAITED, 0, -6)), at(1, 5, BUSY)], 0, WAITED, False),
         ([at(0, 6, UNCLEAR, Failure(SUDDEN)), at(1, 5, IDLE)], 0, SUDDEN, False),
+        ([at(0, 6, UNCLEAR, Failure(OWN, 0, -14)), at(1, 5, IDLE)], 0, OWN, False),
         ([failed(SUDDEN, -6), RUNS], 0, SUDDEN, True),
         ([failed(SUDDEN, -6), at(1, 0, LEFT)], 0, SUDDEN, False),
         ([Evidence(Failure(SUDDEN, message="an inner error")), at(1, 0, LEFT)], 0, SUDDEN, False),

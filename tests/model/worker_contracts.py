@@ -4,6 +4,7 @@ from contract import Contract, Plant, after, instead
 from hypothesis import strategies as st
 
 from rallypoint.model.job.evidence import OWN, SUDDEN
+from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers import devices, failures, hangs, status, stopping
 from rallypoint.model.workers.failures import Symptom
 from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
@@ -19,14 +20,13 @@ from rallypoint.model.workers.stopping import (
     TerminateLeftovers,
 )
 
-SIGTERM = 15
 FLAG = st.booleans()
 STATUSES = st.builds(
     WorkerStatus, errors=st.sampled_from([(), ("E",)]), is_uncaught=FLAG, is_exiting=FLAG, uses_torch=FLAG
 )
 WORKERS = st.builds(LivingWorker, st.just(0), STATUSES, FLAG, FLAG)
 LEFTOVERS = st.builds(Leftover, st.just(7), FLAG, st.just(False), FLAG, st.integers(0, 2))
-SIGNALS = st.sampled_from([stopping.SIGINT, SIGTERM])
+SIGNALS = st.sampled_from([stopping.SIGINT, stopping.SIGTERM])
 STOPS = st.builds(Stop, SIGNALS, st.integers(0, 20), FLAG, FLAG, FLAG)
 SURVEYS = st.builds(Survey, *(st.lists(kind, max_size=1).map(tuple) for kind in (WORKERS, LEFTOVERS, SIGNALS)))
 HISTORY = {"stop": STOPS, "surveys": st.lists(st.tuples(st.integers(0, 8), SURVEYS), min_size=1, max_size=5)}
@@ -41,6 +41,11 @@ def play(stop, surveys):
         if step.wake_at is None:
             return
         state = step.state
+
+
+def only_a_final_success_leaves_processes_alone(sequel, has_succeeded):
+    stop = stopping.plan_stop(StopOrder(sequel), (), 30, has_succeeded, False)
+    assert (stop is None) == (has_succeeded and sequel is not Sequel.NEXT_ROUND)
 
 
 def every_stop_ends_within_its_timeout(stop, surveys):
@@ -58,6 +63,7 @@ def nobody_is_killed_early_unless_the_log_has_offered_it(stop, surveys):
             assert action != KillAll() or now >= stop.timeout_s
             if isinstance(action, SignalWorkers) and action.number == stopping.SIGKILL:
                 assert has_offered
+                assert stop.is_forwarded
                 assert stop.number == stopping.SIGINT in survey.signals
             has_offered |= isinstance(action, TellOfWait)
 
@@ -99,6 +105,11 @@ def the_wait_for_devices_ends_and_spares_cpus(kinds, is_clean, holders, now):
 
 
 CONTRACTS = (
+    Contract(
+        only_a_final_success_leaves_processes_alone,
+        ("plan_stop",),
+        {"sequel": st.sampled_from(Sequel), "has_succeeded": FLAG},
+    ),
     Contract(every_stop_ends_within_its_timeout, ("step_stop",), HISTORY),
     Contract(nobody_is_killed_early_unless_the_log_has_offered_it, ("step_stop",), HISTORY),
     Contract(
@@ -136,6 +147,13 @@ CONTRACTS = (
     ),
 )
 PLANTS = (
+    Plant(
+        stopping,
+        "plan_stop",
+        "it always stops",
+        after(lambda stop: stop or Stop(15, 30)),
+        "only_a_final_success_leaves_processes_alone",
+    ),
     Plant(
         stopping,
         "step_stop",

@@ -32,6 +32,7 @@ FINISH_TIMEOUT_S = 5
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
 TRAINING_COLLECTIVES = 10  # A script that makes more while it handles one exception trains inside that block.
+C10D = "torch.distributed.distributed_c10d"
 RECORDERS = {
     "gloo": ("torch._C._distributed_c10d", "_dump_fr_trace_json"),
     "nccl": ("torch._C._distributed_c10d", "_dump_nccl_trace_json"),
@@ -116,16 +117,14 @@ class Hook:
             return None
 
     def _read_status(self, is_exiting: bool) -> "dict[str, object]":
+        frames, exceptions = _inspect_threads()
         collectives, backends = _count_collectives()
-        stands_still = (
-            collectives == self._collectives and not is_exiting
-        )  # Training is disturbed as little as possible.
+        stands_still = collectives == self._collectives and not is_exiting  # Otherwise, training is not disturbed.
         self._collectives = collectives
-        self._had_groups |= bool(collectives)
+        # Groups can come and go between two questions, but the exception hook of ``init_process_group`` stays.
+        self._had_groups |= bool(collectives) or getattr(sys.excepthook, "__module__", "") == C10D
         uncaught = self.function_error or _uncaught_error()
-        errors = self._current_errors(uncaught)
-        frames = sys._current_frames()
-        del frames[get_ident()]  # This frame would form a cycle, and keep the tensors of all other frames alive.
+        errors = self._current_errors(uncaught, exceptions.get(self._thread_id))
         frame = frames.get(self._thread_id)
         module = str(frame.f_globals.get("__name__")) if frame else ""
         device = next((kind for kind, (name, _) in DEVICES.items() if _find(name, "_initialized")), "")
@@ -140,14 +139,14 @@ class Hook:
             "has_runtime_error": any(isinstance(error, RuntimeError) for error in errors),
             "is_uncaught": uncaught is not None,
             "is_exiting": is_exiting,
-            "uses_torch": "torch.distributed.distributed_c10d" in sys.modules,
+            "uses_torch": C10D in sys.modules,
             "collectives": collectives,
             "has_left_groups": self._had_groups and not collectives,
             "recorder": _read_recorders(backends) if stands_still else None,
             "is_asynchronous": is_asynchronous,
             "has_left": self._was_asynchronous and (self._has_script_ended or is_destroying or not collectives),
             "has_graphs": bool(device) and stands_still and self._has_graphs(device),
-            "is_in_collective": module == "torch.distributed.distributed_c10d",
+            "is_in_collective": module == C10D,
             "is_in_backward": module.startswith(
                 ("torch.autograd", "torch.nn.parallel", "torch.distributed.", "torch._ops")
             ),
@@ -157,9 +156,8 @@ class Hook:
             "device": device,
         }
 
-    def _current_errors(self, uncaught: "BaseException | None") -> "list[BaseException]":
+    def _current_errors(self, uncaught: "BaseException | None", handled: "Any") -> "list[BaseException]":
         """Return the exception that has ended the script or whose block it is in, and those that led to it."""
-        handled: Any = sys._current_exceptions().get(self._thread_id)
         error = uncaught or (handled[1] if isinstance(handled, tuple) else handled)
         total, errors, since = sum(self._collectives.values()), [], {}
         for _ in range(MAX_ERRORS):
@@ -240,6 +238,19 @@ def _shield_inherited_handlers() -> None:
         _signal.signal(END_SIGNAL, end)
 
 
+def _inspect_threads() -> "tuple[dict[int, FrameType], dict[int, Any]]":
+    """Return the frames and exceptions of the threads. CPython 3.11 deadlocks if it collects garbage meanwhile."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        frames, exceptions = sys._current_frames(), sys._current_exceptions()
+    finally:
+        if was_enabled:
+            gc.enable()
+    del frames[get_ident()]  # This frame would form a cycle, and keep the tensors of all other frames alive.
+    return frames, exceptions
+
+
 def _find(module: str, name: str) -> "Any":
     """Return a name of a module, or None. This imports nothing, and the module may be only half imported."""
     return getattr(sys.modules.get(module), "__dict__", {}).get(name)
@@ -278,7 +289,7 @@ def _describe_error(error: BaseException) -> str:
 
 def _count_collectives() -> "tuple[dict[str, int], set[str]]":
     """Return the sequence number of each process group by its name, and the backends that have been used."""
-    world = _find("torch.distributed.distributed_c10d", "_world")
+    world = _find(C10D, "_world")
     counts: dict[str, int] = {}
     used: set[str] = set()
     for group, name in list(world.pg_names.items()) if world else ():

@@ -158,7 +158,8 @@ class WorkerProcess:
         return status if self.device is None else self.device.describe(status)
 
     def send_signal(self, number: int) -> None:
-        if number == signal.SIGKILL:
+        """A worker that takes time to stop has a handler, which does not run while it hangs."""
+        if number == signal.SIGKILL or (self.is_hung and not (self.has_handler or self.agent.spec.stop_s)):
             self.end(Outcome.STOPPED, -number)
         elif not (self.is_hung or self.is_stopping):
             self.is_stopping = True

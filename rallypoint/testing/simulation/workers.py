@@ -188,6 +188,9 @@ class WorkerProcesses:
     def catches(self, local_rank: int, number: int) -> bool:
         return self._workers[local_rank].has_handler
 
+    def awaits_child(self, local_rank: int) -> bool:
+        return False
+
     def list_leftovers(self) -> tuple[Leftover, ...]:
         return ()
 

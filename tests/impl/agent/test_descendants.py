@@ -2,6 +2,7 @@
 
 import os
 import resource
+import signal
 import subprocess
 
 import pytest
@@ -72,3 +73,25 @@ def test_a_daemon_of_the_worker_ends_and_a_submitted_job_with_its_marks_goes_on(
         alive = is_alive(worker["daemon"]), is_alive(submitted.pid)
         submitted.kill()
     assert alive == (False, True)
+
+
+@isolated(120)
+def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
+    script = """
+        warned = []
+        signal.signal(signal.SIGTERM, lambda *_: warned.append(1))
+        daemon = int(os.popen("setsid sleep 100 >/dev/null & echo $!").read())
+        child = os.fork()
+        say("started")
+        while not warned:
+            time.sleep(0.05)
+        os.waitpid(child, 0), os.kill(daemon, signal.SIGKILL)
+        while os.path.exists(f"/proc/{daemon}"):
+            time.sleep(0.05)
+        say("saved")
+    """
+    job = ScriptJob(C10D, "1").runs(script, "A")
+    job.hears("started", 2)
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(A=1)
+    assert job.said("saved")

@@ -6,7 +6,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, P
 from rallypoint.impl.workers.failures import errors_in_traceback, read_symptom, with_root_cause
 from rallypoint.impl.workers.log_folders import LogFolders
 from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED
-from rallypoint.model.workers.failures import classify_failure
+from rallypoint.model.workers.failures import classify_failure, is_failing
 from rallypoint.model.workers.status import WorkerStatus
 
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"
@@ -58,3 +58,9 @@ def test_a_repeated_attempt_keeps_the_earlier_logs(tmp_path):
         "attempt_0_before_round_2",
         "attempt_0_before_round_3",
     ]
+
+
+def test_a_handled_exception_is_a_failure_only_once_the_worker_has_destroyed_its_groups():
+    status = WorkerStatus(("FileNotFoundError: cache",), uses_torch=True)
+    assert not is_failing(status, OWN)
+    assert is_failing(status._replace(has_left_groups=True), OWN)

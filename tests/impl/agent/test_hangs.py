@@ -25,8 +25,18 @@ WAITS = WorkerStatus(collectives={"0": 50}, is_in_collective=True)
         (WAITS._replace(is_in_collective=False, is_asynchronous=True), False, 101),
         (WAITS._replace(in_long_phase=True), False, None),
         (WAITS, True, None),
+        (WorkerStatus(collectives={"0": 50}, recorder=((50, 49),), is_saving=True), False, 101),
     ],
-    ids=["a rank waits", "nobody waits", "start-up", "groups destroyed", "no recorder", "long phase", "end"],
+    ids=[
+        "a rank waits",
+        "nobody waits",
+        "start-up",
+        "groups destroyed",
+        "no recorder",
+        "long phase",
+        "end",
+        "slow storage",
+    ],
 )
 def test_when_workers_that_stand_still_count_as_hung(status, is_ending, noticed_after_s):
     watch, track = hangs.HangWatch(10), None

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 from contextlib import closing, contextmanager
 
 import pytest
@@ -58,6 +59,23 @@ def test_the_status_is_true_even_if_threads_are_patched(name, tmp_path):
     script, expected = SCRIPTS[name]
     with hooked_worker(script, tmp_path) as hooks:
         assert wait_until(is_as_expected, 30), hooks.read_status()
+
+
+def test_a_collection_of_thread_locals_does_not_deadlock_with_a_question(tmp_path):
+    script = """
+import gc, threading, time
+class Cycle:
+    def __init__(self): self.me, self.local = self, threading.local()
+def step(count): Cycle(), [[] for _ in range(count)], time.sleep(0.0002)
+os.write(1, b'!')
+for count in range(10**9):
+    gc.set_threshold(1 + count % 40), step(count % 7)
+"""
+    with hooked_worker(script, tmp_path) as hooks:
+        for _ in range(2000):
+            hooks.read_status()
+        time.sleep(1)
+        assert wait_until(lambda: not hooks.read_status()[0].is_silent, 30)
 
 
 @isolated(120)
