@@ -1,0 +1,192 @@
+"""Jobs that are composed of a worker's habits and a reason to stop, and what each of them gets done under an agent."""
+
+import fcntl
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import composed_worker
+from hypothesis import strategies as st
+from torch.distributed import run as torchrun
+from torch.distributed.launcher.api import elastic_launch
+from whole_jobs import PATIENCE_S, Job
+
+from rallypoint.live.jobs.cluster import use_release
+from rallypoint.live.processes.network import isolated
+
+PROGRAM = [sys.executable, composed_worker.__file__]
+COMMANDS = {
+    "script": PROGRAM,
+    "function": PROGRAM,
+    "shell": ["sh", "-c", '"$@"; exit $?', "sh", *PROGRAM],
+    "shell with exec": ["sh", "-c", 'exec "$@"', "sh", *PROGRAM],
+    "os.execv": [*PROGRAM, "exec"],
+}
+REASONS = ("success", "exception", "killed", "peer killed", "SIGTERM", "SIGINT", "SIGINT twice", "join", "node lost")
+LOST_IN_A_STEP = "node lost in a long step"
+"""It is not drawn, because the agents differ in it by design."""
+DESCENDANTS = ("child", "fork", "daemon", "forked daemon")
+HELPERS = [(origin, task) for origin in DESCENDANTS for task in ("server", "upload", "cleaner")]
+BATCH_JOB = ("submitted", "server")
+"""A scheduler starts it with the worker's environment, so it is no descendant."""
+SHUTDOWN_TIMEOUT_S = 20
+ECHO_DELAY_S = 0.2  # A wrapper passes on the Ctrl-C that the agent has also received from the terminal.
+
+
+class Case(NamedTuple):
+    """The defaults make the simplest program."""
+
+    reason: str
+    launch: str = "script"
+    handler: str = "none"
+    trains_in: str = "main"
+    last_save: str = "none"
+    save: str = "quick"
+    helpers: tuple[tuple[str, str], ...] = ()
+
+    def __repr__(self):
+        chosen = (f"{name}={value!r}" for name, value in self._asdict().items() if not self._is_default(name))
+        return f"Case({', '.join(chosen)})"
+
+    def simplifications(self):
+        simpler = [self._replace(**{name: default}) for name, default in self._field_defaults.items()]
+        simpler += [self._replace(helpers=(helper,)) for helper in self.helpers]
+        return [case for case in simpler if case != self]
+
+    def _is_default(self, name):
+        return getattr(self, name) == self._field_defaults.get(name)
+
+
+def cases(reason):
+    descendants = st.lists(st.sampled_from(HELPERS), unique=True, max_size=3)
+    return st.builds(
+        Case,
+        reason=st.just(reason),
+        launch=st.sampled_from(list(COMMANDS)),
+        handler=st.sampled_from(["saves", "sets a flag", "exits", "none"]),
+        trains_in=st.sampled_from(["main", "except"]),
+        last_save=st.sampled_from(["finally", "atexit", "thread", "none"]),
+        save=st.sampled_from(["slow", "holds the GIL", "from a device", "quick"]),
+        helpers=st.builds(lambda own, other: (*own, *other), descendants, st.sampled_from([(), (BATCH_JOB,)])),
+    )
+
+
+class Outcome(NamedTuple):
+    facts: frozenset[str]
+    logs: str
+
+
+class ComposedJob(Job):
+    """It has two workers. ``release`` is the folder of an earlier release of rallypoint, or ""."""
+
+    def __init__(self, case, backend, release):
+        self.members = "AB" if case.reason in ("node lost", LOST_IN_A_STEP) else "A"
+        nodes = "1:2" if case.reason == "join" or "B" in self.members else "1"
+        last_call_s = PATIENCE_S if "B" in self.members else 1
+        options = [
+            f"--nproc-per-node={2 // len(self.members)}",
+            "--max-restarts=1",
+            f"--shutdown-timeout={SHUTDOWN_TIMEOUT_S}",
+            "--start-method=fork",
+        ]
+        super().__init__(backend, nodes, *options, conf=f"last_call_timeout={last_call_s}")
+        self.case, self.release, self.command = case, release, COMMANDS[case.launch]
+        (self.path / "case.json").write_text(json.dumps(case._asdict()))
+        self.touch("facts")
+        self._servers_lock = os.open(self.path / "servers.lock", os.O_CREAT | os.O_RDWR)
+        fcntl.flock(self._servers_lock, fcntl.LOCK_EX)
+
+    def facts(self):
+        """Return the process that has noted each fact."""
+        lines = (line.split(" ", 1) for line in (self.path / "facts").read_text().split("\n")[:-1])
+        return {fact: int(pid) for pid, fact in lines}
+
+    def begin(self):
+        for node in self.members:
+            self.start(node, prepare=self._prepare_agent)
+        self._await("rank 0 has started", "rank 1 has started")
+        if BATCH_JOB in self.case.helpers:
+            environment = json.loads((self.path / "submitted.json").read_text())
+            command = composed_worker.helper_command(*BATCH_JOB)
+            self._batch_job = subprocess.Popen(command, env=environment, cwd=self.path, start_new_session=True)
+        self._await(*(f"{origin} {task} has started" for origin, task in self.case.helpers))
+        self.touch("first-round-is-running")
+
+    def stop(self):
+        match reason := self.case.reason:
+            case "success" | "exception":
+                self.touch(reason)
+            case "killed":
+                self._kill_rank(0)
+            case "peer killed":
+                self._kill_rank(1)
+            case "SIGTERM" | "SIGINT":
+                self.send_signal("A", signal.Signals[reason])
+            case "SIGINT twice":
+                self.send_signal("A", signal.SIGINT)
+                time.sleep(ECHO_DELAY_S)
+                self.send_signal("A", signal.SIGINT)
+            case "join":
+                self.start("B", prepare=self._prepare_agent)
+            case "node lost":  # The worker notices it before its agent does, as one does that waits in a collective.
+                self.touch("broken-connection")
+                self._await("a collective has failed")
+                self.signal_node("B", signal.SIGKILL)
+                self._cancel_when_only_servers_run()
+            case _:
+                assert reason == LOST_IN_A_STEP
+                self.signal_node("B", signal.SIGKILL)
+                if self.backend == "c10d":  # The step lasts until the agent has reacted, and PyTorch's never does.
+                    self.touch("broken-connection")
+                self._cancel_when_only_servers_run()
+
+    def outcome(self):
+        """Once the agent has exited, the servers that are left answer and end. All other processes end unasked."""
+        self.until(lambda: "A" in self.exit_codes())
+        fcntl.flock(self._servers_lock, fcntl.LOCK_UN)
+        self.until(lambda: not any(map(is_running, self.facts().values())))
+        facts = set(self.facts())
+        if "B" not in self.members:  # Otherwise the job's end races with its cancellation.
+            facts.add("the job has succeeded" if self.exit_codes()["A"] == 0 else "the job has failed")
+        return Outcome(frozenset(facts), self.logs())
+
+    def _await(self, *facts):
+        self.until(lambda: self.facts().keys() >= set(facts))
+
+    def _cancel_when_only_servers_run(self):
+        """PyTorch's agent would take long to go on without the lost node, and its logging can swallow a SIGTERM."""
+        self.until(lambda: all("server" in fact for fact, pid in self.facts().items() if is_running(pid)))
+        self.send_signal("A", signal.SIGKILL if self.backend == "c10d" else signal.SIGTERM)
+
+    def _kill_rank(self, rank):
+        os.kill(self.facts()[f"rank {rank} has started"], signal.SIGKILL)
+
+    def _prepare_agent(self):
+        if self.backend == "c10d":  # Otherwise PyTorch's newcomer waits for an address that no member publishes.
+            os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+        elif self.release:
+            use_release(self.release, self.backend)
+        if self.case.launch == "function":
+            config, _, _ = torchrun.config_from_args(torchrun.parse_args(sys.argv[1:]))
+            elastic_launch(config, composed_worker.main)()
+            sys.exit()
+
+
+def is_running(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except OSError:
+        return False
+
+
+@isolated(300)
+def run_case(case, backend, release=""):
+    job = ComposedJob(case, backend, release)
+    job.begin()
+    job.stop()
+    return job.outcome()

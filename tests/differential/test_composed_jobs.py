@@ -1,0 +1,141 @@
+"""Whatever a job completes or leaves alive under PyTorch's agent, it completes or leaves alive under ours.
+
+Hypothesis draws the cases. They mostly sleep, so they are run and shrunk side by side, outside its own loop.
+"""
+
+import importlib
+from pathlib import Path
+
+import pytest
+from composed_jobs import DESCENDANTS, LOST_IN_A_STEP, REASONS, Case, cases, run_case
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from scripts import needs_option
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.forks import run_in_forks
+from rallypoint.live.processes.network import isolated
+
+pytestmark = needs_option("--shutdown-timeout")
+
+GUIDE = Path(__file__).parents[2] / "docs/guides/migration.md"
+JOBS_AT_ONCE = 8
+EXAMPLES_PER_CASE = 20  # For each reason to stop, CI's 100 examples become 5 cases.
+HARM = "has run the worker's handler"
+LEFT_BEHIND = "Descendants end with their round"
+ONE_TIMEOUT = "Workers and descendants share one timeout"
+EARLY_SIGNAL = "SIGTERM can come before a collective fails"
+LISTED = {
+    LEFT_BEHIND: Case("exception", helpers=(("daemon", "server"),)),
+    ONE_TIMEOUT: Case("peer killed", trains_in="except", helpers=(("daemon", "upload"),)),
+    EARLY_SIGNAL: Case(LOST_IN_A_STEP, last_save="finally"),
+}
+FOUND_EARLIER = [
+    Case("peer killed", launch="function", handler="saves", trains_in="except", save="slow"),
+    Case("node lost", last_save="finally", save="slow", helpers=(("child", "upload"),)),
+    Case("node lost", launch="function", last_save="thread", save="slow"),
+]
+
+
+def draw_cases(examples):
+    """Return as many cases for each reason. Neighboring examples of Hypothesis are alike, so most are passed over."""
+    drawn = []
+
+    @settings(max_examples=examples)
+    @given(st.tuples(*map(cases, REASONS)))
+    def collect(one_for_each_reason):
+        drawn.append(one_for_each_reason)
+
+    collect()
+    return list(dict.fromkeys(case for row in drawn[::-EXAMPLES_PER_CASE] for case in row))
+
+
+def find_listed(case, fact):
+    """Return the entry of the migration guide by which this fact may be lost under our agent, or ""."""
+    if case.reason != "success" and fact in {f"{origin} server is alive" for origin in DESCENDANTS}:
+        return LEFT_BEHIND
+    has_handler = case.handler != "none" or case.launch == "function"  # A forked function inherits the agent's.
+    if (case.reason, case.trains_in) == ("peer killed", "except") and not has_handler and fact.endswith("finished"):
+        return ONE_TIMEOUT
+    if case.reason == LOST_IN_A_STEP and fact.endswith(("saved", "a collective has failed")):
+        return EARLY_SIGNAL
+    return ""
+
+
+def compare(chosen, release):
+    """Run each case under both agents. Return its differences, each with the log of our agent."""
+    isolated(60)(str)()  # Raise NoNetworkError here, and not in each fork.
+    importlib.import_module("rallypoint.impl.agent.elastic_agent")  # The forks need not import it.
+    runs = [(case, backend) for case in chosen for backend in ("c10d", C10D)]
+    outcomes = dict(run_in_forks(lambda run: run_case(*run, release), runs, JOBS_AT_ONCE))
+    return {case: differences(case, outcomes[case, "c10d"], outcomes[case, C10D]) for case in chosen}
+
+
+def differences(case, theirs, ours):
+    for backend, outcome in ("c10d", theirs), (C10D, ours):
+        if isinstance(outcome, ChildProcessError):
+            return {f"no result under {backend}": str(outcome)}
+    lost, added = theirs.facts - ours.facts, ours.facts - theirs.facts
+    found = [f"only under c10d: {fact}" for fact in lost if HARM not in fact and not find_listed(case, fact)]
+    found += [f"only under rallypoint: {fact}" for fact in added if HARM in fact]
+    return dict.fromkeys(sorted(found), ours.logs)
+
+
+def find_differences(chosen, release=""):
+    """Signals race with the program under either agent, so a difference counts if a second run shows it, too."""
+    first = compare(chosen, release)
+    second = compare([case for case in chosen if first[case]], release)
+    return {(case, text): logs for case in second for text, logs in second[case].items() if text in first[case]}
+
+
+def shrink(case, text):
+    while simpler := [other for other, found in compare(case.simplifications(), "").items() if text in found]:
+        case = simpler[0]
+    return case
+
+
+def describe(found):
+    return "\n".join(f"{text}\n    {case}" for case, text in found)
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(0)  # Each job has a deadline, and the profile sets their number.
+def test_our_agent_destroys_nothing_that_pytorchs_keeps():
+    if found := find_differences([*FOUND_EARLIER, *draw_cases(settings().max_examples)]):
+        (case, text), logs = next(iter(found.items()))
+        smallest = case if text.startswith("no result") else shrink(case, text)  # Each hang costs a whole deadline.
+        pytest.fail(f"{describe(found)}\n\nThe first case shrinks to {smallest}. Its log was:\n{logs}")
+
+
+@pytest.mark.slow
+def test_the_search_finds_the_faults_of_ee20036(unpack_release):
+    found = find_differences(draw_cases(settings.get_profile("ci").max_examples), unpack_release("ee20036"))
+    faults = {name_fault(case, text): (case, text) for case, text in found}
+    faults.pop(None, None)
+    for name, difference in faults.items():
+        print(f"{name}; {describe([difference])}")
+    assert len(faults) >= 3, describe(found)
+
+
+def name_fault(case, text):
+    """Return the known fault of ee20036 that explains a difference, if there is one."""
+    is_save = text.endswith("has saved")
+    signs = {
+        "an inherited handler is run": HARM in text,
+        "a process that is no descendant is stopped": "submitted" in text,
+        "a process is stopped after a success": case.reason == "success" and text.endswith(("finished", "alive")),
+        "a process gets no time to clean up": text.endswith("cleaner has finished"),
+        "one Ctrl-C that arrives twice kills": is_save and case.reason == "SIGINT twice",
+        "the signal comes too late": is_save and case.trains_in == "except" and case.reason in ("join", "peer killed"),
+        "a line of source gets a worker killed": is_save and case.save == "from a device",
+    }
+    return next((name for name, is_shown in signs.items() if is_shown), None)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("entry", LISTED)
+def test_each_accepted_difference_is_real_and_in_the_guide(entry):
+    case = LISTED[entry]
+    theirs, ours = (run_case(case, backend).facts for backend in ("c10d", C10D))
+    assert {find_listed(case, fact) for fact in theirs - ours} == {entry}
+    assert entry in GUIDE.read_text()
