@@ -58,7 +58,7 @@ $(NPU): | setup
 # Apart, too, and with pins of their own: torchx needs an older urllib3.
 frameworks: setup
 	@cmp -s tests/examples/frameworks.txt $(FRAMEWORKS) || { rm -rf $(VENV)/frameworks && \
-	    $(BIN)/python -m pip install -q --no-deps --target $(VENV)/frameworks -r tests/examples/frameworks.txt && \
+	    $(BIN)/python -m pip install -q --no-deps --no-compile --target $(VENV)/frameworks -r tests/examples/frameworks.txt && \
 	    cp tests/examples/frameworks.txt $(FRAMEWORKS); }
 
 # It shortens each start of TLC. Everything works without it.
