@@ -12,4 +12,5 @@ from rallypoint.live.processes.network import isolated
 @isolated(400)
 def test_warm_workers_train_on_hccl_and_a_hung_rank_is_named(cann):
     variables = {**cann.environment, "DEVICE": "npu", "TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}
+    del variables["TORCH_HCCL_ASYNC_ERROR_HANDLING"]  # The flight recorder needs the watchdog, which checks turn off.
     check_warm_workers_and_a_hang(lambda: os.environ.update(variables))
