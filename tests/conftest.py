@@ -46,7 +46,7 @@ TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "c
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
 left_out: Counter[str] = Counter()  # by folder
 LONGEST_FILES = """
-    simulation/test_campaign simulation/test_job_machine
+    simulation/test_campaign simulation/test_job_machine npu/test_faults
     model/test_contracts impl/agent/test_recovery stateful/test_live torchrun/test_dynamic_handler live/test_walks
     tla/test_side_by_side cli/test_cli impl/agent/test_job_end stateful/test_machine_backends tla/test_proofs
     defects/test_defects stateful/test_whole_jobs live/trace/test_trace_judges tla/test_job_graph
