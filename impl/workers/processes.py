@@ -181,7 +181,7 @@ class WorkerProcesses:
             self._families, self._listed_at = procfs.find_descendants(self._hooks.pids()), time.monotonic()
         self._counts = counts
         return {
-            local_rank: Sample(status, procfs.read_usage([pid]), procfs.read_usage(self._families.get(pid, [pid])))
+            local_rank: procfs.read_sample(status, pid, self._families.get(pid, [pid]))
             for local_rank, status in statuses.items()
             if (pid := self._hooks.pid_of(local_rank)) is not None
         }

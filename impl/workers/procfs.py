@@ -11,7 +11,7 @@ from pathlib import Path
 
 from rallypoint.impl.workers.guard import list_processes, read_process
 from rallypoint.model.workers.saves import WrittenFile
-from rallypoint.model.workers.status import Usage
+from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 
 HEAD_BYTES = 512
 STANDARD_OUTPUTS = ("1", "2")
@@ -23,9 +23,15 @@ def catches(pid: int, number: int) -> bool:
 
 
 def awaits_child(pid: int) -> bool:
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/wchan").read_bytes() == b"do_wait"
-    return False
+    return _read_wait_channel(pid) == b"do_wait"
+
+
+def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
+    fields = _read_fields(pid, "status")
+    is_asleep = b"nanosleep" in _read_wait_channel(pid) or b"disk sleep" in fields.get(b"State", b"")
+    return Sample(
+        status, read_usage([pid]), read_usage(family), int(fields.get(b"voluntary_ctxt_switches", 0)), is_asleep
+    )
 
 
 def read_usage(pids: Iterable[int]) -> Usage:
@@ -66,6 +72,12 @@ def list_written_files(pid: int) -> Iterator[WrittenFile]:
                     with open(path, "rb", buffering=0) as file:
                         head = file.read(HEAD_BYTES)
                     yield WrittenFile(os.path.basename(target), head, time.time() - status.st_mtime)
+
+
+def _read_wait_channel(pid: int) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/wchan").read_bytes()
+    return b""
 
 
 def _read_fields(pid: int, name: str) -> dict[bytes, bytes]:

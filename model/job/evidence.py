@@ -73,6 +73,8 @@ class Progress(NamedTuple):
     rank: int
     collectives: int
     posture: str = UNCLEAR
+    is_asleep: bool = False
+    """Whether it is idle on gloo, and surely not in a ``send`` or ``recv``. Those make the counts of ranks differ."""
 
 
 class Evidence(NamedTuple):
@@ -170,6 +172,6 @@ def _find_awaited_worker(evidence: dict[int, Evidence], postures: tuple[str, ...
     for node, worker in free:
         ahead = _ranks_ahead(worker, evidence)
         unclear = {progress.rank for other, progress in everyone if progress.posture == UNCLEAR and other != node}
-        if worker.posture in postures and ahead and unclear <= ahead:
+        if worker.posture in postures and (ahead or worker.is_asleep) and unclear <= ahead:
             return node, worker.rank
     return None

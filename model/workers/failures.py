@@ -86,7 +86,8 @@ def describe_progress(rank: int, status: WorkerStatus, track: Track | None, *, i
     posture = find_posture(status) if stands_still else UNCLEAR
     if track is not None and posture == IDLE and track.posture != IDLE:
         posture = BUSY
-    return [Progress(group, rank, count, posture) for group, count in status.collectives.items()]
+    is_asleep = posture == IDLE and track is not None and track.sample.is_asleep and not status.is_asynchronous
+    return [Progress(group, rank, count, posture, is_asleep) for group, count in status.collectives.items()]
 
 
 def most_telling(failures: Iterable[Failure]) -> Failure | None:

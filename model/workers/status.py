@@ -81,9 +81,14 @@ class Sample(NamedTuple):
     own: Usage = Usage()
     total: Usage = Usage()
     """It includes the worker's descendants, such as those of a DataLoader."""
+    wakeups: int = 0
+    """How often its main thread has slept and woken up."""
+    is_asleep: bool = False
+    """Whether that thread waits for a timer or a disk. A wait for a ``send`` or ``recv`` of gloo looks different."""
 
 
-BUSY_CPU_SHARE = 0.2
+BUSY_CPU_SHARE = 0.1
+BUSY_WAKEUPS_PER_S = 25
 BUSY_BYTES_PER_S = 1 << 16
 BULK_BYTES_PER_S = 1 << 20
 
@@ -143,4 +148,6 @@ def _has_worked(last: Sample, sample: Sample, seconds: float) -> bool:
         return True
     if sample.status.is_asynchronous and find_posture(sample.status) == WAITING:
         return False  # A wait for a device spins.
+    if sample.wakeups - last.wakeups > BUSY_WAKEUPS_PER_S * seconds:
+        return True
     return sample.total.cpu_s - last.total.cpu_s > BUSY_CPU_SHARE * seconds

@@ -60,6 +60,7 @@ def offer(name, max_restarts=1, **more):
         ([TIMED_OUT, at(1, 5, IDLE), at(2, 5, UNCLEAR)], 0, WAITED, False),
         ([TIMED_OUT, at(1, 5, IDLE), at(2, 5, IDLE)], 0, WAITED, False),
         ([TIMED_OUT, at(1, 5, IDLE), RUNS], 0, WAITED, False),
+        ([TIMED_OUT, Evidence(None, (Progress("0", 1, 9, IDLE, is_asleep=True),))], 1, HUNG, True),
         ([TIMED_OUT, at(1, 6, IDLE)], 0, WAITED, False),
         ([TIMED_OUT, at(1, 5, WAITING)], 0, WAITED, False),
         ([at(0, 6, WAITING, Failure(WAITED, 0, -6)), at(1, 5, BUSY)], 0, WAITED, False),

@@ -85,11 +85,17 @@ def a_worker_that_has_waited_is_not_accused(exit_code, symptom):
     assert failures.classify_failure(exit_code, symptom, last, may_have_waited=True) not in (OWN, SUDDEN)
 
 
-def a_hang_is_noticed_at_its_limit(timeout, is_busy, is_waiting):
+def a_hang_is_noticed_at_its_limit(timeout, work, is_waiting):
     last = WorkerStatus(collectives={"0": 50}, is_in_collective=is_waiting)
-    watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not is_busy else 10 * timeout
+    watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not work else 10 * timeout
     for now in range(limit + 2):
-        track = status.follow(track, Sample(last, total=Usage(cpu_s=now if is_busy else 0)), now)
+        track = status.follow(
+            track,
+            Sample(
+                last, total=Usage(cpu_s=now if work == "computes" else 0), wakeups=now * (99 if work == "loops" else 1)
+            ),
+            now,
+        )
         watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
         assert (hangs.find_hang(watch, {0: track}, now) is not None) == (now > limit)
 
@@ -128,7 +134,7 @@ CONTRACTS = (
     Contract(
         a_hang_is_noticed_at_its_limit,
         ("observe", "find_hang"),
-        {"timeout": st.integers(1, 3), "is_busy": FLAG, "is_waiting": FLAG},
+        {"timeout": st.integers(1, 3), "work": st.sampled_from(["", "computes", "loops"]), "is_waiting": FLAG},
     ),
     Contract(
         a_suspension_counts_for_little,

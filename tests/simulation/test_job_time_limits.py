@@ -13,6 +13,7 @@ from scripted_jobs import (
     start,
 )
 
+from rallypoint.model.job.limits import Limits
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation.cluster import installed_program
 
@@ -127,7 +128,7 @@ def test_the_health_command_of_a_newcomer_may_take_longer_than_the_last_call(bac
     with punctual_cluster(JobSpec(backend, 1, 2, conf={"last_call_timeout": "2"})) as cluster:
         start(cluster, "A")
         cluster.start_node("B", rdzv_configs={"health_command": "slow"})
-        assert 10 <= seconds_until_training(cluster, "AB") <= 10 + 2 * REACTION_S
+        assert 10 <= seconds_until_training(cluster, "AB") <= 10 + Limits.save_watch_s + 2 * REACTION_S
         assert round_sizes(cluster) == [1, 2]
 
 
