@@ -83,7 +83,10 @@ class WorkerWatch:
         if is_complete and hangs.is_training(self._current):
             line, level = f"hangs are watched from now on, with a timeout of {self._timeout:g} s", logging.INFO
         elif self._clock > self._complete_at + HOOK_TIMEOUT_S:
-            line, level = "hangs are not watched, because a worker runs without the agent's hook", logging.WARNING
+            line, level = (
+                "hangs are not watched, because a worker runs without the agent's hook (hook=false, or no Python)",
+                logging.WARNING,
+            )
         elif self._current and all(self._clock > it.advanced_at + GROUP_TIMEOUT_S for it in self._current.values()):
             line, level = (
                 "hangs are not watched while no process group counts the workers' collectives",

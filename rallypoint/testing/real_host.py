@@ -329,7 +329,7 @@ class Host:
 
 def _is_guard(pid: int) -> bool:
     try:
-        return b"/agent/guard.py\0" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        return b"/guard.py\0" in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return False
 
