@@ -159,8 +159,8 @@ def tell_watchers(listener: socket.socket, word: bytes) -> None:
                     connection.sendall(word)
 
 
-def read_process(pid: int) -> Process | None:
-    with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+def read_process(pid: int, entry: str = "stat") -> Process | None:
+    with suppress(OSError, IndexError), open(f"/proc/{pid}/{entry}", "rb", buffering=0) as file:
         name, _, rest = file.read().partition(b"(")[2].rpartition(b") ")
         fields = rest.split()
         is_alive = fields[0] not in b"ZX" or int(fields[17]) > 1

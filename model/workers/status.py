@@ -85,9 +85,12 @@ class Sample(NamedTuple):
     """How often its main thread has slept and woken up."""
     is_asleep: bool = False
     """Whether that thread waits for a timer or a disk. A wait for a ``send`` or ``recv`` of gloo looks different."""
+    background_cpu_s: float = 0.0
+    """What its other threads have used."""
 
 
 BUSY_CPU_SHARE = 0.1
+WATCHDOG_CPU_SHARE = 0.2  # The watchdog of an idle group of HCCL takes about a tenth of a core.
 BUSY_WAKEUPS_PER_S = 25
 BUSY_BYTES_PER_S = 1 << 16
 BULK_BYTES_PER_S = 1 << 20
@@ -150,4 +153,6 @@ def _has_worked(last: Sample, sample: Sample, seconds: float) -> bool:
         return False  # A wait for a device spins.
     if sample.wakeups - last.wakeups > BUSY_WAKEUPS_PER_S * seconds:
         return True
-    return sample.total.cpu_s - last.total.cpu_s > BUSY_CPU_SHARE * seconds
+    watchdogs = len(sample.status.collectives) if sample.status.is_asynchronous else 0
+    polling_s = min(sample.background_cpu_s - last.background_cpu_s, watchdogs * WATCHDOG_CPU_SHARE * seconds)
+    return sample.total.cpu_s - last.total.cpu_s - polling_s > BUSY_CPU_SHARE * seconds
