@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from rallypoint.model.job import FAILED, SUCCEEDED, codec, identity, node, planning, ranks
 from rallypoint.model.job import record as records
+from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import (
@@ -292,7 +293,26 @@ _flag, _two, _three, _four = st.booleans(), st.integers(0, 1), st.integers(0, 2)
 _phase = st.integers(0, len(PHASES) - 1)
 _standings = st.lists(st.integers(HERE, LOST), min_size=1, max_size=3)
 
+
+def only_newcomers_can_wait(has_newcomers: bool, has_failed: bool, has_lost: bool) -> None:
+    seen = node.Observation(Record(phase=SUSPECTED if has_failed else RUNNING), newcomers=has_newcomers)
+    call = RollCall((), (), (), (0,) if has_lost else (), (), 1)
+    assert node.can_restart_wait(seen, call) == (has_newcomers and not has_failed and not has_lost)
+
+
+def a_fatal_exit_ends_the_job(restarts: int) -> None:
+    earlier = Failure(round=1)
+    record = Record(round=2, phase=RUNNING, restarts=restarts, first_failure=earlier)
+    failed = records.failed_fatally(record, "a", Failure(exit_code=42))
+    assert (failed.phase, failed.restarts, failed.first_failure) == (FAILED, restarts, earlier)
+    assert failed.root_cause == Failure(exit_code=42, round=2)
+
+
 CONTRACTS = (
+    Contract(
+        only_newcomers_can_wait, ("can_restart_wait",), {"has_newcomers": _flag, "has_failed": _flag, "has_lost": _flag}
+    ),
+    Contract(a_fatal_exit_ends_the_job, ("failed_fatally",), {"restarts": _three}),
     Contract(
         a_finished_node_needs_no_store_unless_it_knows_of_a_failure,
         ("succeeds_without_store",),
@@ -429,6 +449,8 @@ _STREAK, _TEXT, _IDLE = (
 _START, _NEXT = "a_round_starts_only_when_the_last_is_over", "the_next_round_waits_for_whom_it_expects"
 _ALONE = "without_the_record_a_node_counts_for_itself"
 PLANTS = (
+    Plant(node, "can_restart_wait", "never", _NEVER, "only_newcomers_can_wait"),
+    Plant(records, "failed_fatally", "goes on", instead(lambda record, *_: record), "a_fatal_exit_ends_the_job"),
     Plant(
         node, "succeeds_without_store", "always", _ALWAYS, "a_finished_node_needs_no_store_unless_it_knows_of_a_failure"
     ),
