@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from rallypoint.model.job import abstraction, admission, node, planning
-from rallypoint.model.job.evidence import IDLE, WAITING, Evidence, Failure, Progress
+from rallypoint.model.job.evidence import IDLE, OWN, WAITING, Evidence, Failure, Progress
 from rallypoint.model.job.fencing import Sign, find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.machine.actions import ReplaceRecord, WriteReport
@@ -227,7 +227,8 @@ def _evidence(store: Store) -> tuple[Evidence | None, ...]:
     """Workers that have not failed cannot be told from a hung one here, which is the worst case for a verdict."""
     reports, failures = dict(store.reports), dict(store.failures)
     given = {name: Evidence(None, (Progress("", int(name), 0, IDLE),)) for name in reports if reports[name] == PRESENT}
-    given |= {name: Evidence(Failure(kind), (Progress("", int(name), 1, WAITING),)) for name, kind in failures.items()}
+    for name, kind in failures.items():
+        given[name] = Evidence(Failure(kind), () if kind == OWN else (Progress("", int(name), 1, WAITING),))
     return tuple(given.get(member.node) for member in store.members)
 
 
