@@ -4,6 +4,8 @@ import pytest
 
 from rallypoint.testing import JobMachine
 
+pytestmark = pytest.mark.timeout(2700)  # One test plays all jobs of a backend, and CI gives it a quarter of a core.
+
 
 class C10d(JobMachine):
     backend = "rallypoint-c10d"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-import traceback
 from collections.abc import Iterator
+from types import FrameType
 
 FORMER_FUNCTIONS = {
     "Arriving": ("check_program",),
@@ -42,9 +42,17 @@ FORMER_FUNCTIONS = {
 """Stored schedules name functions of earlier releases. These are today's places, with the names that they stand for."""
 
 
+def _frames() -> Iterator[FrameType]:
+    """This runs for every request, and ``traceback.walk_stack`` would also compute each line number."""
+    frame = sys._getframe().f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
 def current_places() -> Iterator[str]:
     """Yield the product's functions on the stack, and the actions and phases of its machine, the innermost first."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    for frame in _frames():
         if frame.f_code.co_name == "_perform_action":
             yield type(frame.f_locals["action"]).__name__
             phase = frame.f_locals["phase"]
@@ -57,6 +65,6 @@ def current_places() -> Iterator[str]:
 
 def is_within(name: str) -> bool:
     """Any Python function can be named, also one of PyTorch. The empty name stands for everywhere."""
-    if not name or any(frame.f_code.co_name == name for frame, _ in traceback.walk_stack(sys._getframe())):
+    if not name or any(frame.f_code.co_name == name for frame in _frames()):
         return True
     return any(name == place or name in FORMER_FUNCTIONS.get(place, ()) for place in current_places())
