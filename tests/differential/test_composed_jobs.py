@@ -76,6 +76,8 @@ def differences(case, theirs, ours):
         if isinstance(outcome, ChildProcessError):
             return {f"no result under {backend}": str(outcome)}
     lost, added = theirs.facts - ours.facts, ours.facts - theirs.facts
+    if case.reason == "join":  # No worker fails then, so our job must succeed. On a busy machine, PyTorch's may not.
+        lost = (lost - {"the job has failed"}) | ({"the job has succeeded"} - ours.facts)
     found = [f"only under c10d: {fact}" for fact in lost if HARM not in fact and not find_listed(case, fact)]
     found += [f"only under rallypoint: {fact}" for fact in added if HARM in fact]
     return dict.fromkeys(sorted(found), ours.logs)
