@@ -302,7 +302,7 @@ def _take_roll_call(phase: Running, node: NodeState, now: float, call: RollCall)
     phase = _with_timers(
         phase,
         suspected=_start(phase.timers.suspected, now) if is_suspected else None,
-        missing=_start(phase.timers.missing, now) if call.missing else None,
+        missing=_start(phase.timers.missing, now) if node.rules.is_disturbed(call) else None,
     )
     missing_s = _elapsed(phase.timers.missing, now)
     is_probe_due = missing_s > grace_s * (phase.failed_probes + 1) / FINISHING_PROBES
