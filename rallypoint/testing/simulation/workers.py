@@ -201,6 +201,7 @@ class WorkerProcesses:
         return {rank: Sample(status) for rank, status in self._read_hooks().items() if not status.is_exiting}
 
     def list_written_files(self) -> list[WrittenFile]:
+        self._traffic = -1  # An agent that watches for a save is not idle, so its next poll must not be skipped.
         return []
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
