@@ -53,7 +53,7 @@ class WorkerWatch:
         self.tracks |= {rank: it for rank, it in self._current.items() if not it.sample.status.has_runtime_error}
         if self._timeout is None:
             return None
-        is_complete = self._processes.running <= samples.keys()
+        is_complete = self._processes.running <= {rank for rank, it in samples.items() if not it.status.is_unreadable}
         self._tell_coverage(is_complete)
         self._watch, amounts = hangs.observe(
             self._watch, self._current, self._clock, is_ending=is_ending or not is_complete
@@ -84,7 +84,7 @@ class WorkerWatch:
             line, level = f"hangs are watched from now on, with a timeout of {self._timeout:g} s", logging.INFO
         elif self._clock > self._complete_at + HOOK_TIMEOUT_S:
             line, level = (
-                "hangs are not watched, because a worker runs without the agent's hook (hook=false, or no Python)",
+                "hangs are not watched, because a worker's hook is off (hook=false), missing or failing",
                 logging.WARNING,
             )
         elif self._current and all(self._clock > it.advanced_at + GROUP_TIMEOUT_S for it in self._current.values()):

@@ -103,7 +103,7 @@ class _Connection:
             if not self.status.is_exiting:
                 self.status = WorkerStatus(**ast.literal_eval(line))
         elif line == "None":
-            self.owes_answer = False
+            self.owes_answer, self.status = False, self.status._replace(is_unreadable=True)
         elif line.startswith("!"):
             self.status = self.status._replace(**ast.literal_eval(line[1:]))
         elif len(self.stacks) < MAX_STACKS_LINES:

@@ -47,11 +47,13 @@ class WorkerStatus(NamedTuple):
     """It is "cuda" or "npu" once the worker has initialized such a device."""
     is_silent: bool = False
     """Whether it has left a question unanswered, so that all the rest may be out of date."""
+    is_unreadable: bool = False
+    """Whether its hook has failed at the last question. Then nothing is known about its progress."""
 
 
 def find_posture(status: WorkerStatus) -> str:
     """Return WAITING, IDLE or UNCLEAR. A count alone never tells, because it rises when a collective is enqueued."""
-    if not status.collectives:
+    if not status.collectives or status.is_unreadable:
         return UNCLEAR
     if status.is_silent:  # gloo releases the GIL while it waits. A call that finds a device's queue full may not.
         return UNCLEAR if status.is_asynchronous else IDLE

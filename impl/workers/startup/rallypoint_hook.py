@@ -113,7 +113,7 @@ class Hook:
     def _try_status(self, is_exiting: bool) -> "dict[str, object] | None":
         try:
             return self._read_status(is_exiting)
-        except Exception:  # The agent takes this for silence, and says so if it lasts.
+        except Exception:  # The agent watches no hangs meanwhile, and says so if this lasts.
             return None
 
     def _read_status(self, is_exiting: bool) -> "dict[str, object]":
