@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec, Outcome, Worker
+from rallypoint.testing.promises import Ledger
 
 ROUND = "RALLYPOINT_ROUND"
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
@@ -105,6 +106,7 @@ class History:
     """By their token."""
     rounds: list[Group] = field(default_factory=list)
     """By RALLYPOINT_ROUND, so with the workers that never connected. Without that variable, by their token."""
+    ledger: Ledger = field(default_factory=Ledger)
 
     def update_groups(self) -> None:
         by_token: dict[object, list[Worker]] = {}
@@ -207,3 +209,13 @@ class History:
         machines = [self.nodes[incident.fault.node].machine for incident in self.faults_of(FATAL_FAULTS)]
         crash_loops = sum(max(0, machines.count(machine) - 2) for machine in set(machines))
         return failed + len(self.faults_of({FaultKind.HANG_WORKER})) + crash_loops
+
+
+def simulated(history: History) -> bool:
+    """Limits on time hold only if no process is starved of CPU, which a real cluster cannot promise."""
+    return history.cluster.is_simulated
+
+
+def simulated_to_its_end(history: History) -> bool:
+    """To look back on a whole job only at its end saves time."""
+    return history.cluster.is_simulated and (history.has_ended or history.is_finishing)

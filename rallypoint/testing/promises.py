@@ -1,0 +1,143 @@
+"""The form of every invariant: the situations that it is about, its named exceptions, and what must then hold.
+
+Each situation is counted as checked or as excused, so an invariant cannot stop applying without anybody noticing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Generic, Protocol, TypeVar
+
+from rallypoint.model.verdicts import NOT_CHECKED
+
+CHECKED = "checked"
+
+
+@dataclass
+class Tally:
+    """For each invariant that was asked for, how many situations it has checked, and each exception has excused."""
+
+    counts: dict[str, Counter[str]] = field(default_factory=dict)
+
+    def __add__(self, other: Tally) -> Tally:
+        return Tally({name: self._of(name) + other._of(name) for name in self.counts | other.counts})
+
+    def _of(self, name: str) -> Counter[str]:
+        return self.counts.get(name, Counter())
+
+    def checked(self, name: str) -> int:
+        return self._of(name)[CHECKED]
+
+    def excused(self, name: str) -> dict[str, int]:
+        return {reason: count for reason, count in self._of(name).most_common() if reason != CHECKED}
+
+    @property
+    def not_checked(self) -> list[str]:
+        return [name for name in self.counts if not self.checked(name)]
+
+    @property
+    def size(self) -> str:
+        return f"{len(self.counts) - len(self.not_checked)} of {len(self.counts)} invariants checked"
+
+    def as_json(self) -> dict[str, object]:
+        return {name: {CHECKED: self.checked(name), "excused": self.excused(name)} for name in self.counts}
+
+    def __str__(self) -> str:
+        return f"{self.size}; {NOT_CHECKED}: {', '.join(self.not_checked)}" if self.not_checked else self.size
+
+
+@dataclass
+class Ledger:
+    """What the invariants have seen of one job."""
+
+    tally: Tally = field(default_factory=Tally)
+    settled: defaultdict[str, set[object]] = field(default_factory=lambda: defaultdict(set))
+    """For each invariant, the situations that it need not look at again."""
+
+
+class HasLedger(Protocol):
+    ledger: Ledger
+
+
+_History = TypeVar("_History", bound=HasLedger)
+_Situation = TypeVar("_Situation")
+_History_contra = TypeVar("_History_contra", contravariant=True)
+_Situation_contra = TypeVar("_Situation_contra", contravariant=True)
+
+
+@dataclass(frozen=True)
+class Excuse(Generic[_History_contra, _Situation_contra]):
+    """An exception to a promise. A test makes sure that the manual has the ``words`` in that ``section``."""
+
+    applies: Callable[[_History_contra, _Situation_contra], bool]
+    section: str
+    """A path within docs/, with the anchor of a heading."""
+    words: str
+
+    @property
+    def name(self) -> str:
+        return self.applies.__name__
+
+
+def excuse(
+    section: str, words: str
+) -> Callable[[Callable[[_History, _Situation], bool]], Excuse[_History, _Situation]]:
+    """Make an exception of a predicate. It is counted under the predicate's name."""
+    return lambda applies: Excuse(applies, section, words)
+
+
+@dataclass(frozen=True)
+class Promise(Generic[_History, _Situation]):
+    """One invariant. Called with the history of a job, it yields the evidence of each violation."""
+
+    name: str
+    about: Callable[[_History], Iterable[_Situation]]
+    unless: Sequence[Excuse[_History, _Situation]]
+    find_violations: Callable[[_History, _Situation], Iterable[str]]
+    """The first line of its docstring is the invariant's definition in the manual."""
+    when: Callable[[_History], bool] | None
+    """Whether it can be judged on this cluster, and at this point of the job."""
+    once: bool
+    """Whether nothing can change the verdict on a situation later. Then only new situations are looked at."""
+
+    def __call__(self, history: _History) -> Iterator[str]:
+        counts, settled = history.ledger.tally.counts, history.ledger.settled[self.name]
+        if self.name not in counts:
+            counts[self.name] = Counter()
+        if self.when is not None and not self.when(history):
+            return
+        total, violations = counts[self.name], list[str]()
+        seen = total if self.once else {}
+        for situation in self.about(history):
+            if self.once and situation in settled:
+                continue
+            verdict = next((each.name for each in self.unless if each.applies(history, situation)), CHECKED)
+            seen[verdict] = seen.get(verdict, 0) + 1
+            total[verdict] = max(total[verdict], seen[verdict])  # To see the same situations again adds nothing.
+            if verdict == CHECKED:
+                violations += self.find_violations(history, situation)
+            if self.once and not violations:
+                settled.add(situation)
+        yield from violations
+
+
+class Promises(dict[str, Promise[Any, Any]]):
+    """Invariants by their names, in the order in which they are checked."""
+
+    def add(
+        self,
+        name: str,
+        about: Callable[[_History], Iterable[_Situation]],
+        unless: Sequence[Excuse[_History, _Situation]] = (),
+        when: Callable[[_History], bool] | None = None,
+        once: bool = False,
+    ) -> Callable[[Callable[[_History, _Situation], Iterable[str]]], Promise[_History, _Situation]]:
+        """Make an invariant of a function that yields what is wrong in one situation."""
+
+        def register(function: Callable[[_History, _Situation], Iterable[str]]) -> Promise[_History, _Situation]:
+            self[name] = Promise(name, about, unless, function, when, once)
+            return self[name]
+
+        return register
