@@ -64,9 +64,10 @@ def command(
             _save(violation, file)
             where = f"{violation.invariant} on {violation.schedule.job.backend}, in {counts[_name(violation)]} jobs"
             click.echo(printable(f"{where}: {violation.evidence}\n  rallypoint replay {file}", "\n"))
+    click.echo(total.tally)
     click.echo(f"{total.verdict}: {total.size}, {total.seconds:.0f} s of CPU")
     found = {"verdict": total.verdict, "seed": seed, "counts": dict(total.counts), "seconds": total.seconds}
-    write_json(json_file, {**found, "violations": dict(counts)})
+    write_json(json_file, {**found, "violations": dict(counts), "invariants": total.tally.as_json()})
     return int(total.verdict != HOLDS)
 
 

@@ -18,6 +18,7 @@ from hypothesis.stateful import get_state_machine_test
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.cluster import Cluster, JobSpec
 from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
+from rallypoint.testing.promises import Tally
 from rallypoint.testing.run import JobRun, Violation, replay, shrink
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
@@ -59,6 +60,7 @@ class Result:
     seconds: float = 0.0
     traces: list[list[AgentTrace]] = field(default_factory=list)
     """The traces of each job of a traced batch."""
+    tally: Tally = field(default_factory=Tally)
 
     def __add__(self, other: Result) -> Result:
         return Result(
@@ -66,6 +68,7 @@ class Result:
             self.violations + other.violations,
             self.seconds + other.seconds,
             self.traces + other.traces,
+            self.tally + other.tally,
         )
 
     @property
@@ -119,6 +122,7 @@ def play_batch(
             is_abandoned = sys.exc_info()[1] is not None  # hypothesis has run out of random bytes.
             if self.has_failed or not is_abandoned:
                 result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
+                result.tally += self.run.history.ledger.tally
                 if self.traces:
                     job = f"job {result.counts['jobs']} on {batch.backend}"
                     texts = self.traces.items()

@@ -24,6 +24,7 @@ from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeSpec
 from rallypoint.testing.invariants import Invariant
 from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
 from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.promises import Tally
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import JobRun, Violation, simplifications
 from rallypoint.testing.schedule import Schedule, Start
@@ -79,11 +80,13 @@ class Result:
     unusable: str = ""
     """Why no job can run here."""
     seconds: float = 0.0
+    tally: Tally = field(default_factory=Tally)
 
     def add(self, other: Result) -> None:
         self.counts.update(other.counts)
         self.largest_world = max(self.largest_world, other.largest_world)
         self.errors += other.errors
+        self.tally += other.tally
         self.unusable = self.unusable or other.unusable
         self.add_findings(other)
 
@@ -96,7 +99,8 @@ class Result:
             return VIOLATED
         if self.errors:
             return HARNESS_FAILED
-        return HOLDS if self.counts["rounds"] and not self.unusable else NOT_CHECKED
+        has_applied = self.counts["rounds"] and invariant not in self.tally.not_checked
+        return HOLDS if has_applied and not self.unusable else NOT_CHECKED
 
     @property
     def verdict(self) -> str:
@@ -154,7 +158,7 @@ def search(
 def summarize(results: Mapping[str, Result], tell: Callable[[str], object]) -> str:
     """Tell each result, and return the worst verdict."""
     for backend, result in results.items():
-        tell(f"{backend}: {result.verdict}, {result.size}\n{result.failure}".strip())
+        tell(f"{backend}: {result.verdict}, {result.size}\n{result.tally}\n{result.failure}".strip())
     return max(
         (result.verdict for result in results.values()), key=(HOLDS, NOT_CHECKED, HARNESS_FAILED, VIOLATED).index
     )
@@ -236,7 +240,7 @@ def _play_once(task: _Task) -> Result:
         return Result(unusable=str(error))
     largest_world = max((worker.world_size for worker in run.cluster.workers() if worker.token), default=0)
     findings = {name: Finding(violation, run.cluster.timeline()) for name, violation in run.violations.items()}
-    return Result(run.counts, largest_world, findings)
+    return Result(run.counts, largest_world, findings, tally=run.history.ledger.tally)
 
 
 def _play_schedule(target: Target, schedule: Schedule) -> _RecordingRun:
