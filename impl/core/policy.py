@@ -14,20 +14,17 @@ from rallypoint.model.job.admission import LastCall
 
 logger = logging.getLogger(__name__)
 
-MAX_UNNOTICED_S = 300.0
-
 
 class Watchdog:
     """Stops the heartbeat of an agent whose main thread is blocked, for example on a full log pipe.
 
     Another thread sends the heartbeats, so the other nodes would wait for that agent for ever. The watchdog fires when
-    it has not been fed for ``patience`` seconds and the node ``is_awaited``. In a round that seems to go on, it fires
-    MAX_UNNOTICED_S later, because the agent may never have started its workers.
+    it has not been fed for ``patience`` seconds, and ``must_fire`` says so for the time that has passed since.
     """
 
-    def __init__(self, patience: float, is_awaited: Callable[[], bool]) -> None:
+    def __init__(self, patience: float, must_fire: Callable[[float], bool]) -> None:
         self._patience = patience
-        self._is_awaited = is_awaited
+        self._must_fire = must_fire
         self._due = time.monotonic() + patience
         self._fired_for: float | None = None
 
@@ -48,7 +45,7 @@ class Watchdog:
         due = self._due
         overdue_s = time.monotonic() - due
         with suppress(RendezvousError):
-            if overdue_s > MAX_UNNOTICED_S or (overdue_s > 0 and self._is_awaited()):
+            if overdue_s > 0 and self._must_fire(overdue_s):
                 self._fired_for = due
 
 

@@ -43,7 +43,7 @@ from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.participant import is_mixed
 from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
-from rallypoint.model.job.admission import PYTORCH_ARRIVAL_S
+from rallypoint.model.job.admission import PyTorchArrival, await_pytorch_node
 from rallypoint.model.job.refusal import NOTICE
 
 if TYPE_CHECKING:
@@ -62,8 +62,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def __init__(self, client: EtcdV2, rules: Rules) -> None:
         super().__init__(client, rules, machine, Worker(""))
         self._refusals = 0
-        self.expects_pytorch_node = False
-        self._held_open_until = 0.0
+        self.arrival = PyTorchArrival()
 
     @property
     def slack(self) -> float:
@@ -83,13 +82,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
         return 0 if worker.seen is None else docs.size(docs.parse(worker.seen))
 
     def _next_look_in_last_call(self, worker: Worker, ends_at: float) -> float | None:
-        """The agent cannot see a waiting node of PyTorch. If it misses the round, it calls the members back again."""
-        if self.expects_pytorch_node:
-            self.expects_pytorch_node = False
-            self._held_open_until = min(ends_at, time.monotonic() + PYTORCH_ARRIVAL_S)
-        if time.monotonic() < self._held_open_until and worker.seen and not is_mixed(docs.parse(worker.seen)):
-            return self._held_open_until
-        return super()._next_look_in_last_call(worker, ends_at)
+        has_arrived = not worker.seen or is_mixed(docs.parse(worker.seen))
+        self.arrival, waits = await_pytorch_node(self.arrival, ends_at, time.monotonic(), has_arrived=has_arrived)
+        return self.arrival.awaited_until if waits else super()._next_look_in_last_call(worker, ends_at)
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.agent_store is not None and machine.lacks_address(worker):
@@ -212,7 +207,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
     def membership_status(self) -> MembershipStatus:
         text, document, keys = self._read_round(self._deadline_after(POLL_TIMEOUT_S))
         if document is not None and document.status == docs.FINAL:  # PyTorch's nodes wait without an id.
-            self._driver.expects_pytorch_node = (document.num_workers_waiting or 0) > len(document.waiters or ())
+            self._driver.arrival = PyTorchArrival((document.num_workers_waiting or 0) > len(document.waiters or ()))
         self._driver.worker = machine.notice(self.rules, self._worker, text)
         if self._worker.pc in (machine.MEMBER, "closed"):
             return machine.membership_status(self.rules, self._worker, text, keys)

@@ -27,6 +27,7 @@ from rallypoint.model.job.machine.actions import (
     AgreeWhetherMixed,
     AwaitAddress,
     AwaitAssignment,
+    CheckOffers,
     CloseWorkerStore,
     CollectOffers,
     Connect,
@@ -56,6 +57,7 @@ from rallypoint.model.job.machine.events import (
     JoinAbandoned,
     Joined,
     MachineInspected,
+    OffersChecked,
     OffersCollected,
     WorkerStoreOpened,
 )
@@ -132,8 +134,10 @@ class Connections:
                 return ExchangeOpened(ticket, self._worker_store.host())
             case PublishOffer(application):
                 self._exchange.publish_offer(application)
-            case AgreeWhetherMixed(ranks):
-                return FoundMixed(ranks) if self._exchange.is_mixed() else None
+            case CheckOffers(count, seconds):
+                return OffersChecked(self._exchange.has_offers(count, seconds))
+            case AgreeWhetherMixed(ranks, proposal):
+                return FoundMixed(ranks) if self._exchange.is_mixed(proposal) else None
             case CollectOffers():
                 return OffersCollected(tuple(self._exchange.collect_offers()))
             case PublishAssignments(assignments):

@@ -50,6 +50,7 @@ from rallypoint.model.job.machine.actions import (
     WorkerAction,
     unwrap,
 )
+from rallypoint.model.job.machine.background import Heartbeat, decide_on_heartbeat
 from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
 from rallypoint.model.job.machine.phases import Phase, StandingAside
 from rallypoint.model.job.machine.state import Ready, Setup
@@ -105,7 +106,7 @@ class Driver:
         self._job = JobStore(rendezvous.job_store(), bell, self._trace)
         self._announcer = Announcer(self._job)
         self._ready = life.begin(setup)
-        self.watchdog = Watchdog(setup.limits.blocked_s, self._is_awaited)
+        self.watchdog = Watchdog(setup.limits.blocked_s, self._must_stop_heartbeat)
         handler.attach_agent(self)
 
     def run(self, event: Event) -> Handover:
@@ -240,10 +241,10 @@ class Driver:
             is_notified=is_notified,
         )
 
-    def _is_awaited(self) -> bool:
-        """Do other nodes wait for this one? The heartbeat's thread asks this when the machine no longer gets to run."""
-        rendezvous = self._rendezvous
-        return not rendezvous.is_member or self._agent.has_guard_struck() or rendezvous.membership_status().stale
+    def _must_stop_heartbeat(self, overdue_s: float) -> bool:
+        is_member, has_guard_struck = self._rendezvous.is_member, self._agent.has_guard_struck()
+        decision = decide_on_heartbeat(overdue_s, is_member=is_member, has_guard_struck=has_guard_struck)
+        return decision is Heartbeat.STOPS or self._rendezvous.membership_status().stale
 
     def judge_last_call(self, joined: int) -> LastCall:
         return LastCall(self._ask(Asked(Topic.LAST_CALL, joined, self._rendezvous.joined_nodes())))

@@ -25,7 +25,6 @@ from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.planning import REFUSE
 from rallypoint.model.job.refusal import NOTICE
 
-OFFER_TIMEOUT = timedelta(seconds=10)
 _KEYS = "rallypoint/job"
 
 
@@ -55,21 +54,23 @@ class RankExchange:
     def publish_offer(self, application: Application) -> None:
         self._store.set(self._offer_keys[self._rank], encode(application))
 
-    def is_mixed(self) -> bool:
-        """Agree with the other nodes on whether the round is mixed. Call it after PyTorch's exchange."""
-        keys = self._offer_keys if self._rank == 0 else self._offer_keys[:1]
+    def has_offers(self, count: int | None, seconds: float) -> bool:
+        """Call it after PyTorch's exchange."""
+        keys = self._offer_keys[:count]
         if os.environ.get("TORCH_ELASTIC_WORKER_IDENTICAL") == "1":  # PyTorch's exchange has waited for nobody.
-            deadline = time.monotonic() + OFFER_TIMEOUT.total_seconds()
+            deadline = time.monotonic() + seconds
             try:
-                self._store.wait(keys, OFFER_TIMEOUT)
+                self._store.wait(keys, timedelta(seconds=seconds))
             except DistStoreError:
                 if time.monotonic() < deadline:
                     raise
-        all_offered = self._store.check(keys)
-        if all_offered and self._rank != 0:
+        return bool(self._store.check(keys))
+
+    def is_mixed(self, proposal: bool | None) -> bool:
+        if proposal is None:
             answer = self._store.get(f"{_KEYS}/mixed")
         else:
-            answer = self._store.compare_set(f"{_KEYS}/mixed", b"", b"no" if all_offered else b"yes")
+            answer = self._store.compare_set(f"{_KEYS}/mixed", b"", b"yes" if proposal else b"no")
         if answer == b"yes":
             self._check_origin("", self._ticket)
         return bool(answer == b"yes")

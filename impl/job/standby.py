@@ -1,4 +1,4 @@
-"""While a node waits as a standby, it watches the process of one member, as that member's neighbour does."""
+"""Performs the steps of a waiting standby, which ``model/job/machine/background.py`` decides."""
 
 from __future__ import annotations
 
@@ -11,10 +11,14 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.impl.job.liveness import LivenessWatcher
 from rallypoint.impl.job.record import JobStore
-from rallypoint.model.job.fencing import choose_watched_member
+from rallypoint.impl.job.requests import perform_on_keys
+from rallypoint.model.job.assignments import Neighbour
+from rallypoint.model.job.machine.actions import DismissSign, KeyAction, WatchNeighbour
+from rallypoint.model.job.machine.background import StandbyState, step_standby
+from rallypoint.model.job.machine.events import Event, News
 from rallypoint.model.job.machine.values import Witness
-from rallypoint.model.job.record import ACTIVE
 from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.state import STOPPED
 
 WATCH_INTERVAL_S = 1.0
 
@@ -38,20 +42,22 @@ class StandbyWatch:
         self._done.set()
 
     def _watch(self, done: threading.Event) -> None:
-        job, watcher, ticket, round_id = None, LivenessWatcher("", 0, ""), "", ""
+        job, watcher = None, LivenessWatcher("", 0, "")
+        state = StandbyState(self._rules, self._name, self.witness)
         while not done.wait(WATCH_INTERVAL_S):
             with suppress(RendezvousError):
                 job = job or JobStore(self._rendezvous.job_store())
-                if watcher.refused.is_set() and self._rules.proves_stop(watcher.sign):
-                    self.witness = Witness()
-                    job.mark_dead(ticket, is_proved=True)
-                    watcher.refused.clear()
-                record = job.read_record()
-                if record.phase not in ACTIVE or record.round_id == round_id:
-                    continue
-                round_id, members = record.round_id, job.read_roster(record.round_id).members
-                if (watched := choose_watched_member(self._name, members)) is not None:
-                    self.witness = Witness(round_id, members, time.monotonic())
-                    watcher.close()
-                    watcher, ticket = LivenessWatcher(watched.host, watched.liveness_port, watched.node), watched.ticket
+                event: Event | None = News(STOPPED, sign=watcher.sign if watcher.refused.is_set() else None)
+                while event is not None:
+                    state, actions = step_standby(state._replace(witness=self.witness), event, time.monotonic())
+                    self.witness, event = state.witness, None
+                    for action in actions:
+                        match action:
+                            case KeyAction():
+                                event = perform_on_keys(action, job, self._rendezvous)
+                            case DismissSign():
+                                watcher.refused.clear()
+                            case WatchNeighbour(Neighbour(_, member, host, port)):
+                                watcher.close()
+                                watcher = LivenessWatcher(host, port, member.node)
         watcher.close()

@@ -21,8 +21,6 @@ PROGRESS_KEY = "rallypoint/long_phase"  # Earlier releases raise it during a lon
 ACTIVITY_KEY = "rallypoint/activity"
 WATCHDOG_KEY = "exception_dump"  # NCCL's watchdog sets it before it aborts a rank.
 STORE_TIMEOUT = timedelta(seconds=1)
-HOOK_TIMEOUT_S = 10.0
-GROUP_TIMEOUT_S = 60.0
 
 
 class WorkerWatch:
@@ -79,21 +77,7 @@ class WorkerWatch:
         """``told`` outlives the round, so that each line appears once."""
         if is_complete:
             self._complete_at = self._clock
-        assert self._timeout is not None
-        if is_complete and hangs.is_training(self._current):
-            line, level = f"hangs are watched from now on, with a timeout of {self._timeout:g} s", logging.INFO
-        elif self._clock > self._complete_at + HOOK_TIMEOUT_S:
-            line, level = (
-                "hangs are not watched, because a worker's hook is off (hook=false), missing or failing",
-                logging.WARNING,
-            )
-        elif self._current and all(self._clock > it.advanced_at + GROUP_TIMEOUT_S for it in self._current.values()):
-            line, level = (
-                "hangs are not watched while no process group counts the workers' collectives",
-                logging.WARNING,
-            )
-        else:
-            return
-        if line not in self._told:
-            self._told.add(line)
-            tell(line, level)
+        log = hangs.describe_coverage(self._watch, self._current, self._complete_at, self._clock)
+        if log is not None and log.line not in self._told:
+            self._told.add(log.line)
+            tell(log.line, getattr(logging, log.level))

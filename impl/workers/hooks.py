@@ -22,10 +22,10 @@ from rallypoint.impl.workers.startup.rallypoint_hook import (
     hooks,
     start,
 )
+from rallypoint.model.job.limits import Limits
 from rallypoint.model.workers.status import WorkerStatus
 
 ANSWER_TIMEOUT_S = 0.1
-SILENCE_S = 0.9
 STACKS_TIMEOUT_S = 0.5
 STACKS_PAUSE_S = 0.03  # The stacks have no end mark, so they are complete after such a pause.
 MAX_STACKS_LINES = 1000
@@ -76,7 +76,7 @@ class _Connection:
             self._unanswered_since = min(self._unanswered_since, time.monotonic())
 
     def note_silence(self) -> None:
-        if self.is_open and time.monotonic() > self._unanswered_since + SILENCE_S:
+        if self.is_open and time.monotonic() > self._unanswered_since + Limits.stall_s:
             self.status = self.status._replace(is_silent=True)
 
     def receive(self) -> None:

@@ -36,6 +36,10 @@ def _has_relay(process: guard.Process, number: int) -> bool:
     return process.is_fork and procfs.catches(process.pid, number)
 
 
+def _has_unshielded_handler(process: guard.Process) -> bool:
+    return process.is_fork and procfs.catches(process.pid, signal.SIGTERM) and not _has_relay(process, END_SIGNAL)
+
+
 class WorkerProcesses:
     """See ``Processes``. No worker is reaped here, because PyTorch does that."""
 
@@ -135,7 +139,7 @@ class WorkerProcesses:
                 os.kill(pid, RELAY_BASE + number if pid in relayed else number)
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        leftovers = []
+        leftovers, lacks_hook = [], len(self._hooks.pids()) < len(self._all_pids)
         for process in self._reap_orphans():
             if process.parent in self._signalled and process.pid not in self._known | self._shielded:
                 self._signalled.add(process.pid)  # A handler may have started it.
@@ -150,6 +154,7 @@ class WorkerProcesses:
                     process.pid in self._signalled,
                     work,
                     process.pid in self._shielded,
+                    lacks_hook and _has_unshielded_handler(process),
                 )
             )
             self._known.add(process.pid)
@@ -157,14 +162,10 @@ class WorkerProcesses:
 
     def terminate_leftover(self, pid: int) -> None:
         self._signalled.add(pid)
-        number: int = signal.SIGTERM
-        if (process := guard.read_process(pid)) is not None and process.is_fork and process.name != DATA_LOADER_NAME:
-            if _has_relay(process, END_SIGNAL):
-                number = END_SIGNAL
-            elif procfs.catches(pid, number) and len(self._hooks.pids()) < len(self._all_pids):
-                return  # Without a hook, nothing tells whether that handler is its own.
+        process = guard.read_process(pid)
+        is_relayed = process is not None and process.name != DATA_LOADER_NAME and _has_relay(process, END_SIGNAL)
         with suppress(OSError):
-            os.kill(pid, number)
+            os.kill(pid, END_SIGNAL if is_relayed else signal.SIGTERM)
 
     def kill(self) -> None:
         if survivors := self._family.kill(set(self._pids.values())):

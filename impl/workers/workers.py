@@ -32,7 +32,7 @@ from rallypoint.model.workers.failures import (
     killing_signal,
     most_telling,
 )
-from rallypoint.model.workers.saves import QUIET_S, may_be_checkpoint
+from rallypoint.model.workers.saves import follow_save
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
@@ -121,11 +121,9 @@ class LocalWorkers:
 
     def is_saving(self) -> bool:
         """Is a process of the round writing a checkpoint, or was it found doing so a moment ago?"""
-        statuses = self.processes.read_status().values()
-        is_marked = any(status.is_saving and not status.is_exiting for status in statuses)
-        if is_marked or any(map(may_be_checkpoint, self.processes.list_written_files())):
-            self._saving_at = time.monotonic()
-        return time.monotonic() < self._saving_at + QUIET_S
+        statuses, files = self.processes.read_status().values(), self.processes.list_written_files()
+        self._saving_at, is_saving = follow_save(self._saving_at, statuses, files, time.monotonic())
+        return is_saving
 
     def forward_signal(self, number: int) -> None:
         """Signal the workers that have a handler. The others would die, and break the collectives of a save."""

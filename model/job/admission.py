@@ -14,10 +14,9 @@ from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job import planning
+from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
-
-PYTORCH_ARRIVAL_S = 2.0  # PyTorch's etcd handler sleeps for a second if it finds the next round being opened.
 
 
 class LastCall(Enum):
@@ -50,6 +49,22 @@ class Arrivals(NamedTuple):
     """How many members that are to return have neither their old lease nor a new one."""
     is_out_of_time: bool = False
     """Whether all members have regrouped, and would have to stop their workers if they waited any longer."""
+
+
+class PyTorchArrival(NamedTuple):
+    """A waiting node of PyTorch's ``etcd`` has no lease. If it misses a round, it calls the members back again."""
+
+    is_expected: bool = False
+    awaited_until: float = 0.0
+
+
+def await_pytorch_node(
+    arrival: PyTorchArrival, last_call_ends_at: float, now: float, *, has_arrived: bool
+) -> tuple[PyTorchArrival, bool]:
+    """Also return whether the last call stays open for that node."""
+    if arrival.is_expected:
+        arrival = PyTorchArrival(awaited_until=min(last_call_ends_at, now + Limits.pytorch_arrival_s))
+    return arrival, now < arrival.awaited_until and not has_arrived
 
 
 def is_between_rounds(record: Record) -> bool:

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
 from rallypoint.model.job.record import Member
-from rallypoint.model.workers.saves import QUIET_S
 
 GRACE_S = 60.0
 KILL_DELAY_S = 1.0  # The guard leaves it to the agent to kill workers that have not stopped in time.
@@ -22,7 +21,7 @@ POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the 
 
 @dataclass(frozen=True)
 class Limits:
-    """All values are in seconds."""
+    """All values are in seconds. Those with a default depend on no option, and can also be read from the class."""
 
     join_s: float
     """A node waits for a round, or for an unreachable store (``join_timeout``)."""
@@ -52,7 +51,7 @@ class Limits:
     """A job with no restart left waits for the members that it has counted on."""
     save_s: float
     """A newcomer waits for workers that write a checkpoint. It is half of ``join_timeout``."""
-    save_watch_s: float = QUIET_S
+    save_watch_s: float = 1.0
     """A newcomer waits in any case while the workers go on, because they may be between two files of a checkpoint."""
     save_answer_s: float = 5.0
     """A newcomer waits for a member that does not say whether its workers save. A slow store adds to this."""
@@ -86,6 +85,30 @@ class Limits:
     """The store's host stays after a success, if a node of the last round had lost its heartbeat."""
     cut_off_reader_s: float = 30.0
     """The store's host waits for a finished node that has not yet learnt the outcome."""
+    unnoticed_s: float = 300.0
+    """A blocked agent keeps its heartbeat beyond ``blocked_s`` if nobody seems to wait for it."""
+    loss_window_s: float = 900.0
+    """The loss of an agent counts against its host."""
+    offer_s: float = 10.0
+    """A node waits for the offers of the others if ``TORCH_ELASTIC_WORKER_IDENTICAL`` is set."""
+    pytorch_arrival_s: float = 2.0
+    """A last call waits for a node of PyTorch's ``etcd``, which sleeps while a round is opened."""
+    stall_s: float = 0.9
+    """A worker's collectives or its hook may stand still before that counts as evidence."""
+    missing_hook_s: float = 10.0
+    """A worker may have no hook before the log says that hangs are not watched."""
+    missing_group_s: float = 60.0
+    """Workers may have no counted collective before the log says the same."""
+    abandoned_file_s: float = 30.0
+    """An open file still counts as a checkpoint after its last change."""
+    slow_stop_s: float = 2.0
+    """Workers may take to stop before the log names them."""
+    leftover_idle_s: float = 3.0
+    """Processes that workers have left behind may be idle before they get SIGTERM."""
+    npu_recovery_s: float = 10.0
+    """New workers wait for the NPU of a killed process, as CANN demands."""
+    device_wait_s: float = 50.0
+    """New workers wait for their devices at most."""
 
     def takeover_s(self, members: Iterable[Member]) -> float:
         """Return how long a doubt must last until the workers of all these members have ended.

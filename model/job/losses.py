@@ -11,26 +11,26 @@ from collections.abc import Collection, Sequence
 
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.identity import host_of
+from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.planning import EXIT, REFUSE, Plan
 from rallypoint.model.job.record import REPEATED_LOSS, Member, Record
 from rallypoint.model.job.roster import Loss, Roster
 from rallypoint.model.job.rules import Rules
 
 LOSSES_BEFORE_FAILURE = 3
-LOSS_WINDOW_S = 900.0
 
 
 def update_losses(
     losses: Sequence[Loss], lost: Sequence[Member], present: Collection[str], now: float
 ) -> tuple[Loss, ...]:
     """Add the members that were ``lost``. Forget old losses, and those of the ``present`` nodes, which were cut off."""
-    kept = [loss for loss in losses if now - loss.time < LOSS_WINDOW_S and loss.node not in present]
+    kept = [loss for loss in losses if now - loss.time < Limits.loss_window_s and loss.node not in present]
     return (*kept, *(Loss(host_of(member.label), member.node, now) for member in lost))
 
 
 def keeps_being_lost(label: str, losses: Sequence[Loss], now: float) -> bool:
     """Has the host of this node lost agents in too many of the recent rounds? Agents lost together count once."""
-    times = {loss.time for loss in losses if loss.host == host_of(label) and now - loss.time < LOSS_WINDOW_S}
+    times = {loss.time for loss in losses if loss.host == host_of(label) and now - loss.time < Limits.loss_window_s}
     return len(times) >= LOSSES_BEFORE_FAILURE
 
 

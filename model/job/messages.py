@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.fates import Fate, Fates, find_missing, group_by_fate
-from rallypoint.model.job.losses import LOSS_WINDOW_S, LOSSES_BEFORE_FAILURE
+from rallypoint.model.job.limits import Limits
+from rallypoint.model.job.losses import LOSSES_BEFORE_FAILURE
 from rallypoint.model.job.record import (
     ADDRESS_UNREACHABLE,
     REPEATED_LOSS,
@@ -77,8 +78,9 @@ def describe_fatal_exit(failure: Failure) -> str:
 
 def describe_repeated_loss(host: str) -> str:
     """Say why the agents of this host are no longer taken back."""
+    minutes = Limits.loss_window_s / 60
     return (
-        f"the agent on {host} was lost {LOSSES_BEFORE_FAILURE} times or more within {LOSS_WINDOW_S / 60:g} minutes "
+        f"the agent on {host} was lost {LOSSES_BEFORE_FAILURE} times or more within {minutes:g} minutes "
         "(is it out of memory?), and --max-restarts is exhausted"
     )
 

@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rallypoint.model.job.evidence import UNCLEAR, WAITING
+from rallypoint.model.job.limits import Limits
+from rallypoint.model.job.machine.actions import Log
 from rallypoint.model.workers.status import Track
 
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
@@ -102,3 +104,14 @@ def is_training(tracks: Mapping[int, Track]) -> bool:
     statuses = [track.sample.status for track in tracks.values()]
     totals = [sum(status.collectives.values()) for status in statuses]
     return bool(totals) and min(totals) > 0 and max(totals) > STARTUP_COLLECTIVES
+
+
+def describe_coverage(watch: HangWatch, tracks: Mapping[int, Track], complete_at: float, now: float) -> Log | None:
+    """Say whether hangs are watched, once that is known. All workers last had a working hook at ``complete_at``."""
+    if complete_at == now and is_training(tracks):
+        return Log(f"hangs are watched from now on, with a timeout of {watch.timeout_s:g} s")
+    if now > complete_at + Limits.missing_hook_s:
+        return Log("hangs are not watched, because a worker's hook is off (hook=false), missing or failing", "WARNING")
+    if tracks and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values()):
+        return Log("hangs are not watched while no process group counts the workers' collectives", "WARNING")
+    return None

@@ -8,8 +8,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from rallypoint.model.job.evidence import BUSY, IDLE, UNCLEAR, WAITING
-
-STALL_S = 0.9  # A worker whose collectives have not moved for this long has stalled. Its agent looks once a second.
+from rallypoint.model.job.limits import Limits
 
 
 class WorkerStatus(NamedTuple):
@@ -113,13 +112,13 @@ class Track(NamedTuple):
     @property
     def posture(self) -> str:
         posture = find_posture(self.sample.status)
-        is_active = self.sampled_at - self.active_at < STALL_S or self.sample.status.in_long_phase
+        is_active = self.sampled_at - self.active_at < Limits.stall_s or self.sample.status.in_long_phase
         return BUSY if posture == IDLE and is_active else posture
 
     @property
     def may_have_waited(self) -> bool:
         """Has it stalled, and does nothing show that it had no collective pending?"""
-        has_stalled = self.sampled_at - self.advanced_at >= STALL_S
+        has_stalled = self.sampled_at - self.advanced_at >= Limits.stall_s
         return has_stalled and bool(self.sample.status.collectives) and self.posture in (WAITING, UNCLEAR)
 
 

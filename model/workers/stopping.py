@@ -13,13 +13,12 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers.status import WorkerStatus
 
 SIGINT, SIGKILL, SIGTERM = 2, 9, 15
 CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
-LEFTOVER_IDLE_S = 3.0  # PyTorch's manager of shared memory waits for 2 s before it cleans up.
-SLOW_STOP_S = 2.0
 STOP_POLL_INTERVAL_S = 0.05
 
 
@@ -57,6 +56,8 @@ class Leftover(NamedTuple):
     """It rises whenever the process writes or computes."""
     was_shielded: bool = False
     """Whether it has missed the signal of its worker, because it has inherited a handler."""
+    may_run_inherited_handler: bool = False
+    """Whether it is a fork that catches SIGTERM and has no hook to shield it. That handler could save a stale model."""
 
 
 class Survey(NamedTuple):
@@ -152,7 +153,7 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     state, pids = _choose_leftovers(state, survey, now, is_late and not running)
     if pids:
         actions.append(TerminateLeftovers(pids))
-    if now > state.began_at + SLOW_STOP_S and not state.has_told:
+    if now > state.began_at + Limits.slow_stop_s and not state.has_told:
         state = state._replace(has_told=True)
         actions.append(TellOfWait(running - state.signalled, running))
     return StopStep(state, tuple(actions), min(deadline, now + STOP_POLL_INTERVAL_S))
@@ -180,9 +181,10 @@ def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: boo
     work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
     idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since
     candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not survey.workers)]
+    candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
     if is_late:
         chosen = candidates
-    elif now - idle_since >= LEFTOVER_IDLE_S:
+    elif now - idle_since >= Limits.leftover_idle_s:
         chosen = [leftover for leftover in candidates if leftover.is_fork] or candidates
     else:
         chosen = [leftover for leftover in candidates if leftover.only_loads_data and not survey.workers]

@@ -8,6 +8,7 @@ from rallypoint.model.job.limits import DEFAULT_LIMITS, compute_limits, roll_cal
 from rallypoint.model.job.machine.common import GUARD_UPDATE_INTERVAL_S
 from rallypoint.model.job.machine.joining import COUNT_AHEAD_S
 from rallypoint.model.job.record import Member
+from rallypoint.model.workers.hangs import SAMPLE_INTERVAL_S
 from rallypoint.spec.node_life import limits_table, phase_diagram
 from rallypoint.spec.sources import ROOT
 
@@ -63,3 +64,9 @@ def test_the_manual_has_the_limits_and_phases_of_today():
     )
     assert limits_table() in (ROOT / "docs/reference/time_limits.md").read_text()
     assert phase_diagram() in (ROOT / "docs/architecture.md").read_text()
+
+
+def test_the_limits_of_workers_fit_what_they_wait_for():
+    assert DEFAULT_LIMITS.stall_s < SAMPLE_INTERVAL_S
+    assert DEFAULT_LIMITS.npu_recovery_s < DEFAULT_LIMITS.device_wait_s < DEFAULT_LIMITS.grace_s
+    assert DEFAULT_LIMITS.leftover_idle_s > 2, "PyTorch's manager of shared memory waits so long before it cleans up"

@@ -203,7 +203,7 @@ def test_one_kill_with_preload_costs_one_restart(environment):
 @pytest.mark.ci
 @isolated(600)
 def test_without_the_wait_for_devices_one_kill_ends_the_job(environment, monkeypatch):
-    monkeypatch.setattr(devices, "NPU_RECOVERY_S", 0)
+    monkeypatch.setattr(devices.Limits, "npu_recovery_s", 0)
     job = kill_a_worker_once(environment, "A")
     job.ends(A=1)
     assert "EJ0001" in job.log("A"), job.logs()

@@ -339,10 +339,20 @@ class PublishOffer(ExchangeAction):
 
 
 @dataclass(frozen=True)
+class CheckOffers(ExchangeAction):
+    """Look for the offers of the first ``count`` nodes, or of all. It is answered by ``OffersChecked``."""
+
+    count: int | None
+    seconds: float
+
+
+@dataclass(frozen=True)
 class AgreeWhetherMixed(ExchangeAction):
     """It is answered by ``FoundMixed`` with these ranks of PyTorch's exchange, or else by ``Done``."""
 
     ranks: Ranks
+    proposal: bool | None
+    """The first proposal of any node counts. With None, this node waits for one."""
 
 
 @dataclass(frozen=True)

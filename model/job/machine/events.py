@@ -193,6 +193,11 @@ class RanksExchanged(Event):
 
 
 @dataclass(frozen=True)
+class OffersChecked(Event):
+    are_present: bool
+
+
+@dataclass(frozen=True)
 class FoundMixed(Event):
     ranks: Ranks
 

@@ -25,6 +25,7 @@ from rallypoint.model.job.machine.actions import (
     AgreeWhetherMixed,
     AwaitAssignment,
     BestEffort,
+    CheckOffers,
     CloseWorkerStore,
     CollectOffers,
     DeleteRound,
@@ -46,6 +47,7 @@ from rallypoint.model.job.machine.events import (
     ExchangeOpened,
     FoundMixed,
     LastRoundRead,
+    OffersChecked,
     OffersCollected,
     RanksExchanged,
     RecordReplaced,
@@ -70,7 +72,13 @@ def step_exchanging(phase: Exchanging, event: Event, node: NodeState, now: float
             offer = PublishOffer(_application(node, now, host, keeps_workers))
             return perform(phase, node, _request(phase, offer), _request(phase, ExchangeAsPyTorch()))
         case RanksExchanged(ranks):
-            return perform(phase, node, _request(phase, AgreeWhetherMixed(ranks)))
+            check = CheckOffers(None if phase.is_coordinator else 1, node.limits.offer_s)
+            return perform(replace(phase, pytorch_ranks=ranks), node, _request(phase, check))
+        case OffersChecked(are_present):
+            assert phase.pytorch_ranks is not None
+            # A node that finds the coordinator's offer leaves the answer to the coordinator, which looks at all offers.
+            proposal = None if are_present and not phase.is_coordinator else not are_present
+            return perform(phase, node, _request(phase, AgreeWhetherMixed(phase.pytorch_ranks, proposal)))
         case Done() if phase.is_coordinator:
             return enter(Coordinating(phase), node, "it has rank 0 in the rendezvous")
         case Done() | Returned():

@@ -12,6 +12,7 @@ from rallypoint.model.job.machine.actions import Action, RaiseError, ReturnResul
 from rallypoint.model.job.machine.events import Asked
 from rallypoint.model.job.machine.values import Meeting, Problem, StopOrder, WorkerStart
 from rallypoint.model.job.node import Node, Observation
+from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import RUNNING, Record
 from rallypoint.model.job.state import NO_RECORD
 
@@ -137,6 +138,7 @@ class Exchanging(Errand):
     is_coordinator: bool
     regroup_until: float | None = None
     """It is set if the workers keep running. A failed exchange costs them, so a lost reply is retried until then."""
+    pytorch_ranks: Ranks | None = None
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,62 @@
+"""The decisions of an agent's other threads, which act while the machine of ``life.py`` cannot make a step.
+
+A standby is blocked in its rendezvous. Meanwhile it watches the process of one member, as that member's neighbour does.
+The heartbeat's thread notices an agent that is blocked for no such reason, for example on a full log pipe.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from rallypoint.model.job.assignments import Neighbour
+from rallypoint.model.job.fencing import choose_watched_member
+from rallypoint.model.job.limits import Limits
+from rallypoint.model.job.machine.actions import Action, DismissSign, MarkDead, ReadRecord, ReadRound, WatchNeighbour
+from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRead
+from rallypoint.model.job.machine.values import Witness
+from rallypoint.model.job.record import ACTIVE
+from rallypoint.model.job.rules import Rules
+
+
+class StandbyState(NamedTuple):
+    rules: Rules
+    name: str
+    witness: Witness
+    round_id: str = ""
+    """The last round whose roster it has read."""
+    watched_ticket: str = ""
+
+
+def step_standby(state: StandbyState, event: Event, now: float) -> tuple[StandbyState, tuple[Action, ...]]:
+    """Each look begins with ``News``, and the answer to the last action is its next event."""
+    match event:
+        case News(sign=sign) if sign is not None and state.rules.proves_stop(sign):
+            mark = MarkDead(state.watched_ticket, is_proved=True)
+            return state._replace(witness=Witness()), (mark, DismissSign(), ReadRecord())
+        case News():
+            return state, (ReadRecord(),)
+        case RecordRead(record) if record.phase in ACTIVE and record.round_id != state.round_id:
+            return state, (ReadRound(record),)
+        case RoundRead(record, roster):
+            state, members = state._replace(round_id=record.round_id), roster.members
+            if (member := choose_watched_member(state.name, members)) is not None:
+                state = state._replace(witness=Witness(record.round_id, members, now), watched_ticket=member.ticket)
+                neighbour = Neighbour(members.index(member), member, member.host, member.liveness_port)
+                return state, (WatchNeighbour(neighbour),)
+    return state, ()
+
+
+class Heartbeat(Enum):
+    STOPS = "stops"
+    STOPS_IF_ROUND_IS_BROKEN = "stops if the round is broken"
+
+
+def decide_on_heartbeat(overdue_s: float, *, is_member: bool, has_guard_struck: bool) -> Heartbeat:
+    """A blocked agent is left behind when others wait for it.
+
+    That also happens at last in a round that seems to go on, because the agent may never have started its workers.
+    """
+    if overdue_s > Limits.unnoticed_s or not is_member or has_guard_struck:
+        return Heartbeat.STOPS
+    return Heartbeat.STOPS_IF_ROUND_IS_BROKEN
