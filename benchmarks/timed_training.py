@@ -12,19 +12,21 @@ import time
 from pathlib import Path
 from typing import Any
 
+STARTUP_STEPS = 10  # hang_timeout does not watch the first collectives of a worker.
+
 
 class Observer:
     def __init__(self) -> None:
         self._node = os.environ["JOB_NODE"]
         self._file = os.open("steps", os.O_WRONLY | os.O_APPEND)
-        self._step = 0
+        self._step = self._resumed_at = 0
         self._client: Any = None
 
     def note(self) -> None:
         os.write(self._file, f"{self._node} {os.getpid()} {time.monotonic()} {self._step}\n".encode())
 
     def resume(self, checkpoint: dict[str, Any] | None) -> dict[str, Any] | None:
-        self._step = checkpoint["step"] if checkpoint else 0
+        self._step = self._resumed_at = checkpoint["step"] if checkpoint else 0
         if "FT_HEARTBEATS" in os.environ:
             self._client = importlib.import_module("nvidia_resiliency_ext.fault_tolerance").RankMonitorClient()
             self._client.init_workload_monitoring()
@@ -35,7 +37,7 @@ class Observer:
         self.note()
         if self._client is not None:
             self._client.send_heartbeat()
-        if (order := Path(f"hang-{self._node}")).exists():
+        if self._step > self._resumed_at + STARTUP_STEPS and (order := Path(f"hang-{self._node}")).exists():
             order.unlink()
             while True:
                 time.sleep(1)

@@ -89,7 +89,7 @@ class Training(Job):
                 started, stepped = (max(notes[index].when for notes in workers) for index in (0, 1))
                 return {"restart_s": started - since, "seconds": stepped - since}
             time.sleep(POLL_INTERVAL_S)
-        raise NotReachedError(f"not in {timeout:g} s")
+        raise NotReachedError(f"not in {timeout:g} s") from TimeoutError(self.logs())
 
     def add_standby(self) -> str:
         """Start a node, and return its name when nothing but the workers is busy: all imports are then done."""

@@ -28,11 +28,12 @@ def awaits_child(pid: int) -> bool:
 
 def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
     fields = _read_fields(pid, "status")
-    is_asleep = b"nanosleep" in _read_wait_channel(pid) or b"disk sleep" in fields.get(b"State", b"")
+    awaits_disk = b"disk sleep" in fields.get(b"State", b"")
+    is_asleep = b"nanosleep" in _read_wait_channel(pid) or awaits_disk
     own, main_thread = read_usage([pid]), read_process(pid, f"task/{pid}/stat")
     background_cpu_s = own.cpu_s - main_thread.cpu_ticks / os.sysconf("SC_CLK_TCK") if main_thread else 0.0
     wakeups = int(fields.get(b"voluntary_ctxt_switches", 0))
-    return Sample(status, own, read_usage(family), wakeups, is_asleep, background_cpu_s)
+    return Sample(status, own, read_usage(family), wakeups, is_asleep, background_cpu_s, awaits_disk)
 
 
 def read_usage(pids: Iterable[int]) -> Usage:

@@ -88,6 +88,8 @@ class Sample(NamedTuple):
     """Whether that thread waits for a timer or a disk. A wait for a ``send`` or ``recv`` of gloo looks different."""
     background_cpu_s: float = 0.0
     """What its other threads have used."""
+    awaits_disk: bool = False
+    """Whether its main thread waits for a disk, as in the ``fsync`` of a checkpoint. No counter rises meanwhile."""
 
 
 BUSY_CPU_SHARE = 0.1
@@ -152,7 +154,7 @@ def _has_worked(last: Sample, sample: Sample, seconds: float) -> bool:
         return True
     if sample.status.is_asynchronous and find_posture(sample.status) == WAITING:
         return False  # A wait for a device spins.
-    if sample.wakeups - last.wakeups > BUSY_WAKEUPS_PER_S * seconds:
+    if sample.awaits_disk or sample.wakeups - last.wakeups > BUSY_WAKEUPS_PER_S * seconds:
         return True
     watchdogs = len(sample.status.collectives) if sample.status.is_asynchronous else 0
     polling_s = min(sample.background_cpu_s - last.background_cpu_s, watchdogs * WATCHDOG_CPU_SHARE * seconds)

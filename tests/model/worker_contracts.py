@@ -89,13 +89,8 @@ def a_hang_is_noticed_at_its_limit(timeout, work, is_waiting):
     last = WorkerStatus(collectives={"0": 50}, is_in_collective=is_waiting)
     watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not work else 10 * timeout
     for now in range(limit + 2):
-        track = status.follow(
-            track,
-            Sample(
-                last, total=Usage(cpu_s=now if work == "computes" else 0), wakeups=now * (99 if work == "loops" else 1)
-            ),
-            now,
-        )
+        usage, wakeups = Usage(cpu_s=now if work == "computes" else 0), now * (99 if work == "loops" else 1)
+        track = status.follow(track, Sample(last, total=usage, wakeups=wakeups, awaits_disk=work == "syncs"), now)
         watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
         assert (hangs.find_hang(watch, {0: track}, now) is not None) == (now > limit)
 
@@ -134,7 +129,7 @@ CONTRACTS = (
     Contract(
         a_hang_is_noticed_at_its_limit,
         ("observe", "find_hang"),
-        {"timeout": st.integers(1, 3), "work": st.sampled_from(["", "computes", "loops"]), "is_waiting": FLAG},
+        {"timeout": st.integers(1, 3), "work": st.sampled_from(["", "computes", "loops", "syncs"]), "is_waiting": FLAG},
     ),
     Contract(
         a_suspension_counts_for_little,

@@ -2,11 +2,15 @@
 
 import os
 import signal
+import subprocess
+import sys
+import time
 
 import pytest
 from scripts import ScriptJob, needs_option
 from warm_and_hung import check_warm_workers_and_a_hang
 
+from rallypoint.impl.workers.procfs import read_sample
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.workers import hangs
@@ -46,6 +50,18 @@ def test_when_workers_that_stand_still_count_as_hung(status, is_ending, noticed_
         if hangs.find_hang(watch, {0: track}, now) is not None:
             break
     assert now == (noticed_after_s or 1000)
+
+
+def test_a_worker_in_an_uninterruptible_wait_is_busy(tmp_path):
+    """The kernel shows the wait for a spawned child as it shows a slow ``fsync``."""
+    os.mkfifo(tmp_path / "pipe")
+    script = "import os; os.posix_spawnp('true', ['true'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, 'pipe', 0, 0)])"
+    status, deadline = WAITS._replace(is_in_collective=False), time.monotonic() + 60
+    with subprocess.Popen([sys.executable, "-c", script], cwd=tmp_path) as worker:
+        while not (sample := read_sample(status, worker.pid, [])).awaits_disk and time.monotonic() < deadline:
+            time.sleep(0.01)
+        (tmp_path / "pipe").write_bytes(b"")
+    assert follow(follow(None, sample, 0), sample, 5).posture == "busy"
 
 
 @pytest.mark.ci
