@@ -47,26 +47,44 @@ class V2Api:
         self._created: dict[str, int] = {}
         self._ends_at: dict[str, float] = {}
         self._history: deque[_Event] = deque(maxlen=HISTORY_EVENTS)
+        self._reads: dict[tuple[str, bool], bytes] = {}
+        """The responses to the reads since the last change. Agents that poll repeat them."""
+        self._ttls_in_reads: list[int] = []
 
     def serve(self, connection: Socket, method: str, target: str, body: str) -> None:
         key, fields = _parse(target, body)
         if "wait" in fields:
             self._watch(connection, _Watch(key, fields.get("recursive") == "true", int(fields["waitIndex"])))
-            return
+        elif method == "GET":
+            self._server.reply(connection, self._read(key, is_recursive=fields.get("recursive") == "true"))
+        else:
+            self._server.reply(connection, self._write(method, key, fields))
+
+    def _read(self, key: str, *, is_recursive: bool) -> bytes:
+        now = self._server.world.now
+        if (ttls := [math.ceil(ends_at - now) for ends_at in self._ends_at.values()]) != self._ttls_in_reads:
+            self._reads, self._ttls_in_reads = {}, ttls
+        if (key, is_recursive) not in self._reads:
+            reply = model.apply(self.store, model.Get(key))[1]
+            if isinstance(reply, model.Failed) and key != "/":
+                response = self._refusal(reply.code, key)
+            else:
+                node = self._describe(key, math.inf if is_recursive else 1)
+                response = self._response(200, {"action": "get", "node": node})
+            self._reads[key, is_recursive] = response
+        return self._reads[key, is_recursive]
+
+    def _write(self, method: str, key: str, fields: Mapping[str, str]) -> bytes:
         old = self.store.get(key)
         action, request = _translate(method, key, fields, old)
         self.store, reply = model.apply(self.store, request)
-        if isinstance(reply, model.Failed) and not (method == "GET" and key == "/"):
-            self._refuse(connection, reply.code, key)
-        elif method == "GET":
-            depth = math.inf if fields.get("recursive") == "true" else 1
-            self._respond(connection, 200, {"action": action, "node": self._describe(key, depth)})
-        else:
-            if action in ("set", "create"):
-                self._created[key] = self.store.index
-            self._set_ttl(key, fields.get("ttl"))
-            content = self._publish(action, key, is_refresh="refresh" in fields)
-            self._respond(connection, 201 if old is None else 200, content)
+        if isinstance(reply, model.Failed):
+            return self._refusal(reply.code, key)
+        if action in ("set", "create"):
+            self._created[key] = self.store.index
+        self._set_ttl(key, fields.get("ttl"))
+        content = self._publish(action, key, is_refresh="refresh" in fields)
+        return self._response(201 if old is None else 200, content)
 
     def _set_ttl(self, key: str, ttl: str | None) -> None:
         self._ends_at.pop(key, None)
@@ -81,6 +99,7 @@ class V2Api:
             self._publish("expire", key)
 
     def _publish(self, action: str, key: str, *, is_refresh: bool = False) -> Mapping[str, Any]:
+        self._reads.clear()
         content = {"action": action, "node": self._describe(key, 0)}
         event = _Event(self.store.index, key, None if is_refresh else content)
         self._history.append(event)
@@ -108,7 +127,7 @@ class V2Api:
 
     def _watch(self, connection: Socket, watch: _Watch) -> None:
         if len(self._history) == HISTORY_EVENTS and watch.since < self._history[0].number:
-            self._refuse(connection, INDEX_CLEARED, "the requested history has been cleared")
+            self._server.reply(connection, self._refusal(INDEX_CLEARED, "the requested history has been cleared"))
             return
         head = f"HTTP/1.1 200 OK\r\nX-Etcd-Index: {self.store.index}\r\nTransfer-Encoding: chunked\r\n\r\n"
         self._server.reply(connection, head.encode())
@@ -121,12 +140,12 @@ class V2Api:
         body = json.dumps(event.content)
         self._server.reply(connection, f"{len(body):x}\r\n{body}\r\n0\r\n\r\n".encode())
 
-    def _refuse(self, connection: Socket, code: int, cause: str) -> None:
+    def _refusal(self, code: int, cause: str) -> bytes:
         content = {"errorCode": code, "message": model.ERROR_NAMES.get(code), "cause": cause, "index": self.store.index}
-        self._respond(connection, _STATUSES.get(code, 400), content)
+        return self._response(_STATUSES.get(code, 400), content)
 
-    def _respond(self, connection: Socket, status: int, content: Mapping[str, Any]) -> None:
-        self._server.reply(connection, self._server.response(status, content, f"X-Etcd-Index: {self.store.index}\r\n"))
+    def _response(self, status: int, content: Mapping[str, Any]) -> bytes:
+        return self._server.response(status, content, f"X-Etcd-Index: {self.store.index}\r\n")
 
 
 @lru_cache(maxsize=1024)
@@ -138,8 +157,6 @@ def _parse(target: str, body: str) -> tuple[str, Mapping[str, str]]:
 
 def _translate(method: str, key: str, fields: Mapping[str, str], old: model.Node | None) -> tuple[str, model.Request]:
     """Return etcd's name of the action, and the model's request."""
-    if method == "GET":
-        return "get", model.Get(key)
     held = "" if old is None else old.value or ""
     ttl = float(fields["ttl"]) if fields.get("ttl") else None
     value = held if "refresh" in fields else fields.get("value", "")

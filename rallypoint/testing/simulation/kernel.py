@@ -106,7 +106,7 @@ class World:
         """All processes share their modules, so each brings its own values of the variables that can change."""
         if process is not self.loaded:
             if self.loaded is not None:
-                for variable in self.loaded.variables:
+                for variable in self.loaded.rebound_variables:
                     variable.value = variable.namespace[variable.name]
             if process is not None:
                 for variable in process.variables:
@@ -150,6 +150,8 @@ class Process:
         self.exit_handlers: list[Callable[[], object]] = []
         self.on_death: list[Callable[[], object]] = []
         self.variables: list[Variable] = []
+        self.rebound_variables: list[Variable] = []
+        """Those that a ``global`` statement names. The others stay the same object."""
         self._deferred: list[tuple[Callable[..., object], tuple[object, ...]]] = []
         world.processes.append(self)
 

@@ -42,6 +42,7 @@ class _Definition(NamedTuple):
 
     expression: CodeType
     slots: list[tuple[dict[str, Any], str]]
+    is_rebound: bool
 
 
 class Program:
@@ -82,7 +83,10 @@ class Program:
         """Give a new process its own values of the global variables."""
         for variable in self._variables:
             value = eval(variable.expression, variable.slots[0][0])
-            process.variables += [Variable(namespace, name, value) for namespace, name in variable.slots]
+            own = [Variable(namespace, name, value) for namespace, name in variable.slots]
+            process.variables += own
+            if variable.is_rebound:
+                process.rebound_variables += own
 
     def _import(
         self, name: str, importer: Any = None, _: object = None, fromlist: Sequence[str] | None = (), level: int = 0
@@ -141,7 +145,7 @@ class Program:
                 case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
                     if name in candidates and value is not None:
                         expression = compile(ast.Expression(value), namespace["__file__"], "eval")
-                        self._variables.append(_Definition(expression, [(namespace, name)]))
+                        self._variables.append(_Definition(expression, [(namespace, name)], name in rebound))
 
     def _can_change(self, value: object) -> bool:
         """A container that starts with content is taken for a table."""

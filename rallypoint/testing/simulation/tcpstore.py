@@ -120,6 +120,8 @@ class TcpStoreServer(Server):
         self._wake_waiters(key)
 
     def _wake_waiters(self, key: bytes) -> None:
+        if not self._awaited:
+            return
         for connection in [connection for connection, keys in self._awaited.items() if key in keys]:
             self._awaited[connection].remove(key)
             if not self._awaited[connection]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from rallypoint.testing.simulation.kernel import Task, WaitQueue, current_task
+from rallypoint.testing.simulation.kernel import PROCESSOR, Task, WaitQueue, current_task
 
 
 class Lock:
@@ -14,7 +14,7 @@ class Lock:
         self._waiters = WaitQueue()
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        task = current_task()
+        task = PROCESSOR.task or current_task()
         task.allow_preemption()
         if self._owner is not None:
             limit = None if timeout < 0 else timeout
@@ -160,7 +160,7 @@ class Local:
 
     def __getattr__(self, name: str) -> Any:
         try:
-            return self._values[current_task(), name]
+            return self._values[PROCESSOR.task or current_task(), name]
         except KeyError:
             raise AttributeError(name) from None
 
