@@ -57,7 +57,8 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     counts = ", ".join(f"{verdicts.count(word)} {word}" for word in dict.fromkeys(verdicts))
     version = max((one.tlc.version for one in judged), default="")
     tool = f"; TLC {version}" if version else ""
-    click.echo(f"{len(verdicts)} runs, {events} events: {counts}; {time.monotonic() - start:.1f} s{tool}")
+    size = f"{_count(len(verdicts), 'run')}, {_count(events, 'event')}"
+    click.echo(f"{size}: {counts}; {time.monotonic() - start:.1f} s{tool}")
     result: dict[str, Any] = {"runs": [_record(one) for one in judged], "tools": {"TLC": version}}
     if jobs and (validation := validate_jobs(jobs)).checked["start"]:
         verdicts.append(validation.verdict)
@@ -71,19 +72,23 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 
+def _count(number: int, singular: str, plural: str = "") -> str:
+    return f"1 {singular}" if number == 1 else f"{number} {plural or singular + 's'}"
+
+
 def _lines(judged: Judged) -> list[str]:
     """A run in words."""
     sources = judged.run.sources
     items = len(judged.timeline.trace.items)
-    lines = [f"{judged.verdict}: {judged.run.root}, {len(sources)} files, {items} events"]
+    lines = [f"{judged.verdict}: {judged.run.root}, {_count(len(sources), 'file')}, {_count(items, 'event')}"]
     if judged.replayed is not None:
-        hidden = f"{judged.replayed.expiries} expiries and {judged.replayed.lost} writes without a reply inferred"
-        lines[0] += f", {hidden}"
+        expiries, writes = _count(judged.replayed.expiries, "expiry", "expiries"), _count(judged.replayed.lost, "write")
+        lines[0] += f", {expiries} and {writes} without a reply inferred"
     for source in sources:
         if source.cut:
             lines.append(f"  {source.path}: the last line was cut off, it is left out")
         if source.unanswered:
-            lines.append(f"  {source.path}: {source.unanswered} requests without a reply at its end")
+            lines.append(f"  {source.path}: {_count(source.unanswered, 'request')} without a reply at its end")
     if judged.verdict != HOLDS and judged.untraced:
         lines.append(f"  nodes of this run without a trace: {', '.join(judged.untraced)}")
     if judged.verdict != HOLDS and (other := judged.run.other_etcd) is not None:
