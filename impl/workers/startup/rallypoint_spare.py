@@ -169,6 +169,7 @@ def _become_worker(setting: str) -> None:
         print(f"rallypoint: rank {environment.get('RANK')} starts cold: {problem}", file=sys.stderr, flush=True)
         _redirect_outputs(outputs)
         os.execve(sys.executable, sys.orig_argv, environment)
+    _confirm_warm_start(environment)
     _redirect_outputs(outputs)
     preload.replay_output()
     for name, value in changes.items():  # The imports may have set variables, too, which must stay.
@@ -180,6 +181,16 @@ def _become_worker(setting: str) -> None:
     preload.warn_of_late_variables()
     if import_log:
         sys.meta_path.insert(0, ImportRecorder(import_log))
+
+
+def _confirm_warm_start(environment: "dict[str, str]") -> None:
+    """One line for each node is enough, because every worker that starts cold says so."""
+    if environment.get("LOCAL_RANK") == "0" and environment.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG"):
+        line = f"rallypoint: rank {environment['RANK']} starts warm, with {len(sys.modules)} modules preloaded\n"
+        try:  # noqa: SIM105 (contextlib may not be loaded)
+            os.write(2, line.encode())
+        except OSError:
+            pass
 
 
 def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:

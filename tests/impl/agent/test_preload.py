@@ -60,6 +60,7 @@ def test_a_warm_worker_behaves_like_a_cold_one(program):
         job.touch("finish")
         job.ends(A=0)
         assert [worker["is_warm"] for worker in workers] == [conf == "preload=torch"] * 2
+        assert re.findall(r"rank (\d) starts warm", job.log("A")) == ([] if conf == "preload=false" else ["0"])
         assert workers[0]["number"] != workers[1]["number"]
         assert not any(map(is_alive, imports_of(job)))
         outputs = [file.read_text() for file in job.path.glob("logs/**/stdout.log")]
@@ -106,6 +107,7 @@ def test_a_doubtful_import_makes_the_worker_start_cold(conf, torch, reason):
     job = job_with(conf=conf, torch=torch).runs(SCRIPT, "A")
     job.hears("started", is_warm=False)
     assert f"rank 0 starts cold: {reason}" in job.log("A")
+    assert "starts warm" not in job.log("A")
 
 
 @pytest.mark.parametrize(
