@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
+import re
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -33,6 +35,7 @@ def rallypoint() -> Creator:
 
         return _create(create_handler, _for_etcd(params))
 
+    _watch_for_unparsable_conf()  # This serves all our backends, because torch calls every entry point.
     return _explaining_errors(create)
 
 
@@ -80,14 +83,31 @@ def rallypoint_etcd_v2() -> Creator:
     return _explaining_errors(create)
 
 
+def _watch_for_unparsable_conf() -> None:
+    """torchrun fails on a list such as ``fatal_exit_codes=42,43`` before it calls any creator."""
+
+    def read_option(name: str) -> str:
+        given = re.findall(rf"\0--rdzv[-_]{name}[=\0]([^\0]*)", "\0".join(map(str, sys.argv)))
+        return str(given[-1]) if given else os.environ.get(f"PET_RDZV_{name.upper()}", "")
+
+    if read_option("backend").startswith("rallypoint") and re.search(",[^=]*(,|$)", read_option("conf")):
+        from rallypoint.impl.agent.output import explain_unparsable_conf
+
+        explain_unparsable_conf()
+
+
 def _explaining_errors(create: Creator) -> Creator:
     def create_or_explain(params: RendezvousParameters) -> RendezvousHandler:
         from torch.distributed.elastic.rendezvous import RendezvousError
 
         from rallypoint.impl.agent.output import without_traceback
+        from rallypoint.impl.agent.private_names import check_private_names
+        from rallypoint.impl.core.options import normalize_config, parse_options
         from rallypoint.model.errors import UnusableError
 
         with without_traceback(ValueError, UnusableError, RendezvousError):
+            config = normalize_config(params.config)
+            check_private_names(parse_options({name: config.get(name) for name in ("hook", "preload")}, "etcd"))
             return create(params)
 
     return create_or_explain

@@ -1,12 +1,11 @@
 """Our subclass of PyTorch's ``LocalElasticAgent``, and the seam by which PyTorch's launcher comes to use it.
 
-This is the only module that uses private names of PyTorch's agent, and ``PRIVATE_NAMES`` lists them. PyTorch starts the
+This is the only module that uses private names of PyTorch's agent, and ``private_names`` lists them. PyTorch starts the
 workers and collects their results. The ``Driver`` says when, and with which ranks. ``LocalWorkers`` stops them.
 """
 
 from __future__ import annotations
 
-import inspect
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -91,24 +90,6 @@ logger = logging.getLogger(__name__)
 
 EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 DEFAULT_STOP_TIMEOUT_S = 30  # For a PyTorch that has no --shutdown-timeout.
-
-PRIVATE_METHODS = {
-    "_invoke_run": 1,
-    "_initialize_workers": 1,
-    "_restart_workers": 1,
-    "_rendezvous": 1,
-    "_assign_worker_ranks": 4,
-    "_start_workers": 1,
-    "_setup_local_watchdog": 1,
-    "_monitor_workers": 1,
-    "_shutdown": 0,
-    "_exit_barrier": 0,
-    "_record_metrics": 1,
-    "_record_worker_events": 1,
-}
-"""The private methods that are called or overridden here, and with how many arguments."""
-PRIVATE_NAMES = (*PRIVATE_METHODS, "_remaining_restarts", "_exit_barrier_timeout", "_in_exit_barrier")
-"""Any other private name is looked up as a string, with a fallback for a PyTorch that lacks it."""
 
 
 class _AgentSelector(LocalElasticAgent):
@@ -358,7 +339,7 @@ class RallypointAgent(_AgentSelector):
         if self._workers.has_failed:
             return FAILED
         # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
-        with replaced(getattr(self, "_pcontext", None), "close", lambda *_, **__: None):
+        with replaced(self._pcontext, "close", lambda *_, **__: None):
             self._poll_pytorch()
         state = self._result.state
         if state == WorkerState.FAILED:
@@ -463,23 +444,15 @@ class _HandlerThatJoinsBy:
 def install_agent() -> None:
     """Make PyTorch's launcher choose our agent for our handlers. It creates the handler first, which calls this.
 
-    With an unknown version of PyTorch, or another agent class in the launcher, the handler works alone.
+    With another agent class in the launcher, the handler works alone.
     """
     current = vars(launcher).get("LocalElasticAgent")
     kind = current.func if isinstance(current, partial) else current
-    alone = "%s, so a lost node may cost a restart or fail the job"
-    if changed := [name for name, count in PRIVATE_METHODS.items() if not _has_method(name, count)]:
-        logger.warning(alone, f"this version of PyTorch has changed its agent's {', '.join(changed)}")
-    elif kind is LocalElasticAgent:
+    if kind is LocalElasticAgent:
         selector = partial(_AgentSelector, **current.keywords) if isinstance(current, partial) else _AgentSelector
         vars(launcher)["LocalElasticAgent"] = selector
     elif not (kind is _AgentSelector or (isinstance(kind, type) and issubclass(kind, RallypointAgent))):
-        logger.warning(alone, "PyTorch's launcher has been given an agent that is not a RallypointAgent")
-
-
-def _has_method(name: str, argument_count: int) -> bool:
-    try:
-        inspect.signature(getattr(LocalElasticAgent, name)).bind(*[None] * (1 + argument_count))
-    except (AttributeError, TypeError):
-        return False
-    return True
+        logger.warning(
+            "PyTorch's launcher has been given an agent that is not a RallypointAgent, "
+            "so a lost node may cost a restart or fail the job"
+        )

@@ -46,3 +46,18 @@ def without_traceback(*kinds: type[Exception]) -> Iterator[None]:
         if is_under_torchrun() and os.environ.get("LOGLEVEL") != "DEBUG":
             sys.excepthook = show
         raise
+
+
+def explain_unparsable_conf() -> None:
+    """If PyTorch's parser of --rdzv-conf ends the program, say how to write a list, in place of the traceback."""
+    previous = sys.excepthook
+
+    def show(kind: type[BaseException], value: BaseException, stack: TracebackType | None) -> None:
+        if any(frame.f_code.co_name == "_parse_rendezvous_config" for frame, _ in traceback.walk_tb(stack)):
+            advice = "In --rdzv-conf a comma starts the next option, so write a list as in fatal_exit_codes=42+43."
+            print(f"{kind.__name__}: {value} {advice}", file=sys.stderr)
+        else:
+            previous(kind, value, stack)
+
+    if os.environ.get("LOGLEVEL") != "DEBUG":
+        sys.excepthook = show

@@ -45,8 +45,6 @@ def why_no_spares(spec: Any) -> str:
         return "they are no script or module that torchrun's own Python runs"
     if getattr(spec, "numa_options", None) is not None:
         return "they are bound to NUMA nodes"
-    if not hasattr(SubprocessHandler, "_popen"):
-        return "this version of PyTorch starts its workers in an unknown way"
     return ""
 
 

@@ -13,13 +13,14 @@ from rallypoint.live.processes.torchrun_agents import ENDPOINT
 TYPO = "--rdzv-conf=join_timout=1", "ValueError: unknown rendezvous option join_timout (did you mean join_timeout?)"
 ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out after 1 s"
 UNIT = "--rdzv-conf=node_unit=3", "ValueError: node_unit=3: both bounds of --nnodes=2:2 must be multiples of it"
+COMMA = "--rdzv-conf fatal_exit_codes=42,43", "write a list as in fatal_exit_codes=42+43"
 NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job --rdzv-conf=join_timeout=1", f"{ENDPOINT} cannot be reached"
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("option", "message", "level"),
-    [(*TYPO, "INFO"), (*UNIT, "INFO"), (*ALONE, "INFO"), (*NO_ETCD, "INFO"), (*TYPO, "DEBUG")],
+    [(*TYPO, "INFO"), (*UNIT, "INFO"), (*ALONE, "INFO"), (*NO_ETCD, "INFO"), (*COMMA, "INFO"), (*TYPO, "DEBUG")],
 )
 @isolated(150)
 def test_an_error_that_says_what_to_do_has_a_traceback_only_for_debugging(option, message, level):

@@ -1,11 +1,8 @@
 """How a job ends, who may exit with 0, and the seam to PyTorch's launcher."""
 
-import inspect
 import os
-import re
 import signal
 from functools import partial
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -16,8 +13,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
-from rallypoint.impl.agent import elastic_agent
-from rallypoint.impl.agent.elastic_agent import PRIVATE_METHODS, PRIVATE_NAMES, RallypointAgent, install_agent
+from rallypoint.impl.agent.elastic_agent import install_agent
 from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
 from rallypoint.live.processes.network import isolated
@@ -210,15 +206,10 @@ def own_agent():
     launcher.LocalElasticAgent = type("OwnAgent", (LocalElasticAgent,), {})
 
 
-def unknown_torch():
-    PRIVATE_METHODS["_renamed_method"] = 0
-
-
-@pytest.mark.parametrize("prepare", [own_agent, unknown_torch])
 @isolated(300)
-def test_without_our_agent_the_job_runs_and_no_success_is_guessed(prepare):
+def test_without_our_agent_the_job_runs_and_no_success_is_guessed():
     launcher.LocalElasticAgent = LocalElasticAgent
-    job = Job("rallypoint-etcd3", "1").started("A", prepare=prepare)
+    job = Job("rallypoint-etcd3", "1").started("A", prepare=own_agent)
     job.add_standby("B")
     job.finishes("A")
     job.says("A", "so a lost node may cost a restart")
@@ -244,18 +235,3 @@ def test_a_patch_on_the_launchers_agent_class_is_used(backend):
     config = launcher.LaunchConfig(1, 1, 1, run_id="job", rdzv_backend=backend, rdzv_endpoint="127.0.0.1:0")
     with mock.patch.object(launcher.LocalElasticAgent, "run", side_effect=KeyError), pytest.raises(KeyError):
         launcher.elastic_launch(config, "true")()
-
-
-@pytest.mark.parametrize("name", [name for name in PRIVATE_NAMES if name != "_in_exit_barrier"])  # It is only written.
-def test_pytorchs_agent_uses_the_private_name(name):
-    assert f"self.{name}" in inspect.getsource(api.SimpleElasticAgent) + inspect.getsource(LocalElasticAgent)
-    assert name not in PRIVATE_METHODS or elastic_agent._has_method(name, PRIVATE_METHODS[name])
-
-
-def test_the_list_of_private_names_is_complete():
-    theirs = inspect.getsource(api.SimpleElasticAgent) + inspect.getsource(LocalElasticAgent)
-    ours = set(re.findall(r"(?:self\.|def )(_[a-z]\w+)", inspect.getsource(RallypointAgent)))
-    assert ours & set(re.findall(r"self\.(_\w+)", theirs)) <= set(PRIVATE_NAMES)
-    assert elastic_agent.EXIT_BARRIER_KEY == api._TERMINAL_STATE_SYNC_ID
-    sources = Path(elastic_agent.__file__).parents[1].rglob("*.py")
-    assert [file.name for file in sources if "elastic.agent" in file.read_text()] == ["elastic_agent.py"]
