@@ -4,7 +4,7 @@ May live here: endpoints, users, and telling replies from refusals from "nobody 
 caller decides), or anything about rendezvous.
 
 The API is spoken over etcd's JSON gateway, which etcd serves unless it is started with --enable-grpc-gateway=false.
-docs/guides/etcd.md says why, with the measurement. Source: etcd documentation, "gRPC gateway" and "API reference".
+docs/guides/etcd.md says why. Source: etcd documentation, "gRPC gateway" and "API reference".
 """
 
 from __future__ import annotations

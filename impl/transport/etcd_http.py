@@ -6,7 +6,7 @@ defects L-J to L-M and S-B), or anything about rendezvous.
 
 python-etcd is the package whose ``etcd.Client`` people have, and give us. Requests do not go through it: it repeats
 writes by itself (urllib3's retries, and ``allow_reconnect`` on another server), forgets the configured address for the
-advertised ones (defect P-A), and takes two to three times the CPU of ``connections.py`` (docs/guides/etcd.md).
+advertised ones (defect P-A), and takes two to three times the CPU of ``connections.py``.
 """
 
 from __future__ import annotations

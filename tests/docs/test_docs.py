@@ -31,12 +31,14 @@ from rallypoint.impl.etcd_options import settings_of
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
 from rallypoint.live.processes.network import isolated
+from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.spec.picture import mermaid
 from rallypoint.tla.tools.manifest import load_manifest
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(sys.executable).parent
-PAGES = sorted(page for folder in (".", "docs/**", "spec", "model", "tla") for page in ROOT.glob(f"{folder}/*.md"))
+FOLDERS = (".", "docs/**", "spec", "model", "tla", "rallypoint/npu")
+PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
 MANIFESTS = sorted((ROOT / "examples/kubernetes").glob("*.yaml"))
 HERE = "localhost:2379"  # where the pages have their etcd
 CONFIGS = {config.name: config for config in load_manifest()}
@@ -359,6 +361,17 @@ def test_the_table_of_assumptions_gives_true_verdicts_and_tests_that_exist() -> 
     assert verdicts == {name: CONFIGS[name].expected.verdict for name in verdicts}
     sources = "".join(file.read_text() for file in ROOT.glob("tests/**/test_*.py"))
     assert [name for name in re.findall(r"`(test_\w+)`", table) if f"def {name}(" not in sources] == []
+
+
+def test_the_guide_gives_the_default_time_limits() -> None:
+    section = (ROOT / "docs/guides/jobs.md").read_text().partition("## Time limits")[2].partition("##")[0]
+    assert {name: int(seconds) for name, seconds in re.findall(r"^\| (.+?) \| (\d+) \|", section, re.M)} == {
+        "`join_timeout`": DEFAULT_LIMITS.join_s,
+        "`last_call_timeout`": DEFAULT_LIMITS.last_call_s,
+        "the heartbeat timeout": DEFAULT_LIMITS.heartbeat_s,
+        "`outage_timeout`": DEFAULT_LIMITS.outage_s,
+        "`--shutdown-timeout`": DEFAULT_LIMITS.stop_s,
+    }
 
 
 def test_links_lead_somewhere() -> None:

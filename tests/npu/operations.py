@@ -1,6 +1,6 @@
 """The operations that are emulated, each as a function of the device. As a script: what they give on an NPU, as JSON.
 
-docs/guides/npu.md lists them by these names.
+rallypoint/npu/README.md lists them by these names.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from rallypoint.npu.cann import Cann
 
 Script = Callable[..., Any]
 
-DOCS = Path(__file__).parents[2] / "docs/guides/npu.md"
+DOCS = Path(__file__).parents[2] / "rallypoint/npu/README.md"
 AT_ONCE = {"RALLYPOINT_EMULATED_START": "0"}  # For scripts that open many devices in a row.
 
 

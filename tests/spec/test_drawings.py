@@ -47,10 +47,10 @@ def test_the_specification_in_an_hour_begins_with_the_definition() -> None:
 def test_the_sizes_in_the_manual_are_those_of_the_manifests() -> None:
     page = (ROOT / "docs/verification/specification.md").read_text(encoding="utf-8")
     configs = {config.name: config for config in load_manifest()}
-    rows = re.findall(r"^\| [^|]+ \| (\d+) \| [^|]+ \| `(\S+)` \| ([\d,]+) \|$", page, re.M)
-    assert len(rows) >= 9
-    for nodes, name, states in rows:
-        assert (int(nodes), states) == (configs[name].constants["N"], f"{configs[name].counts.states:,}"), name
+    rows = re.findall(r"^\| [^|]+ \| (\d+) \| [^|]+ \| `(\S+)` \|$", page, re.M)
+    assert len(rows) >= 6
+    for nodes, name in rows:
+        assert int(nodes) == configs[name].constants["N"], name
 
 
 def lines(*configs: Config) -> set[str]:

@@ -1,7 +1,7 @@
 /* What HCCL needs of the network: a host interface, a host port for the root, and a port on each rank's device.
  *
  * No data goes through these ports. They are only reserved, so that processes conflict where real ones would.
- * docs/guides/npu.md names the source of each rule.
+ * rallypoint/npu/README.md names the source of each rule.
  */
 #define _GNU_SOURCE
 #include "cann.h"
