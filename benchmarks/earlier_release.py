@@ -14,9 +14,9 @@ from pathlib import Path
 from rallypoint.testing.campaign import Result, plan_batches, play_batch
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.costs import COST_POLICIES
+from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.logs import LOG_POLICIES
-from rallypoint.testing.machine import JobMachine
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS, Program, workers
@@ -68,9 +68,9 @@ def main() -> None:
     options.add_argument("--fault", type=FaultKind, action="append", help="inject only these, such as 'kill agent'")
     options.add_argument("--last-call", metavar="SECONDS", help="give all jobs this last_call_timeout")
     given = options.parse_args()
-    JobMachine.faults = given.fault or JobMachine.faults
-    JobMachine.conf = {"last_call_timeout": given.last_call} if given.last_call else {}
-    JobMachine.only = sorted({*INVARIANTS, *POLICIES} - NEWER_PROMISES)
+    JobGenerator.faults = given.fault or JobGenerator.faults
+    JobGenerator.conf = {"last_call_timeout": given.last_call} if given.last_call else {}
+    JobGenerator.only = sorted({*INVARIANTS, *POLICIES} - NEWER_PROMISES)
     with tempfile.TemporaryDirectory() as folder:
         archive = ["git", "archive", RELEASE, "impl", "model"]
         sources = subprocess.run(archive, cwd=Path(__file__).parent.parent, stdout=subprocess.PIPE, check=True).stdout

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from random import Random
 from typing import Any, NamedTuple
 
-from hypothesis import settings
-from hypothesis import strategies as st
-from hypothesis.stateful import get_state_machine_test
-
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import Cluster, JobSpec
-from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
+from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
 from rallypoint.testing.promises import Tally
 from rallypoint.testing.run import JobRun, Violation, replay, shrink
 from rallypoint.testing.schedule import Schedule
@@ -26,7 +21,6 @@ from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.tla.tools.trace_job import AgentTrace, parse_trace
 
 BATCH_JOBS = 50
-BYTES_PER_JOB = 2048
 SHRINK_SEEDS = 3
 SHAPES: Mapping[str, Mapping[str, Any]] = {
     "small": {},
@@ -35,14 +29,14 @@ SHAPES: Mapping[str, Mapping[str, Any]] = {
     "long": {"max_nodes": 3, "idle_s": 7500},
 }
 """The attributes of the machine for each kind of job. From 17 nodes on, the dynamic protocol writes in batches."""
-STEPS_PER_SIMPLE_JOB = 1
+MOVES_PER_SIMPLE_JOB = 1
 """The strictest invariants apply only while nothing else disturbs a job, which is rare after several steps."""
 BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1, 0, 1, 0, 0, 1, 0, 0, 1, 0, 0))
 """The two recommended backends get nine jobs in ten."""
 
 
 class Batch(NamedTuple):
-    """Jobs that one run of hypothesis draws."""
+    """Jobs that one process plays in a row."""
 
     backend: str
     jobs: int
@@ -97,16 +91,13 @@ def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) 
 def play_batch(
     batch: Batch, program: Program | None = None, on_success: Callable[[JobRun], object] | None = None
 ) -> Result:
-    """Play all jobs of a batch, also after a violation.
-
-    hypothesis makes each job of new random bytes. Its own search would vary each job several times, which finds less.
-    """
+    """Play all jobs of a batch, also after a violation."""
     result, started = Result(), time.process_time()
     known_options = (program or installed_program()).module("rallypoint.impl.core.options").OPTION_TABLE
 
-    class Machine(JobMachine):
-        def draw_conf(self, data: st.DataObject) -> dict[str, str]:
-            conf = super().draw_conf(data)  # An earlier release may not know all options.
+    class Generator(JobGenerator):
+        def draw_conf(self) -> dict[str, str]:
+            conf = super().draw_conf()  # An earlier release may not know all options.
             return {name: value for name, value in conf.items() if name in (*known_options, "join_timeout")}
 
         def create_cluster(self, job: JobSpec) -> Cluster:
@@ -117,27 +108,20 @@ def play_batch(
         def report(self, violation: Violation) -> None:
             result.violations.append(violation)
 
-        def teardown(self) -> None:
-            super().teardown()
-            is_abandoned = sys.exc_info()[1] is not None  # hypothesis has run out of random bytes.
-            if self.has_failed or not is_abandoned:
-                result.counts.update({**self.run.counts, "simulated seconds": round(self.cluster.now)})
-                result.tally += self.run.history.ledger.tally
-                if self.traces:
-                    job = f"job {result.counts['jobs']} on {batch.backend}"
-                    texts = self.traces.items()
-                    result.traces.append([parse_trace(f"{job}, node {node}", bytes(text)) for node, text in texts])
-                if on_success is not None and not self.has_failed:
-                    on_success(self.run)
-
     for name, value in {**SHAPES[batch.shape], "backend": batch.backend, "program": program}.items():
-        setattr(Machine, name, value)
-    steps = STEPS_PER_SIMPLE_JOB if batch.shape == "simple" else STEPS_PER_JOB
-    how = settings(stateful_step_count=steps + 1, database=None, deadline=None)
-    play_job = get_state_machine_test(Machine, settings=how).hypothesis.fuzz_one_input  # type: ignore[no-untyped-call]
-    random = Random(f"{batch.seed} {batch.backend}")
-    while result.counts["jobs"] < batch.jobs:
-        play_job(random.randbytes(BYTES_PER_JOB))
+        setattr(Generator, name, value)
+    for number in range(1, batch.jobs + 1):
+        job = Generator(RandomChoices(f"{batch.seed} {batch.backend} {number}"))
+        job.play(MOVES_PER_SIMPLE_JOB if batch.shape == "simple" else MOVES_PER_JOB)
+        result.counts.update({**job.run.counts, "simulated seconds": round(job.cluster.now)})
+        result.tally += job.run.history.ledger.tally
+        if job.traces:
+            title = f"job {number} on {batch.backend}"
+            result.traces.append(
+                [parse_trace(f"{title}, node {node}", bytes(text)) for node, text in job.traces.items()]
+            )
+        if on_success is not None and not job.has_failed:
+            on_success(job.run)
     result.seconds = time.process_time() - started
     return result
 

@@ -49,6 +49,10 @@ class NodeSpec:
     """How long its workers take to end after SIGTERM."""
     finish_s: float = 0
     """How long its workers go on after their last collective."""
+    habits: str = ""
+    """How each simulated worker spends ``stop_s``: values of ``Habit``, joined by commas and taken in turn."""
+    conf: str = ""
+    """A simulated node's own ``--rdzv-conf``, which goes before the job's."""
 
 
 class FaultKind(str, Enum):
@@ -101,6 +105,12 @@ class FaultKind(str, Enum):
     """etcd is out of space, and refuses writes."""
     STORE_RESTART = "store restart"
     """etcd is down, and then starts again with its data."""
+    FAIL_HEALTH = "fail health"
+    """The node's health command fails from now on. The fault strikes when the agent next runs that command."""
+    SAVE = "save"
+    """One worker of the node writes a checkpoint."""
+    MISFIT = "misfit"
+    """A node starts that has this node's role, but another ``--nnodes``, ``node_unit`` or program."""
 
     @property
     def is_of_store(self) -> bool:
@@ -120,6 +130,10 @@ class Fault:
     """If it is not 0, the fault waits until the node sends that many more requests, and strikes at the last one."""
     within: str = ""
     """With ``at_request``: count only the requests that are sent in this phase, action or Python function."""
+    worker: int = 0
+    """Which simulated worker fails or saves, counted from the node's last one."""
+    exit_code: int = 1
+    """What a simulated worker fails with. As in a shell, 128 plus a number stands for that signal."""
 
 
 class Outcome(str, Enum):

@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from random import Random
 from typing import NamedTuple
-
-from hypothesis import settings
-from hypothesis.stateful import get_state_machine_test
 
 from rallypoint.live.processes.forks import run_in_forks
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.npu.pool import pool_size
-from rallypoint.testing.campaign import BYTES_PER_JOB
+from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeSpec
+from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.invariants import Invariant
-from rallypoint.testing.machine import STEPS_PER_JOB, JobMachine
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.promises import Tally
 from rallypoint.testing.real import RealCluster
@@ -37,7 +32,7 @@ STUCK = ("JobRecovers", "JobEnds")
 
 
 class Target(NamedTuple):
-    """What is tested. The fields are those of ``RealCluster`` and of ``JobMachine``."""
+    """What is tested. The fields are those of ``RealCluster`` and of ``JobGenerator``."""
 
     backend: str
     endpoint: str = ""
@@ -193,7 +188,7 @@ def _play_all(tasks: Sequence[_Task], at_once: int) -> Iterable[tuple[_Task, Res
 
 
 def _largest_job(target: Target) -> Schedule:
-    nodes = min(JobMachine.max_nodes, target.npus)
+    nodes = min(JobGenerator.max_nodes, target.npus)
     starts = (Start(f"N{index + 1}", NodeSpec(len(range(index, target.npus, nodes)))) for index in range(nodes))
     return Schedule(JobSpec(target.backend, nodes, nodes), tuple(starts), False, target.checks_policies)
 
@@ -257,14 +252,14 @@ def _play_schedule(target: Target, schedule: Schedule) -> _RecordingRun:
 def _play_random_job(target: Target, seed: str) -> _RecordingRun:
     runs: list[_RecordingRun] = []
 
-    class Machine(JobMachine):
+    class Machine(JobGenerator):
         backend = target.backend
         real = True
         device = target.device
         policies = target.checks_policies
-        max_nodes = min(JobMachine.max_nodes, target.npus or JobMachine.max_nodes)
-        min_size = min(JobMachine.min_size, max_nodes)
-        max_workers = target.npus // max_nodes or JobMachine.max_workers
+        max_nodes = min(JobGenerator.max_nodes, target.npus or JobGenerator.max_nodes)
+        min_size = min(JobGenerator.min_size, max_nodes)
+        max_workers = target.npus // max_nodes or JobGenerator.max_workers
 
         def create_cluster(self, job: JobSpec) -> Cluster:
             return target.create_cluster(job)
@@ -273,17 +268,8 @@ def _play_random_job(target: Target, seed: str) -> _RecordingRun:
             runs.append(_RecordingRun(self.cluster, policies=self.checks_policies()))
             return runs[-1]
 
-        def teardown(self) -> None:
-            super().teardown()
-            if sys.exc_info()[1] is not None and runs and not runs[-1].violations:
-                runs.clear()  # hypothesis has abandoned the job before its end.
-
         def report(self, violation: Violation) -> None:
             """The run has recorded it."""
 
-    how = settings(stateful_step_count=STEPS_PER_JOB + 1, database=None, deadline=None)
-    play_job = get_state_machine_test(Machine, settings=how).hypothesis.fuzz_one_input  # type: ignore[no-untyped-call]
-    random = Random(seed)
-    while not runs:  # hypothesis can make no job of some bytes.
-        play_job(random.randbytes(BYTES_PER_JOB))
+    Machine(RandomChoices(seed)).play()
     return runs[-1]

@@ -15,6 +15,7 @@ from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome
 from rallypoint.testing.history import Incident, Node
 from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.moves import lose_machine_repeatedly
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.run import Violation, replay
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
@@ -236,14 +237,14 @@ def test_a_mistyped_list_of_faults_is_refused_because_it_would_inject_none(fault
 
 def test_a_node_is_not_killed_again_and_again_unless_kill_is_among_the_faults():
     class Gentle(JobMachine):
-        faults = (FaultKind.TERMINATE,)
+        faults = (FaultKind.PAUSE,)
 
     machine = Gentle()
     with SimulatedCluster(RESTARTED.job) as machine.cluster:
         machine.run = machine.create_run()
         machine.perform(*STEPS[:3])
-        machine.lose_node(FaultKind.TERMINATE, 1, Settle(), comes_back=True)
-    assert [incident.fault for incident in machine.run.history.incidents] == [Fault(FaultKind.TERMINATE, "B")]
+        lose_machine_repeatedly(machine)
+    assert (machine.run.history.incidents, list(machine.run.history.nodes)) == ([], ["A", "B"])
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import traceback
 
 import pytest
 from hypothesis import Phase, settings
+from hypothesis.stateful import precondition, rule
 from hypothesis.statistics import collector, describe_statistics
 from rich.console import Console
 
@@ -23,6 +24,11 @@ def run_jobs(folder, examples):
         faults = ()
         max_nodes = 2
         policies = False
+
+        @precondition(lambda self: self.has_failed)
+        @rule()
+        def wait_after_a_failure(self):
+            self.perform(Wait(1))
 
     how = {"max_examples": examples, "phases": [Phase.generate], "derandomize": True, "database": None}
     Mine.TestCase.settings = settings(Mine.TestCase.settings, **how)

@@ -41,6 +41,8 @@ STORE_ADDRESS = "10.0.0.1"
 SLOW_REPLY_S = 1.1
 LAUNCH_S = 0.2
 """The longest time that an agent needs before its first request."""
+SIMULATED_FAULTS = frozenset(FaultKind) - {FaultKind.FAIL_HEALTH, FaultKind.SAVE, FaultKind.MISFIT}
+MISSING_FAULTS = {C10D: {FaultKind.STORE_FULL, FaultKind.STORE_RESTART}, ETCD3: set()}
 
 _PLAIN_NODE = NodeSpec()
 _T = TypeVar("_T")
@@ -97,8 +99,7 @@ class SimulatedCluster(Cluster):
 
     @property
     def supported_faults(self) -> frozenset[FaultKind]:
-        unsupported = {C10D: {FaultKind.STORE_FULL, FaultKind.STORE_RESTART}, ETCD3: set()}
-        return frozenset(FaultKind) - unsupported.get(self.job.backend, {FaultKind.STORE_FULL})
+        return SIMULATED_FAULTS - MISSING_FAULTS.get(self.job.backend, {FaultKind.STORE_FULL})
 
     @property
     def store_node(self) -> str | None:

@@ -1,0 +1,279 @@
+"""The moves of a random job. Each draws a few steps that belong together, and performs them.
+
+The timing of a real job is not repeatable, and hypothesis has to repeat its draws. So what a move for real jobs draws
+never depends on the state of the job.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
+from rallypoint.testing.history import FATAL_FAULTS, SHUTDOWN_TIMEOUT_S
+from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
+from rallypoint.testing.simulation.sites import request_sites
+
+if TYPE_CHECKING:
+    from rallypoint.testing.generator import JobGenerator
+
+REAL_WAIT_S = 5
+"""No fault and no wait lasts longer on a real cluster."""
+WARM_UP_S = 2
+"""By then, the workers have done their first collectives, and a leader has read all heartbeats."""
+LONGER_THAN_ANY_WAIT_S = 260
+PAST_LIFETIME_S = 20
+WRITING_FUNCTION = re.compile(r"write|publish|mark_|replace|swap|set_state")
+SWAPPING_FUNCTION = re.compile(r"replace|swap")
+
+INSTANT_FAULTS = FATAL_FAULTS | {FaultKind.FAIL_WORKER, FaultKind.KILL_GUARD, FaultKind.RESET, FaultKind.LOSE_REPLY}
+STORE_FAULTS = {FaultKind.STORE_SLOW: 1, FaultKind.STORE_PAUSE: 1, FaultKind.STORE_FULL: 1, FaultKind.STORE_RESTART: 1}
+LOSSES = {FaultKind.KILL: 1, FaultKind.TERMINATE: 1, FaultKind.KILL_AGENT: 1, FaultKind.POWER_OFF: 1}
+AGENT_FAULTS = {
+    FaultKind.PAUSE: 1,
+    FaultKind.BLOCK: 1,
+    FaultKind.ISOLATE: 1,
+    FaultKind.CUT_STORE: 1,
+    FaultKind.CUT_PEER: 1,
+    FaultKind.CUT_INBOUND: 1,
+    FaultKind.REJECT: 1,
+    FaultKind.REJECT_LIVENESS: 1,
+    FaultKind.RESET: 1,
+    FaultKind.LOSE_REPLY: 1,
+    FaultKind.DELAY_REPLY: 1,
+}
+DISTURBANCES = {**AGENT_FAULTS, FaultKind.KILL_GUARD: 1, FaultKind.HANG_WORKER: 1}
+AIMED_FAULTS = {**AGENT_FAULTS, **LOSSES, **STORE_FAULTS, FaultKind.LOSE_REPLY: 10, FaultKind.PAUSE: 10}
+"""The faults that strike at an exact request."""
+
+NUMBERS = range(24)
+"""Chooses among whatever nodes the running job has."""
+SECONDS = {1: 5, 4: 3, 7: 2, 8.5: 2, 12: 3, 19: 2, 50: 1}
+AFTERWARDS: Mapping[Step, int] = {Settle(): 5, Wait(0): 2, Wait(0.1): 1, Wait(0.5): 1, Wait(3): 1, Wait(12): 1}
+
+
+def _always(job: JobGenerator) -> bool:
+    return True
+
+
+def _runs_simulated(job: JobGenerator) -> bool:
+    return job.cluster.is_simulated and job.is_running
+
+
+def _trains(job: JobGenerator) -> bool:
+    return _runs_simulated(job) and not job.run.history.is_finishing and bool(job.cluster.training_nodes())
+
+
+class Move(NamedTuple):
+    make: Callable[[JobGenerator], None]
+    weight: int = 1
+    is_possible: Callable[[JobGenerator], bool] = _always
+
+
+def draw_fault(job: JobGenerator, kind: FaultKind, seconds: float = 0) -> Fault:
+    return _aim_fault(job, kind, job.pick(NUMBERS), seconds)
+
+
+def _aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
+    """The loss of the store's host is the end of the job on most backends, so it is spared on real clusters."""
+    nodes = job.run.history.healthy_nodes()
+    if kind in FATAL_FAULTS and (number % 3 or not job.cluster.is_simulated):
+        nodes = [name for name in nodes if name != job.cluster.store_node]
+    if kind in (FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER):
+        nodes = job.cluster.training_nodes() or nodes
+    node, peer = (nodes[(number + offset) % len(nodes)] if nodes else "" for offset in (0, 1))
+    if not job.cluster.is_simulated:
+        seconds = min(seconds, REAL_WAIT_S)
+    return Fault(
+        kind,
+        "" if kind.is_of_store else node,
+        0 if kind in INSTANT_FAULTS else seconds,
+        peer if kind is FaultKind.CUT_PEER else "",
+    )
+
+
+def fail_worker(job: JobGenerator) -> None:
+    job.perform(draw_fault(job, FaultKind.FAIL_WORKER), job.pick(AFTERWARDS))
+
+
+def lose_node(job: JobGenerator) -> None:
+    job.perform(draw_fault(job, job.pick_kind(LOSSES)), job.pick(AFTERWARDS))
+
+
+def restart_node(job: JobGenerator) -> None:
+    fault, afterwards = draw_fault(job, job.pick_kind(LOSSES)), job.pick(AFTERWARDS)
+    job.perform(fault, Wait(0.1) if afterwards == Settle() else afterwards)
+    job.start_node(NodeSpec(host=fault.node))
+    job.perform(afterwards)
+
+
+def lose_machine_repeatedly(job: JobGenerator) -> None:
+    """Kill a node and start it again, three times, as if it kept running out of memory."""
+    if not job.can_inject(FaultKind.KILL) or job.run.history.count_failures() >= job.cluster.job.max_restarts:
+        return
+    name = draw_fault(job, FaultKind.KILL).node
+    for _ in range(3):
+        job.perform(Settle(), Fault(FaultKind.KILL, name), Wait(0.1))
+        host, name = name, job.run.unused_name("N")
+        job.perform(Start(name, NodeSpec(host=host)))
+    job.perform(job.pick(AFTERWARDS))
+
+
+def add_node(job: JobGenerator) -> None:
+    job.start_node(job.draw_node())
+    if job.cluster.is_simulated and job.one_in(2):  # Newcomers compete for the vacant places.
+        job.start_node(NodeSpec())
+    job.perform(job.pick(AFTERWARDS))
+
+
+def disturb_warm_job(job: JobGenerator) -> None:
+    """Let one fault take its course in a job that has trained for a while."""
+    job.perform(Settle(), Wait(WARM_UP_S))
+    kind, seconds = (
+        job.pick_kind({**DISTURBANCES, FaultKind.HANG_WORKER: 3, FaultKind.STORE_RESTART: 2}),
+        job.pick(SECONDS),
+    )
+    if kind.is_of_store:
+        _strike_store(job, kind, seconds + job.run.history.heartbeat_timeout_s)
+    else:
+        job.perform(draw_fault(job, kind, seconds))
+    job.perform(Settle())
+
+
+def disturb_node(job: JobGenerator) -> None:
+    job.perform(draw_fault(job, job.pick_kind(DISTURBANCES), job.pick(SECONDS)), job.pick(AFTERWARDS))
+
+
+def disturb_store(job: JobGenerator) -> None:
+    _strike_store(job, job.pick_kind(STORE_FAULTS), job.pick(SECONDS))
+    job.perform(job.pick(AFTERWARDS))
+
+
+def _strike_store(job: JobGenerator, kind: FaultKind, seconds: float) -> None:
+    """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
+    host = job.cluster.store_node
+    if host is not None and job.cluster.is_simulated and kind not in job.cluster.supported_faults:
+        job.perform(Fault(FaultKind.PAUSE, host, seconds), Fault(FaultKind.CUT_STORE, host, seconds))
+    else:
+        job.perform(_aim_fault(job, kind, 0, seconds))
+
+
+def cut_members_from_store(job: JobGenerator) -> None:
+    members = [name for name in job.cluster.training_nodes() if name != job.cluster.store_node]
+    seconds = job.pick(SECONDS)
+    job.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members), job.pick(AFTERWARDS))
+
+
+def lose_guard_and_then_agent(job: JobGenerator) -> None:
+    """A pause outlasts the lifetime of the workers, so that only a new guard can stop them."""
+    job.perform(Settle())
+    lifetime_s = job.run.history.option("outage_timeout", 120) + SHUTDOWN_TIMEOUT_S
+    fault = draw_fault(job, job.pick([FaultKind.KILL_AGENT, FaultKind.PAUSE]), lifetime_s + PAST_LIFETIME_S)
+    job.perform(Fault(FaultKind.KILL_GUARD, fault.node), fault, job.pick(AFTERWARDS))
+
+
+def put_members_behind_firewall(job: JobGenerator) -> None:
+    """The members go on training, and look dead to the standbys that watch them."""
+    job.perform(Settle(), Wait(WARM_UP_S))
+    seconds = job.pick({19: 2, 50: 2, 4: 1})
+    job.perform(*(Fault(FaultKind.REJECT, name, seconds) for name in job.cluster.training_nodes()))
+    job.perform(job.pick(AFTERWARDS))
+
+
+def strike_during_a_change(job: JobGenerator) -> None:
+    """Arm faults for exact requests, and then change the round. Random timing would miss these windows."""
+    sites = request_sites(job.backend, job.program)
+    for _ in range(job.pick({1: 2, 2: 1})):
+        fault, site = draw_fault(job, job.pick_kind(AIMED_FAULTS), job.pick(SECONDS)), job.pick(list(sites))
+        job.perform(replace(fault, node="", at_request=1 + job.pick(range(sites[site])), within=site))
+    _change_round(job)
+
+
+def delay_a_write(job: JobGenerator) -> None:
+    """Hold a node up between its read and its write, so that others overtake it or even go on without it."""
+    sites = request_sites(job.backend, job.program)
+    pattern = job.pick([SWAPPING_FUNCTION, WRITING_FUNCTION])
+    site = job.pick([name for name in sites if pattern.search(name)] or list(sites))
+    request = 1 + job.pick(range(min(sites[site], 4)))
+    kind, seconds = job.pick({FaultKind.PAUSE: 2, FaultKind.BLOCK: 1}), job.pick({16: 2, 1: 1})
+    job.perform(Fault(kind, seconds=seconds, at_request=request, within=site))
+    if job.one_in(3):
+        job.perform(Fault(FaultKind.LOSE_REPLY, at_request=request, within=site))
+    _change_round(job)
+
+
+def _change_round(job: JobGenerator) -> None:
+    change = job.pick({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1})
+    if isinstance(change, FaultKind):
+        job.perform(draw_fault(job, change))
+    elif change == "join":
+        job.start_node(NodeSpec())
+    else:
+        job.perform(Finish())
+    job.perform(Wait(0.5), job.pick(AFTERWARDS))
+
+
+def leave_alone(job: JobGenerator) -> None:
+    """Let a job run for long. Sometimes it has to recover from a failure while another fault outlasts all waits."""
+    if not job.one_in(8):
+        job.perform(Settle(), Wait(job.idle_s))
+        return
+    lasting = [FaultKind.BLOCK, FaultKind.PAUSE]
+    # A slow store starves the heartbeats of etcd-v2, which share one value, and outlasts a short outage_timeout.
+    if job.backend != "rallypoint-etcd-v2" and job.run.history.option("outage_timeout", 120) >= 40:
+        lasting.append(FaultKind.STORE_SLOW)
+    number = job.pick(NUMBERS)
+    fault = _aim_fault(job, job.pick(lasting), number, LONGER_THAN_ANY_WAIT_S)
+    job.perform(Settle(), fault, _aim_fault(job, FaultKind.FAIL_WORKER, number + 1), Settle())
+
+
+def end_training(job: JobGenerator) -> None:
+    """Let the workers finish while further faults come."""
+    afterwards = job.pick([Wait(0), Wait(0.2), Wait(1)])
+    if job.one_in(2) or job.run.history.incidents:
+        job.perform(Finish(), afterwards)
+
+
+def use_up_restarts(job: JobGenerator) -> None:
+    """The last failure can come when other workers have already finished."""
+    number = job.pick(NUMBERS)
+    for _ in range(job.cluster.job.max_restarts - job.run.history.count_failures()):
+        job.perform(Settle(), _aim_fault(job, FaultKind.FAIL_WORKER, number))
+    job.perform(Settle())
+    if job.cluster.is_simulated and job.one_in(2):
+        _fail_after_first_node_finishes(job)
+    else:
+        job.perform(_aim_fault(job, FaultKind.FAIL_WORKER, number))
+
+
+def _fail_after_first_node_finishes(job: JobGenerator) -> None:
+    members = job.cluster.training_nodes()
+    job.perform(Finish())
+    for _ in range(10):
+        job.perform(Wait(0.03))
+        running = list(dict.fromkeys(worker.node for worker in job.cluster.workers() if worker.is_running))
+        if running and len(running) < len(members):
+            job.perform(Fault(FaultKind.FAIL_WORKER, running[0]))
+            return
+
+
+MOVES = (
+    Move(fail_worker, 4),
+    Move(lose_node, 3),
+    Move(restart_node, 2),
+    Move(add_node, 4),
+    Move(disturb_node, 4),
+    Move(disturb_store, 4),
+    Move(end_training, 3),
+    Move(use_up_restarts, 1),
+    Move(lose_machine_repeatedly, 1, _runs_simulated),
+    Move(strike_during_a_change, 4, _runs_simulated),
+    Move(leave_alone, 3, _runs_simulated),
+    Move(disturb_warm_job, 4, _trains),
+    Move(cut_members_from_store, 3, _trains),
+    Move(lose_guard_and_then_agent, 2, _trains),
+    Move(put_members_behind_firewall, 3, _trains),
+    Move(delay_a_write, 4, _trains),
+)
