@@ -28,7 +28,7 @@ from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import replay
-from rallypoint.testing.schedule import Schedule, is_schedule, load_schedule
+from rallypoint.testing.schedule import Schedule, load_schedule
 from rallypoint.testing.simulation import SimulatedCluster
 
 LONGEST = 1 << 20  # bytes of a schedule; one that was drawn has less than a thousand
@@ -130,7 +130,7 @@ def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
 def _loads(text: str) -> Schedule | Script | Walk | ModelPath:
     """Raises ValueError for anything else."""
     data = json.loads(text)
-    if is_schedule(data):
+    if isinstance(data, dict) and "job" in data:
         return load_schedule(text)
     if isinstance(data, dict) and "steps" not in data and data.keys() & {"path", "walk"}:
         return paths.loads(text) if "path" in data else walks.loads(text)

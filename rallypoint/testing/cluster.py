@@ -19,6 +19,16 @@ class ClusterError(Exception):
     """The cluster itself has failed. That says nothing about the job."""
 
 
+class NodeKind(str, Enum):
+    """What runs on a node. A job has either agents or bare handlers."""
+
+    AGENT = "agent"
+    HANDLER = "handler"
+    """rallypoint's rendezvous handler, without an agent or workers. The schedule calls its methods."""
+    PYTORCH_HANDLER = "pytorch handler"
+    """PyTorch's own handler for the same protocol."""
+
+
 @dataclass(frozen=True)
 class JobSpec:
     """The options that all nodes of a job pass to torchrun."""
@@ -33,6 +43,12 @@ class JobSpec:
     """Whether a collective hangs when a peer dies, as NCCL's can. Otherwise it fails, as gloo's does."""
     seed: int = 0
     """Decides the timing of a simulated cluster. A real cluster ignores it."""
+    kind: NodeKind = NodeKind.AGENT
+    """The kind of nodes that is under test. PyTorch's handlers may also take part in a job of ours."""
+    store_members: int = 1
+    """For bare handlers: whether etcd has 1 or 3 members."""
+    bug: str = ""
+    """For bare handlers: the name of a bug of ``live/mutants/faults.py`` that is planted in ours."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +69,7 @@ class NodeSpec:
     """How each simulated worker spends ``stop_s``: values of ``Habit``, joined by commas and taken in turn."""
     conf: str = ""
     """A simulated node's own ``--rdzv-conf``, which goes before the job's."""
+    kind: NodeKind = NodeKind.AGENT
 
 
 class FaultKind(str, Enum):
@@ -111,11 +128,40 @@ class FaultKind(str, Enum):
     """One worker of the node writes a checkpoint."""
     MISFIT = "misfit"
     """A node starts that has this node's role, but another ``--nnodes``, ``node_unit`` or program."""
+    LOSE_REQUEST = "lose request"
+    """The request that is held at a bare handler's gate never reaches the store."""
+    EXPIRE_LEASE = "expire lease"
+    """The node's keep-alive, or its place in the queue, expires before its TTL."""
+    STORE_EXPIRE_STATE = "store expire state"
+    """The key with the state of the rendezvous expires before its TTL."""
+    STORE_EXPIRE_RUN = "store expire run"
+    """The directory with all keys of the run expires, if PyTorch's handler has given it a TTL."""
+    STORE_KILL_LEADER = "store kill leader"
+    """The leader of three members of etcd is killed, and starts again after the election."""
+    STORE_CLEAR_HISTORY = "store clear history"
+    """etcd forgets its past events, so that no earlier watch can go on."""
 
     @property
     def is_of_store(self) -> bool:
         """Whether the fault strikes the store, and so needs no node."""
         return self.name.startswith("STORE_")
+
+
+HANDLER_ONLY_FAULTS = frozenset(
+    {FaultKind.LOSE_REQUEST, FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN}
+    | {FaultKind.STORE_KILL_LEADER, FaultKind.STORE_CLEAR_HISTORY}
+)
+
+
+class KillPoint(str, Enum):
+    """What ``Fault.at_request`` counts until a bare handler is killed. It is given as ``Fault.within``."""
+
+    BEFORE = "before request"
+    AFTER = "after request"
+    JOINED = "joined"
+    """``next_rendezvous`` has returned."""
+    GATHERED = "gathered"
+    """The members of its round have run their collectives."""
 
 
 @dataclass(frozen=True)

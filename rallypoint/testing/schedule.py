@@ -7,10 +7,11 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import Enum
-from typing import Any, TypeAlias, get_origin, get_type_hints
+from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, KillPoint, NodeKind, NodeSpec
 
+FORMAT_VERSION = 2
 MAX_NODES = 64
 MAX_WORKERS = 16
 MAX_SECONDS = 100_000
@@ -44,8 +45,58 @@ class Finish:
     """Let the workers come to the end of their training."""
 
 
-Step: TypeAlias = Start | Fault | Wait | Settle | Finish
-_STEPS: dict[str, type[Step]] = {kind.__name__.lower(): kind for kind in (Start, Fault, Wait, Settle, Finish)}
+class Method(str, Enum):
+    JOIN = "next_rendezvous"
+    COUNT_WAITING = "num_nodes_waiting"
+    IS_CLOSED = "is_closed"
+    LEAVE = "leave"
+    CLOSE = "set_closed"
+    SHUTDOWN = "shutdown"
+
+
+@dataclass(frozen=True)
+class Call:
+    """Call a method of an idle bare handler. The requests of ``next_rendezvous`` are held at its gate."""
+
+    node: str
+    method: Method
+
+
+class Until(str, Enum):
+    REQUEST = "request"
+    WRITE = "write"
+    WAIT = "wait"
+
+
+@dataclass(frozen=True)
+class Advance:
+    """Let a bare handler go on until its next request, until its next write, or until it waits or returns."""
+
+    node: str
+    until: Until
+
+
+@dataclass(frozen=True)
+class Recover:
+    """End the pause of a bare handler, or its cut from the store. For these nodes, the two faults have no duration."""
+
+    node: str
+    kind: FaultKind
+
+
+@dataclass(frozen=True)
+class Race:
+    """Let all bare handlers run at once, as their agents would, until they have completed a round."""
+
+
+@dataclass(frozen=True)
+class Reuse:
+    """If the run is closed, end all bare handlers and wait for ``closed_ttl``, so that new ones can use its id."""
+
+
+HandlerStep: TypeAlias = Call | Advance | Recover | Race | Reuse
+Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep
+_STEPS: dict[str, type[Step]] = {kind.__name__.lower(): kind for kind in get_args(Step)}
 
 
 @dataclass(frozen=True)
@@ -66,53 +117,85 @@ class Schedule:
         """Return one line of JSON."""
         steps = [{type(step).__name__.lower(): _to_json(step)} for step in self.steps]
         cluster = "simulated" if self.is_simulated else "real"
+        head = {"version": FORMAT_VERSION, "cluster": cluster, "job": _to_json(self.job)}
         checks = {"policies": self.policies, "only": self.only}
-        return json.dumps({"cluster": cluster, "job": _to_json(self.job), **checks, "steps": steps})
+        return json.dumps({**head, **checks, "steps": steps})
 
 
 def describe_step(step: Step) -> str:
     """Return one line for a person to read."""
     given = _to_json(step)
     given.update(given.pop("spec", {}))
-    words = [str(given.pop(name)) for name in ("kind", "name", "node") if name in given]
+    words = [str(given.pop(name)) for name in ("kind", "name", "node", "method") if name in given]
     if not isinstance(step, Fault):
         words.insert(0, type(step).__name__.lower())
     return " ".join([*words, *(f"{name}={value}" for name, value in given.items())])
 
 
-def is_schedule(data: object) -> bool:
-    """Is this JSON meant to be the schedule of a whole job, of today or of an earlier release?"""
-    return isinstance(data, dict) and "job" in data
-
-
 def load_schedule(text: str) -> Schedule:
     """Read what ``Schedule.dumps`` or an earlier release has written. Raises ValueError."""
+    from rallypoint.testing.old_schedules import convert_old_schedule  # It is written in this module's terms.
+
     data = json.loads(text)
     try:
-        schedule = _convert_first_format(*data["job"]) if isinstance(data["job"], list) else _read_schedule(data)
+        schedule = convert_old_schedule(from_json(dict, data, "the file")) or _read_schedule(data)
+        _validate(schedule)
     except KeyError as error:
         raise ValueError(f"not the schedule of a job: {error} is unknown or missing") from None
     except (TypeError, AttributeError, IndexError) as error:
         raise ValueError(f"not the schedule of a job: {error}") from None
-    _validate(schedule)
     return schedule
 
 
 def _read_schedule(data: dict[str, Any]) -> Schedule:
+    if data.get("version", FORMAT_VERSION) != FORMAT_VERSION:
+        raise ValueError(f"version: this release reads version {FORMAT_VERSION}; use the one that wrote the schedule")
     steps = []
-    for index, step in enumerate(_from_json(list, data["steps"], "steps")):
+    for index, step in enumerate(from_json(list, data["steps"], "steps")):
         path = f"steps[{index}]"
-        for name, value in _from_json(dict, step, path).items():
+        for name, value in from_json(dict, step, path).items():
             _check_choice(name, _STEPS, path)
-            steps.append(_from_json(_STEPS[name], value, f"{path}.{name}"))
+            steps.append(from_json(_STEPS[name], value, f"{path}.{name}"))
     _check_choice(data["cluster"], ("simulated", "real"), "cluster")
-    policies = _from_json(bool, data.get("policies", True), "policies")
-    only = tuple(_from_json(str, name, "only") for name in _from_json(list, data.get("only", []), "only"))
-    job = _from_json(JobSpec, data["job"], "job")
+    policies = from_json(bool, data.get("policies", True), "policies")
+    only = tuple(from_json(str, name, "only") for name in from_json(list, data.get("only", []), "only"))
+    job = from_json(JobSpec, data["job"], "job")
     return Schedule(job, tuple(steps), data["cluster"] == "simulated", policies, only)
 
 
 def _validate(schedule: Schedule) -> None:
+    has_agents = schedule.job.kind is NodeKind.AGENT
+    for index, step in enumerate(schedule.steps):
+        if isinstance(step, Start) and (step.spec.kind is NodeKind.AGENT) != has_agents:
+            raise ValueError(f"steps[{index}].start.spec.kind: a job has agents or bare handlers, as job.kind says")
+        if has_agents and isinstance(step, HandlerStep):
+            raise ValueError(f"steps[{index}]: this step is only for bare handlers")
+    if has_agents:
+        _validate_agents(schedule)
+    else:
+        _validate_handlers(schedule)
+
+
+def _validate_handlers(schedule: Schedule) -> None:
+    if schedule.is_simulated:
+        raise ValueError('cluster: bare handlers run only on a "real" one')
+    if not 1 <= schedule.job.min_nodes <= min(schedule.job.max_nodes, MAX_NODES):
+        raise ValueError(f"job.min_nodes: the minimum of a job is 1 to {MAX_NODES}, and not above its maximum")
+    if schedule.job.store_members not in (1, 3):
+        raise ValueError("job.store_members: etcd has 1 or 3 members")
+    for index, step in enumerate(schedule.steps):
+        if isinstance(step, Fault):
+            path = f"steps[{index}].fault"
+            _check_choice(step.within or KillPoint.BEFORE, [point.value for point in KillPoint], f"{path}.within")
+            if step.seconds and step.kind is not FaultKind.DELAY_REPLY:
+                raise ValueError(f'{path}.seconds: the step "recover" ends the fault of a bare handler')
+            if step.at_request and step.kind not in (FaultKind.KILL, FaultKind.LOSE_REPLY):
+                raise ValueError(f'{path}.at_request: the step "advance" takes a bare handler to a request')
+
+
+def _validate_agents(schedule: Schedule) -> None:
+    if schedule.job.bug or schedule.job.store_members != 1:
+        raise ValueError("job: bug and store_members are only for bare handlers")
     starts = {index: step for index, step in enumerate(schedule.steps) if isinstance(step, Start)}
     if not 1 <= schedule.job.max_nodes <= MAX_NODES:
         raise ValueError(f"job.max_nodes: a job has 1 to {MAX_NODES} nodes")
@@ -135,22 +218,22 @@ def _to_json(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-def _from_json(kind: Any, value: Any, path: str) -> Any:
+def from_json(kind: Any, value: Any, path: str) -> Any:
     """Raises TypeError, whose message begins with the path of the field that is wrong."""
     if isinstance(kind, type) and is_dataclass(kind):
         kinds = get_type_hints(kind)
-        for name in _from_json(dict, value, path):
+        for name in from_json(dict, value, path):
             _check_choice(name, kinds, path)
         for field in fields(kind):
             if field.name not in value and field.default is MISSING and field.default_factory is MISSING:
                 raise TypeError(f"{path}.{field.name}: this field is missing")
-        return kind(**{name: _from_json(kinds[name], item, f"{path}.{name}") for name, item in value.items()})
+        return kind(**{name: from_json(kinds[name], item, f"{path}.{name}") for name, item in value.items()})
     if get_origin(kind) is Mapping:
-        entries = _from_json(dict, value, path)
-        return {name: _from_json(str, item, f"{path}[{name!r:.40}]") for name, item in entries.items()}
-    if kind is FaultKind:
-        _check_choice(value, [member.value for member in FaultKind], path)
-        return FaultKind(value)
+        entries = from_json(dict, value, path)
+        return {name: from_json(str, item, f"{path}[{name!r:.40}]") for name, item in entries.items()}
+    if issubclass(kind, Enum):
+        _check_choice(value, [member.value for member in kind], path)
+        return kind(value)
     if type(value) is not kind and not (kind is float and type(value) is int):
         raise TypeError(f"{path}: {value!r:.40} is no {kind.__name__}")
     if kind in (int, float) and not 0 <= value <= (MAX_SECONDS if kind is float else math.inf):
@@ -161,67 +244,3 @@ def _from_json(kind: Any, value: Any, path: str) -> Any:
 def _check_choice(value: object, choices: Collection[str], path: str) -> None:
     if value not in choices:
         raise TypeError(f"{path}: {value!r:.40} is unknown (known: {', '.join(choices) or 'none'})")
-
-
-_FIRST_FAULTS = {
-    "kill": FaultKind.KILL,
-    "restart container": FaultKind.KILL,
-    "terminate": FaultKind.TERMINATE,
-    "pause": FaultKind.PAUSE,
-    "fail": FaultKind.FAIL_WORKER,
-}
-_FIRST_TRAPS = {
-    "join": "next_rendezvous",
-    "exchange": "_assign_worker_ranks",
-    "offer": "publish_offer",
-    "plan": "publish_assignments",
-    "assignment": "wait_for_assignment",
-    "address": "publish_address",
-    "start": "_run_round",
-    "started": "_run_round",
-    "record": "replace_record",
-    "report": "write_report",
-    "stop": "_restart_workers",
-    "barrier": "_exit_barrier",
-    "close": "close_run",
-}
-"""The first format named steps of an agent. Each becomes the next request, which is sent below this function."""
-
-
-def _convert_first_format(
-    backend: str, min_nodes: int, max_nodes: int, nodes: Any, events: Any = (), ends_badly: bool = False
-) -> Schedule:
-    """A job with a fault at a named step is simulated, because only the simulation can strike at a request."""
-    has_heartbeats = backend in ("rallypoint-c10d", "rallypoint-etcd-v2")
-    if not has_heartbeats and backend not in ("rallypoint-etcd", "rallypoint-etcd3"):
-        raise KeyError(backend)
-    names, pause_s = [f"N{number}" for number in range(1, len(nodes) + 1)], 5
-    steps: list[Step] = []
-    defaults: list[Any] = [1, "trainer", None]
-    for name, node in zip(names, nodes, strict=True):
-        workers, role, trap = list(node) + defaults[len(node) :]
-        steps.append(Start(name, _from_json(NodeSpec, {"workers": workers, "role": role}, name)))
-        if trap is not None:
-            kind = _FIRST_FAULTS["pause" if backend == "rallypoint-c10d" and name == "N1" else trap[1]]
-            request = 1 + _from_json(int, [*trap, 0][2], f"{name}.trap")
-            steps.append(Fault(kind, name, pause_s * (kind is FaultKind.PAUSE), "", request, _FIRST_TRAPS[trap[0]]))
-    living = list(names)
-    for number, event in enumerate(events):
-        spares_host = backend == "rallypoint-c10d" and event[0] not in ("fail", "pause")
-        targets = living[spares_host:max_nodes]
-        steps.append(Settle())
-        if event[0] != "join" and (kind := _FIRST_FAULTS[event[0]]) and targets:
-            target = targets[[*event, 0][1] % len(targets)]
-            steps.append(Fault(kind, target, pause_s * (kind is FaultKind.PAUSE)))
-            if kind in (FaultKind.KILL, FaultKind.TERMINATE):
-                living.remove(target)
-        if event[0] in ("join", "restart container") or not targets:
-            living.append(f"J{number + 1}")
-            steps.append(Start(living[-1], NodeSpec(host=target if event[0] != "join" and targets else "")))
-    max_restarts = sum(event[0] == "fail" for event in events) + (min_nodes > 1)
-    if ends_badly:
-        steps += [Settle(), Fault(FaultKind.FAIL_WORKER, living[0])] * (max_restarts + 1)
-    conf = {"last_call_timeout": "1", **({"keep_alive_interval": "1"} if has_heartbeats else {"keep_alive_ttl": "3"})}
-    low, high = _from_json(int, min_nodes, "job[1]"), _from_json(int, max_nodes, "job[2]")
-    job = JobSpec(backend, low, high, max_restarts, conf)
-    return Schedule(job, tuple(steps), is_simulated=any(isinstance(step, Fault) and step.at_request for step in steps))

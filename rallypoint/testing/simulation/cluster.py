@@ -17,6 +17,7 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 
 from rallypoint.model.job.events import Event
 from rallypoint.testing.cluster import (
+    HANDLER_ONLY_FAULTS,
     Cluster,
     ClusterError,
     Fault,
@@ -41,7 +42,9 @@ STORE_ADDRESS = "10.0.0.1"
 SLOW_REPLY_S = 1.1
 LAUNCH_S = 0.2
 """The longest time that an agent needs before its first request."""
-SIMULATED_FAULTS = frozenset(FaultKind) - {FaultKind.FAIL_HEALTH, FaultKind.SAVE, FaultKind.MISFIT}
+SIMULATED_FAULTS = (
+    frozenset(FaultKind) - HANDLER_ONLY_FAULTS - {FaultKind.FAIL_HEALTH, FaultKind.SAVE, FaultKind.MISFIT}
+)
 MISSING_FAULTS = {C10D: {FaultKind.STORE_FULL, FaultKind.STORE_RESTART}, ETCD3: set()}
 
 _PLAIN_NODE = NodeSpec()
