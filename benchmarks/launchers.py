@@ -47,6 +47,7 @@ class Launcher:
 
     def import_modules(self) -> None:
         """Import what its nodes would, so that their forks need not."""
+        importlib.import_module("torch.distributed.run")
         for module in FT_MODULES if self.is_ft else ():
             importlib.import_module(module)
         for module in ("dynamic_rendezvous", "etcd_rendezvous", "agent.elastic_agent") if self.is_ours else ():
@@ -54,11 +55,11 @@ class Launcher:
 
     def prepare_agent(self) -> None:
         """Call this in the fork of a ``Cluster``'s agent."""
-        from rallypoint.live.jobs import cluster
+        from torch.distributed import run as torchrun
 
         os.environ.update(self.environment)
         if self.is_ft:
-            cluster.torchrun = _ft_launcher_in_fork()
+            torchrun.main = _ft_launcher_in_fork().main
 
     def create_handler(self, endpoint: str, size: int, number: int) -> Any:
         """Return the handler of one node, as its agent would create it. Node 0 hosts a TCPStore."""

@@ -22,7 +22,7 @@ from machine import idle_traffic
 from results import NotReachedError, Values
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.torchrun_agents import ENDPOINT
+from rallypoint.live.processes.network import ENDPOINT
 
 POLL_INTERVAL_S = 1.0
 START_TIMEOUT_S = 90

@@ -9,12 +9,10 @@ from copy import copy
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from hypothesis.strategies import SearchStrategy
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
     from rallypoint.impl.transport.etcd_http import Access
-    from rallypoint.live.jobs.player import Setting
-    from rallypoint.live.jobs.schedule import Schedule
+    from rallypoint.retired_jobs import Setting
     from rallypoint.testing.real_campaign import Result
 
 Progressing = Callable[[str], None]
@@ -107,18 +105,3 @@ def play_jobs_profile(examples: int, seed: int, tell: Callable[[str], object]) -
     from rallypoint.testing.real_campaign import summarize
 
     return summarize(search_all_backends(examples, seed), tell)
-
-
-def schedules(backend: str) -> SearchStrategy[Schedule]:
-    from hypothesis import strategies as st
-
-    from rallypoint.live.jobs import schedule
-
-    steps, faults = st.sampled_from(list(schedule.STEPS)), st.sampled_from(list(schedule.FAULTS))
-    traps = st.none() | st.builds(schedule.Trap, steps, faults)
-    node = st.builds(schedule.NodeSpec, st.integers(1, schedule.MAX_WORKERS), trap=traps)
-    event = st.builds(schedule.Event, st.sampled_from(schedule.EVENTS), st.integers(0, 2))
-    nodes = st.lists(node, min_size=2, max_size=schedule.MAX_NODES).map(tuple)
-    events = st.lists(event, max_size=schedule.MAX_EVENTS).map(tuple)
-    sizes = st.integers(1, 2), st.integers(2, 3)
-    return st.builds(schedule.Schedule, st.just(backend), *sizes, nodes, events, st.booleans())

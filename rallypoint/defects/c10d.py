@@ -15,7 +15,8 @@ from typing import Any
 
 from rallypoint.defects.record import Observation, of_c10d
 from rallypoint.defects.stage import PACKAGES, Attempt, Side, Stage, wait_until
-from rallypoint.live.processes.torchrun_agents import ENDPOINT, PORT, Agents
+from rallypoint.live.jobs.idle import Agents
+from rallypoint.live.processes.network import ENDPOINT, PORT
 from rallypoint.model.dynamic.document import Document
 
 LOST = 5  # seconds without a heartbeat; PyTorch's default is 15

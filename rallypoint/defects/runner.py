@@ -1,29 +1,23 @@
 """Runs scenarios, each in a child process of its own that is ended with all that it started.
 
-Upstream's side leaks threads, hangs and prints; so each scenario is a fork of one process that has imported torch. May
-live here: processes and bounds. Must not live here: scenarios, and what their outcome means.
+PyTorch's side leaks threads, hangs and prints, so each scenario is a fork of one process that has imported torch.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
-import shutil
-import signal
-import subprocess
-import sys
-import tempfile
 import time
-from dataclasses import astuple, dataclass
+from contextlib import closing
+from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
-from rallypoint.defects.record import C10D, Defect, Observation
+from rallypoint.defects.record import C10D, Observation
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import Side, Stage
-from rallypoint.live.processes.fork_server import ENVIRONMENT, READY
-from rallypoint.live.processes.network import NoNetworkError, isolated
-from rallypoint.live.processes.torchrun_agents import FORK
+from rallypoint.live.processes.child import ChildError, ChildTimeoutError, fork, spawn
+from rallypoint.live.processes.fork_server import ENVIRONMENT, IMPORT_TIMEOUT_S
+from rallypoint.live.processes.network import NoNetworkError
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:
@@ -46,41 +40,29 @@ class Runner:
     """One scenario at a time; a context manager."""
 
     def __init__(self) -> None:
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115  (closed by ``close``)
-        self._line, theirs = FORK.Pipe()
-        with theirs:
-            command, log = [sys.executable, "-m", __name__], self._log
-            self._process = subprocess.Popen(
-                command, stdin=theirs.fileno(), stdout=log, stderr=log, env=os.environ | ENVIRONMENT
-            )
+        self._child = spawn(_serve, MARGIN, os.environ | ENVIRONMENT, capture=True)
         try:
-            self._report(READY)
-        except UnusableError:
+            self._receive(IMPORT_TIMEOUT_S)
+        except BaseException:
+            self._child.kill()
             self.close()
             raise
 
     def run(self, defect_id: str, side: str, bound: float) -> Outcome:
         """Play one scenario, for ``bound`` seconds at most."""
-        self._line.send((defect_id, side, bound))
-        return Outcome(*self._report(bound + MARGIN))
+        self._child.send((defect_id, side, bound))
+        return cast("Outcome", self._receive(bound + MARGIN))
 
-    def _report(self, seconds: float) -> Any:
-        with contextlib.suppress(EOFError, OSError):
-            if self._line.poll(seconds):
-                return self._line.recv()
-        self._log.seek(0)
-        tail = self._log.read()[-500:].decode(errors="replace").strip()
-        raise UnusableError("the scenarios' process gave no answer", tail or f"{seconds} s", "see its output")
+    def _receive(self, timeout_s: float) -> object:
+        try:
+            return self._child.receive(timeout_s)
+        except ChildError as error:
+            where = f"{self._child.tail()} {error}".strip()[-500:]
+            raise UnusableError("the scenarios' process gave no answer", where, "see its output") from None
 
     def close(self) -> None:
         """End the process and what it runs."""
-        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            self._line.send(None)  # to close it would tell nothing while another thread waits there
-            self._process.wait(MARGIN)
-        self._process.kill()
-        self._process.wait()
-        self._line.close()
-        self._log.close()
+        self._child.close()
 
     def __enter__(self) -> Self:
         return self
@@ -89,68 +71,36 @@ class Runner:
         self.close()
 
 
-# --- in the runner's process ----------------------------------------------------------------------------------------
+def _play(defect_id: str, side: str, bound: float, parent: Connection) -> Outcome:
+    """Play a scenario in a fork, until it is over, its time is up, or the parent hangs up."""
+    defect, started_at = DEFECTS[defect_id], time.monotonic()
+
+    def observe(_: Connection) -> Observation:
+        with Stage(Side(side)) as stage:
+            return defect.run(stage)
+
+    with closing(fork(observe, own_network=defect.area == C10D, own_folder=True)) as child:
+        wait([child.pipe, parent], bound)
+        seconds = time.monotonic() - started_at
+        try:
+            observation = child.receive(0)
+        except NoNetworkError as error:
+            return Outcome(None, str(error), seconds, played=False)
+        except ChildTimeoutError:
+            return Outcome(None, f"ended after {seconds:.0f} s", seconds)
+        except (ChildError, UnusableError) as error:
+            return Outcome(None, str(error).strip().splitlines()[-1][:200], seconds)
+    return Outcome(observation.ok, observation.seen, seconds)
 
 
-def _observed(defect: Defect, side: str) -> Observation:
-    with Stage(Side(side)) as stage:
-        return defect.run(stage)
-
-
-def _child(defect: Defect, side: str, place: str, report: Connection) -> None:
-    os.setsid()
-    os.environ["TMPDIR"] = tempfile.tempdir = place
-    observed = isolated(defect.bound)(_observed) if defect.area == C10D else _observed
-    try:
-        report.send((*astuple(observed(defect, side)), True))
-    except NoNetworkError as error:
-        report.send((None, str(error), False))
-    except BaseException as error:
-        last = str(error).strip().rpartition("\n")[2]  # out of a network of its own comes a whole traceback
-        report.send((None, f"{type(error).__name__}: {last[:200]}", True))
-
-
-def _play(defect_id: str, side: str, bound: float, orders: Connection) -> Outcome:
-    """Fork, wait, sweep. No order is due meanwhile: if one can be read, it is the end."""
-    started = time.monotonic()
-    reading, writing = FORK.Pipe()
-    place = tempfile.mkdtemp(prefix="rallypoint-defect-")
-    child: Any = FORK.Process(target=_child, args=(DEFECTS[defect_id], side, place, writing))
-    child.start()
-    try:
-        wait([reading, child.sentinel, orders.fileno()], bound)
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(child.pid, signal.SIGKILL)
-        child.kill()
-        child.join()
-        _emptied(place)
-    seconds = time.monotonic() - started
-    ok, seen, played = reading.recv() if reading.poll() else (None, f"ended after {seconds:.0f} s", True)
-    return Outcome(ok, seen, seconds, played)
-
-
-def _emptied(place: str) -> None:
-    """What an etcd's reaper still removes there may make one removal fail; it does not take long."""
-    end = time.monotonic() + 5
-    while os.path.exists(place) and time.monotonic() < end:
-        shutil.rmtree(place, ignore_errors=True)
-        time.sleep(0.02)
-
-
-def serve() -> None:
-    """Play what is ordered on stdin, which is a socket, until None comes or it is closed."""
-    import torch.distributed.run  # noqa: F401  (this and what follows: once for all children)
+def _serve(parent: Connection) -> None:
+    """Import what all scenarios need, and play them until the end of the pipe raises EOFError."""
+    import torch.distributed.run  # noqa: F401
     from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs  # noqa: F401
 
     from rallypoint.impl import dynamic_rendezvous, etcd_rendezvous, etcd_rendezvous_backend  # noqa: F401
 
-    with Connection(os.dup(0)) as line, contextlib.suppress(EOFError, ConnectionError):
-        line.send(())
-        while order := line.recv():
-            defect_id, side, bound = order
-            line.send(astuple(_play(defect_id, side, bound, line)))
-
-
-if __name__ == "__main__":
-    serve()
+    parent.send(None)
+    while True:
+        defect_id, side, bound = parent.recv()
+        parent.send(_play(defect_id, side, bound, parent))

@@ -12,9 +12,11 @@ from functools import partial
 from importlib.metadata import entry_points
 from typing import Any
 
+import torch.distributed.run  # noqa: F401  (once, for all forks)
 from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 
-from rallypoint.live.processes.remote import Remote, RemoteError
+from rallypoint.live.processes.child import ChildError
+from rallypoint.live.processes.remote import Remote
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED
 from rallypoint.npu import pool
@@ -79,7 +81,7 @@ class RealCluster(Cluster):
             options = HostOptions(job, tuple(launcher), endpoint, device, variables, release, self._started_at)
             try:
                 host = Remote(partial(Host, options), own_network=not endpoint)
-            except RemoteError as error:
+            except ChildError as error:
                 raise ClusterError(f"{HARNESS_FAILED}: {error}") from None
             self._host = resources.enter_context(closing(host))
             self._faults: frozenset[FaultKind] = self._call("supported_faults")
@@ -151,7 +153,7 @@ class RealCluster(Cluster):
     def _call(self, method: str, *arguments: object) -> Any:
         try:
             return self._host.call(method, *arguments)
-        except (RemoteError, UnusableError) as error:
+        except (ChildError, UnusableError) as error:
             raise ClusterError(f"{HARNESS_FAILED}: {error}") from None
 
 

@@ -18,7 +18,7 @@ from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
-from rallypoint.live.processes import network
+from rallypoint.live.processes import namespaces
 
 QUICK, SLOW = 2, 6  # seconds
 
@@ -136,7 +136,7 @@ def test_what_upstream_has_repaired_is_no_failure(
 
 
 def test_without_a_network_of_its_own_a_row_is_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
+    monkeypatch.setattr(namespaces, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
     orders, other_end = Pipe()
     with orders, other_end:
         outcome = runners._play("C-A", OURS, 30, orders)

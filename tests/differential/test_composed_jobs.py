@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from scripts import needs_option
 
 from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.forks import run_in_forks
+from rallypoint.live.processes.child import ChildError
 from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.parallel import run_in_forks
 
 pytestmark = needs_option("--shutdown-timeout")
 
@@ -73,7 +74,7 @@ def compare(chosen, release):
 
 def differences(case, theirs, ours):
     for backend, outcome in ("c10d", theirs), (C10D, ours):
-        if isinstance(outcome, ChildProcessError):
+        if isinstance(outcome, ChildError):
             return {f"no result under {backend}": str(outcome)}
     lost, added = theirs.facts - ours.facts, ours.facts - theirs.facts
     if case.reason == "join":  # No worker fails then, so our job must succeed. On a busy machine, PyTorch's may not.

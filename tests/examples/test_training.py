@@ -17,8 +17,8 @@ import torch
 from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
 
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[2] / "examples"

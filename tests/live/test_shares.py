@@ -81,7 +81,7 @@ def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) ->
     next(results)
     began = time.monotonic()
     results.close()  # type: ignore[attr-defined]
-    assert time.monotonic() - began < shares.CLEARING / 2
+    assert time.monotonic() - began < shares.CLEAN_UP_S / 2
     assert len(_begun(tmp_path)) == 1
     assert not any(map(_lives, _begun(tmp_path)))
 

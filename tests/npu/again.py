@@ -6,7 +6,7 @@ import os
 import signal
 from pathlib import Path
 
-from rallypoint.live.processes import torchrun_worker
+from rallypoint.live.jobs import worker
 
 
 def main() -> None:
@@ -15,9 +15,9 @@ def main() -> None:
 
     from rallypoint.npu.worker import select_device
 
-    killed = Path(os.environ[torchrun_worker.PLACE], "killed")
+    killed = Path("killed")
     if killed.exists():
-        return torchrun_worker.main()
+        return worker.main()
     rank = int(os.environ["RANK"])
     select_device(rank)
     dist.init_process_group("hccl")

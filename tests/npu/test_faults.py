@@ -12,8 +12,8 @@ import pytest
 from scripts import ScriptJob
 
 from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 from rallypoint.model.workers import devices
 from rallypoint.npu.pool import LOCKS, RELEASE, VISIBLE
 

@@ -9,19 +9,18 @@ from typing import Any
 
 import pytest
 from members import DIES
+from real_settings import KILLED_NODE
 
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.jobs.player import Setting
-from rallypoint.live.jobs.schedule import Event, NodeSpec, Schedule
-from rallypoint.live.jobs.search import replay_job
+from rallypoint.live.jobs.idle import WORKER, run_job
 from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.registry import backends
 from rallypoint.live.machine.run import run_machine, sample_profile
-from rallypoint.live.processes.torchrun_agents import WORKER
-from rallypoint.live.processes.torchrun_job import run_job
 from rallypoint.npu.cann import Cann
 from rallypoint.npu.pool import lease_devices
+from rallypoint.testing.real import RealCluster
+from rallypoint.testing.run import replay
 
 Script = Callable[..., Any]
 HERE = Path(__file__).parent
@@ -46,9 +45,9 @@ def test_members_prove_their_group_while_others_die_and_come(script: Script, etc
 
 @pytest.mark.ci
 def test_a_whole_job_with_hccl_survives_a_killed_node(cann: Cann) -> None:
-    schedule = Schedule("rallypoint-c10d", 1, 2, (NodeSpec(),) * 2, (Event("kill"),))
-    result = replay_job(schedule, Setting("npu", cann.environment, patience_s=TORCHRUN))
-    assert result.verdict == "holds", result.failure
+    cluster = RealCluster(KILLED_NODE.job, device="npu", environment=cann.environment)
+    run, violation = replay(KILLED_NODE, cluster)
+    assert (violation, run.counts["rounds"] >= 2) == (None, True), cluster.timeline()
 
 
 ON_V3 = pytest.param("rallypoint-etcd3", marks=pytest.mark.v3)
@@ -90,10 +89,3 @@ def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann, backend: str) -> None
 def test_a_number_of_npus_without_npus_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "--nproc", "2"]) == 2
     assert "--device npu" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("devices", "world_size"), [(1, 1), (2, 2), (4, 3), (5, 5), (8, 5)])
-def test_a_whole_job_is_made_to_fit_the_devices(devices: int, world_size: int) -> None:
-    job = Schedule("rallypoint-c10d", 2, 3, (NodeSpec(2), NodeSpec(2))).limited_to(devices)
-    assert job.max_world_size == world_size
-    assert 1 <= job.min_nodes <= job.max_nodes

@@ -24,6 +24,11 @@ FORMERLY_OFFERED = (
 )
 PUBLIC = [*OFFERED, *(f"rallypoint.{name}" for name in FORMERLY_OFFERED)]
 SHIPPED = ("model", "impl", "spec", "tla", "cli", "tests/live", "tests/defects", "tests/npu")
+WITHOUT_SUCCESSOR = {
+    "rallypoint.defects.runner": {"serve"},
+    "rallypoint.live.torchrun_worker": {"PLACE", "NODE", "DEVICE"},
+}
+"""Undocumented names by which the harness talked to its own child processes."""
 
 
 def git(*arguments):
@@ -62,6 +67,8 @@ def breaks(tree, owner, where, constants):
         if "__all__" in names:
             names = ast.literal_eval(node.value)
         for name in (name for name in names if name == "__init__" or not name.startswith("_")):
+            if name in WITHOUT_SUCCESSOR.get(where, ()):
+                continue
             if not hasattr(owner, name):
                 yield f"{where}.{name} is gone"
             elif isinstance(node, ast.ClassDef):

@@ -1,24 +1,17 @@
-"""Random whole jobs hold, every invariant can fail, and scripted jobs show the faults of release 1e64590."""
+"""Whole jobs hold on real agents, an earlier release is caught, and every check of the workers' events can fail."""
+
+from dataclasses import replace
 
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
-from real_settings import real_settings
+from real_settings import KILLED_NODE, real_settings
+from worker_events import RESTARTS, find_violations
 
 from rallypoint.cli.main import main
 from rallypoint.live.jobs.cluster import BACKENDS, C10D, WorkerEvent
-from rallypoint.live.jobs.invariants import RESTARTS, find_violations
-from rallypoint.live.jobs.player import Setting
-from rallypoint.live.jobs.schedule import STEPS, Event, NodeSpec, Schedule, Trap, load_schedule
-from rallypoint.live.jobs.search import replay_job
 from rallypoint.testing import JobMachine
-
-TWO = (NodeSpec(), NodeSpec())
-KILLED = Schedule(C10D, 1, 2, TWO, (Event("kill"),))
-OLD_FAULTS = {
-    "WorkerRanksUnique": Schedule(C10D, 2, 2, TWO, (Event("restart container"),)),
-    "JobRecovers": Schedule("rallypoint-etcd3", 2, 2, (NodeSpec(), NodeSpec(trap=Trap("exchange", "kill")))),
-    "HealthyNodesGoOn": KILLED,
-}
+from rallypoint.testing.real import RealCluster
+from rallypoint.testing.run import replay
 
 
 @pytest.mark.ci
@@ -29,27 +22,32 @@ def test_random_jobs_hold(backend):
     run_state_machine_as_test(machine, settings=real_settings(examples=3, steps=5))
 
 
-@pytest.mark.parametrize("backend", [pytest.param(name, marks=pytest.mark.slow) for name in BACKENDS[1:]])
-@pytest.mark.parametrize("step", STEPS)
-def test_a_job_survives_the_loss_of_a_node_at_every_step(backend, step):
-    schedule = Schedule(backend, 2, 2, (NodeSpec(trap=Trap(step, "kill")),) * 2, (Event("fail"),))
-    result = replay_job(schedule, Setting())
-    assert (result.verdict, result.counts["traps"] > 0) == ("holds", True), result.failure
-
-
 @pytest.mark.ci
 def test_a_job_with_gloo_holds():
-    result = replay_job(KILLED, Setting(device="cpu"))
-    assert result.verdict == "holds", result.failure
+    cluster = RealCluster(KILLED_NODE.job, device="cpu")
+    cluster.slack_s *= 2  # Each worker imports torch.
+    run, violation = replay(KILLED_NODE, cluster)
+    assert (violation, run.counts["rounds"] >= 2) == (None, True), cluster.timeline()
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("invariant", OLD_FAULTS)
-def test_the_last_release_is_caught_where_today_holds(invariant, unpack_release, tmp_path):
-    old = replay_job(OLD_FAULTS[invariant], Setting(release=unpack_release("1e64590"), patience_s=30))
-    assert old.verdict == "violated"
-    (tmp_path / "schedule").write_text(old.failure.splitlines()[1].removeprefix("schedule: "))
+def test_an_earlier_release_is_caught(unpack_release):
+    schedule = replace(KILLED_NODE, only=("HealthyNodesGoOn",))
+    _, violation = replay(schedule, RealCluster(schedule.job, release=unpack_release("1e64590")))
+    assert violation.invariant == "HealthyNodesGoOn"
+
+
+@pytest.mark.ci
+def test_a_job_of_the_first_format_plays_from_a_file_and_under_its_old_names(tmp_path):
+    from rallypoint.live.jobs.player import Setting, play_job
+    from rallypoint.live.jobs.schedule import Event, NodeSpec, Schedule, Trap
+
+    restarted = Schedule(C10D, 2, 2, (NodeSpec(), NodeSpec()), (Event("restart container"),))
+    (tmp_path / "schedule").write_text(restarted.dumps())
     assert main(["replay", str(tmp_path / "schedule")]) == 0
+    trapped = Schedule("rallypoint-etcd3", 2, 2, (NodeSpec(), NodeSpec(trap=Trap("exchange", "kill"))))
+    outcome = play_job(trapped, Setting())
+    assert (outcome.violation, outcome.counts["faults"]) == (None, 1)
 
 
 def worker(node, rank, **changed):
@@ -74,10 +72,3 @@ def worker(node, rank, **changed):
 )
 def test_each_invariant_can_fail(second, exit_codes, broken):
     assert [found.invariant for found in find_violations(exit_codes, [worker("A", 0), second], 0)] == broken
-
-
-@pytest.mark.parametrize("change", [{"backend": "x"}, {"min_nodes": 0}, {"nodes": "x"}, {"events": [["melt"]]}])
-def test_an_invalid_schedule_is_refused(change):
-    assert load_schedule(KILLED.dumps()) == KILLED
-    with pytest.raises(ValueError, match=r"unknown|a job"):
-        load_schedule(KILLED._replace(**change).dumps())

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import is_healthy
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import NoNetworkError
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 BRIDGE = "10.9.0.254"
 ETCD = f"{BRIDGE}:2379"

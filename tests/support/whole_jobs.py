@@ -1,10 +1,11 @@
 """Steps that tests with a ``Cluster`` share."""
 
 import pytest
+import torch.distributed.run  # noqa: F401  (once, for all forks)
+from worker_events import find_violations
 
 from rallypoint.live.jobs.cluster import Cluster
-from rallypoint.live.jobs.invariants import find_violations
-from rallypoint.live.processes.torchrun_agents import wait_until
+from rallypoint.live.processes.child import wait_until
 
 PATIENCE_S = 90
 ON_ETCD = (

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.processes import network
-from rallypoint.live.processes.network import NoNetworkError, isolated
-from rallypoint.live.processes.torchrun_agents import PORT, Agents, wait_until
+from rallypoint.live.jobs.idle import Agents
+from rallypoint.live.processes import namespaces
+from rallypoint.live.processes.child import wait_until
+from rallypoint.live.processes.network import PORT, NoNetworkError, isolated
 
 
 def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:
@@ -65,7 +66,7 @@ def test_nothing_stays_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_where_there_can_be_no_network_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
+    monkeypatch.setattr(namespaces, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
     with pytest.raises(NoNetworkError, match="no network of its own"):
         isolated(60)(lambda: None)()
 

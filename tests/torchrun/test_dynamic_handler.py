@@ -39,8 +39,8 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.dynamic.wire import unpickle_state
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 SOON = 30  # seconds for what must happen; a STEADY node is lost only after twice as long
 both = pytest.mark.parametrize("backend", [BACKENDS[0], pytest.param(BACKENDS[1], marks=pytest.mark.ci)])

@@ -22,8 +22,8 @@ from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, LeaderClient, heartbeat_key
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import PORT, wait_until
+from rallypoint.live.processes.child import wait_until
+from rallypoint.live.processes.network import PORT, isolated
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import LeaderLease

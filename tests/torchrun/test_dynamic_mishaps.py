@@ -19,8 +19,9 @@ from rallypoint.impl.dynamic import client as dynamic_client
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.wire import document_of, load_state
 from rallypoint.impl.transport.tcpstore import serve
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import PORT, Agents, wait_until
+from rallypoint.live.jobs.idle import Agents
+from rallypoint.live.processes.child import wait_until
+from rallypoint.live.processes.network import PORT, isolated
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
 

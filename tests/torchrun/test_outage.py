@@ -13,7 +13,7 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from whole_jobs import ON_ETCD, Job
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.torchrun_agents import wait_until
+from rallypoint.live.processes.child import wait_until
 
 
 def member(backend: str, endpoint: str, run_id: str, **options: Any) -> RendezvousHandler:

@@ -1,21 +1,19 @@
 """Nodes of an earlier release and of today in one job. The releases come from git."""
 
 import os
-import shutil
 import subprocess
 import sys
 import time
-from pathlib import Path
 from subprocess import PIPE
 
 import pytest
 from dynamic_stage import meet, stage
 
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.jobs.idle import Agents
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import Agents, wait_until
 
-ROOT = Path(__file__).parents[2]
 RELEASE = "fe4b8a2"
 
 
@@ -47,8 +45,7 @@ def second_release(unpack_release):
 @isolated(600)
 def test_they_meet_and_meet_again_after_a_failed_worker(release, backend, nodes):
     with EtcdServer() as server:
-        worker = [shutil.copy(ROOT / "rallypoint/live/processes/torchrun_worker.py", release)]
-        same = {"endpoint": server.get_endpoint(), "gloo": True, "options": ("--max-restarts=1",), "worker": worker}
+        same = {"endpoint": server.get_endpoint(), "gloo": True, "options": ("--max-restarts=1",)}
         old, new = Agents(backend, "2", environment={"PYTHONPATH": release}, **same), Agents(backend, "2", **same)
         old.path = new.path
         old.start(nodes[0])

@@ -1,18 +1,16 @@
 """A job with node_unit refuses a node of PyTorch or of an early release, and that node cannot close the run."""
 
 import contextlib
-import shutil
-from pathlib import Path
 
 import pytest
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import ENDPOINT, Agents, wait_until
+from rallypoint.live.jobs.idle import Agents
+from rallypoint.live.processes.child import wait_until
+from rallypoint.live.processes.network import ENDPOINT, isolated
 
-WORKER = Path(__file__).parents[2] / "rallypoint/live/processes/torchrun_worker.py"
 pytestmark = pytest.mark.ci
 
 
@@ -67,7 +65,7 @@ def early_release(unpack_release, tmp_path, monkeypatch):
 def test_a_node_of_an_early_release_gets_the_error(early_release):
     with endpoint_for("etcd3") as endpoint:
         job = running_job("rallypoint-etcd3", endpoint, "node_unit=2")
-        release = {"environment": {"PYTHONPATH": early_release}, "worker": [shutil.copy(WORKER, early_release)]}
+        release = {"environment": {"PYTHONPATH": early_release}}
         stray = Agents("rallypoint-etcd3", "2:4", endpoint=endpoint, conf="last_call_timeout=3", **release)
         check_that_job_outlives(stray, job)
         assert "the job uses node_unit" in stray.log("X")

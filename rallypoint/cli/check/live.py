@@ -9,10 +9,10 @@ from functools import partial
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.rows import Checked, Row, Seen, checking
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.jobs.idle import run_job
 from rallypoint.live.machine.draw import JobSpace
 from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.live.processes import network
-from rallypoint.live.processes.torchrun_job import run_job
 from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
 from rallypoint.testing.real_campaign import Target, search

@@ -3,10 +3,14 @@
 Without a device it talks over plain sockets and imports no torch, so that it starts in milliseconds. In the first
 collective, rank 0 sends a random token, by which a test can tell groups apart. SIGUSR1 makes this worker fail, the file
 ``fail-NODE`` one worker of that node, and ``saving-NODE`` keeps its workers busy after the last collective.
+
+With JOB_IDLE it only waits for that file, and so outlives its peers. Agents of earlier releases run this script, too,
+so it needs nothing of rallypoint except on NPUs.
 """
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import json
 import os
@@ -19,6 +23,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import NoReturn
 
+PR_SET_PDEATHSIG = 1
 STEP_S = 0.05
 TOKEN_BYTES = 3  # A float32 holds such a number exactly.
 RECORDED = ("JOB_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "RALLYPOINT_")
@@ -79,7 +84,7 @@ def _connect(address: str) -> socket.socket:
 
 
 def torch_group(rank: int, device: str) -> Callable[[int], int]:
-    """Do the same with gloo, or with hccl."""
+    """Form a group with gloo or hccl, and return a collective that gives everyone the sum of all numbers."""
     import torch
     import torch.distributed as dist
 
@@ -90,12 +95,12 @@ def torch_group(rank: int, device: str) -> Callable[[int], int]:
     timeout = timedelta(seconds=seconds) if (seconds := collective_timeout_s()) else None
     dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device], timeout=timeout)
 
-    def broadcast(number: int) -> int:
-        total = torch.tensor([float(number if rank == 0 else 0)], device=device)
+    def all_reduce(number: int) -> int:
+        total = torch.tensor([float(number)], device=device)
         dist.all_reduce(total)
         return int(total.item())
 
-    return broadcast
+    return all_reduce
 
 
 def delay(variable: str) -> None:
@@ -114,7 +119,11 @@ def stop_slowly(*signal_arguments: object) -> None:
 
 
 def train(node: str, rank: int, device: str) -> None:
-    broadcast = torch_group(rank, device) if device else socket_group(rank, int(os.environ["WORLD_SIZE"]))
+    collective = torch_group(rank, device) if device else socket_group(rank, int(os.environ["WORLD_SIZE"]))
+
+    def broadcast(number: int) -> int:
+        return collective(number if rank == 0 else 0)
+
     token = broadcast(int.from_bytes(os.urandom(TOKEN_BYTES), "big"))
     os.environ["JOB_TOKEN"] = f"{token:06x}"
     record("connected")
@@ -125,7 +134,27 @@ def train(node: str, rank: int, device: str) -> None:
         time.sleep(STEP_S)
 
 
+def idle(device: str) -> None:
+    agent = os.getppid()
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # A node is lost as a whole.
+    record("started")
+    if device:
+        all_reduce = torch_group(int(os.environ["RANK"]), device)
+        os.environ["JOB_TOTAL"] = str(all_reduce(1))
+        record("connected")
+    while not os.path.exists("finish") and os.getppid() == agent:
+        time.sleep(STEP_S)
+    if device:
+        import torch.distributed as dist
+
+        dist.barrier()
+        dist.destroy_process_group()
+
+
 def main(device: str = "") -> None:
+    if "JOB_IDLE" in os.environ:
+        idle(os.environ["JOB_DEVICE"])
+        return
     node = os.environ["JOB_NODE"]
     signal.signal(signal.SIGUSR1, fail)
     if "JOB_STOP_S" in os.environ:

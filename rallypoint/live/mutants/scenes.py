@@ -25,7 +25,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters, Rendezvou
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
-from rallypoint.live.processes.torchrun_agents import wait_until
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.proxies.gate import Gate, HeldRequest
 from rallypoint.live.traces.files import Run, read_runs
 from rallypoint.live.traces.ranks import find_rank_violations

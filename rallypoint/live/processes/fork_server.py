@@ -1,31 +1,30 @@
-"""Worker processes that need not import torch: each is a fork of one process that has.
+"""Node processes that need not import torch, because each is a fork of one process that has.
 
-The nursery process has no thread, so that a fork of it is safe; it reaps its children, and ends them when its creator
-is gone. multiprocessing's forkserver is not used: it is one for the whole program, cannot be stopped, and imports the
-main program again in each child.
+That process has a single thread, so it is safe to fork. multiprocessing's forkserver does not fit: there is one for the
+whole program, it cannot be stopped, and it imports the main program again in each child.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
-import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from importlib import import_module
-from multiprocessing import get_context
 from multiprocessing.connection import Connection, Pipe
+from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any
 
+from rallypoint.live.processes.child import FORK, ChildError, spawn
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 
-READY = 120.0  # seconds for importing torch
-PROMPT = 20.0  # seconds for a fork, and for the end
-PRELOADED = ("rallypoint.impl.dynamic_rendezvous", "rallypoint.live.machine.worker")  # They import torch.
+IMPORT_TIMEOUT_S = 120.0
+STOP_TIMEOUT_S = 20.0
+PRELOADED = ("rallypoint.impl.dynamic_rendezvous", "rallypoint.impl.etcd_rendezvous")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
@@ -39,116 +38,85 @@ ENVIRONMENT = {
 class ForkServer:
     """Forks and reaps node processes until it is closed. ``threads`` counts the threads of its own process.
 
-    ``device``: what the workers prove their groups on, "cpu" or "npu"; ``environment``: theirs.
+    The nodes get this ``environment``, and form their groups on this ``device``, which is "cpu" or "npu".
     """
 
     def __init__(self, device: str = "cpu", environment: Mapping[str, str] = os.environ) -> None:
         self.device = device
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115  (closed by ``close``)
-        self._control, theirs = Pipe()
-        with theirs:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", __name__, str(theirs.fileno()), device],
-                pass_fds=[theirs.fileno()],
-                stdin=subprocess.DEVNULL,
-                stdout=self._log,
-                stderr=self._log,
-                env={**environment, **ENVIRONMENT},
-                # When a shell ends, the system sends SIGHUP to its jobs in which a process is stopped.
-                start_new_session=True,
-            )
+        self._child = spawn(partial(serve, device=device), STOP_TIMEOUT_S, {**environment, **ENVIRONMENT}, capture=True)
         try:
-            self.threads = self._answer(READY, "the nodes' process did not start")
+            self.threads = self._receive(IMPORT_TIMEOUT_S, "the nodes' process did not start")
         except BaseException:
-            self._process.kill()  # it has no workers yet
+            self._child.kill()  # It has no nodes yet.
             self.close()
             raise
 
     def start(self, main: Callable[[Any, Connection], None], job: Any) -> tuple[int, Connection]:
-        """Start a process that calls ``main(job, pipe)``; its id, and the other end of that pipe."""
+        """Start a process that calls ``main(job, pipe)``. Return its id, and the other end of that pipe."""
         ours, theirs = Pipe()
         with theirs:
-            self._control.send((main, job))
-            send_handle(self._control, theirs.fileno(), self._process.pid)
-            return self._answer(PROMPT, "a node was not started"), ours
+            self._child.send((main, job))
+            send_handle(self._child.pipe, theirs.fileno(), self._child.pid)
+            return self._receive(IMPORT_TIMEOUT_S, "a node was not started"), ours
 
     def end(self, pid: int) -> int:
-        """SIGKILL, if it still lives; its exit code (-9: killed)."""
-        self._control.send(pid)
-        return self._answer(PROMPT, "a node did not end")
-
-    def _answer(self, seconds: float, what: str) -> int:
-        if not self._control.poll(seconds):
-            raise UnusableError(what, f"{seconds} s", "see its output: " + self.tail())
-        try:
-            return int(self._control.recv())
-        except (EOFError, ConnectionError):
-            raise UnusableError("the nodes' process has ended", self.tail(), "see its output") from None
+        """Kill the node if it still runs, and return its exit code."""
+        self._child.send(pid)
+        return self._receive(STOP_TIMEOUT_S, "a node did not end")
 
     def tail(self) -> str:
-        """The end of what all workers have printed."""
-        self._log.seek(0, os.SEEK_END)
-        self._log.seek(max(0, self._log.tell() - 2000))
-        return self._log.read().decode(errors="replace").strip()
+        """Return the end of what all nodes have printed."""
+        return self._child.tail()
 
     def close(self) -> None:
-        """End the nursery and every worker that is left."""
-        self._control.close()
+        """End the server and every node that is left."""
+        self._child.close()
+
+    def _receive(self, timeout_s: float, failure: str) -> int:
         try:
-            self._process.wait(PROMPT)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._log.close()
-
-
-# --- in the nursery process ---------------------------------------------------------------------------------------
-
-
-def _threads() -> int:
-    with contextlib.suppress(OSError):
-        return len(os.listdir("/proc/self/task"))
-    return threading.active_count()
-
-
-def _child(control: Connection, main: Callable[[Any, Connection], None], job: Any, pipe: Connection) -> None:
-    control.close()
-    main(job, pipe)
+            return int(self._child.receive(timeout_s))
+        except ChildError as error:
+            raise UnusableError(failure, str(error), f"see its output: {self.tail()}") from None
 
 
 def serve(control: Connection, device: str) -> None:
-    """Fork and reap until the creator closes its end; then kill and reap what is left."""
+    """Fork and reap until the end of the pipe raises EOFError. Then kill and reap the nodes that are left."""
     with lasting_objects():
         for module in PRELOADED:
             import_module(module)
         from rallypoint.npu.worker import prepare
 
     prepare(device)
-    children: dict[int | None, Any] = {}
+    nodes: dict[int | None, BaseProcess] = {}
     try:
-        control.send(_threads())
+        control.send(_count_threads())
         while True:
-            order = control.recv()
-            if isinstance(order, int):
-                control.send(_end(children.pop(order)) if order in children else 0)
+            request = control.recv()
+            if isinstance(request, int):
+                control.send(_kill(nodes.pop(request)) if request in nodes else 0)
                 continue
             with Connection(recv_handle(control)) as pipe:
-                child = get_context("fork").Process(target=_child, args=(control, *order, pipe))
-                child.start()
-            children[child.pid] = child
-            control.send(child.pid)
-    except (EOFError, ConnectionError):
-        return
+                node = FORK.Process(target=_run_node, args=(control, *request, pipe))
+                node.start()
+            nodes[node.pid] = node
+            control.send(node.pid)
     finally:
-        for child in children.values():
-            _end(child)
+        for process in nodes.values():
+            _kill(process)
 
 
-def _end(child: Any) -> int:
-    child.kill()
-    child.join()
-    return int(child.exitcode)
+def _count_threads() -> int:
+    with suppress(OSError):
+        return len(os.listdir("/proc/self/task"))
+    return threading.active_count()
 
 
-if __name__ == "__main__":
-    serve(Connection(int(sys.argv[1])), sys.argv[2])
+def _run_node(control: Connection, main: Callable[[Any, Connection], None], job: Any, pipe: Connection) -> None:
+    control.close()
+    main(job, pipe)
+
+
+def _kill(node: BaseProcess) -> int | None:
+    node.kill()
+    node.join()
+    return node.exitcode

@@ -1,25 +1,22 @@
-"""Several runs at once, each in a process of its own: a live job mostly waits.
-
-May live here: how many at once, and that none outlives its reader or its time. Must not live here: what is played, and
-how results become one (``find.py``, ``walks.py``).
-"""
+"""A pool that runs each task in a child of its own. Closing a generator of results ends the children."""
 
 from __future__ import annotations
 
-import base64
-import contextlib
+import math
 import os
 import pickle
 import signal
-import subprocess
 import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from multiprocessing.connection import wait
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from multiprocessing.connection import Connection, wait
 from typing import Any, TypeVar
 
+from rallypoint.live.processes.child import Child, ChildError, ChildTimeoutError, fork, spawn
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 
@@ -27,9 +24,16 @@ Share = TypeVar("Share")
 Result = TypeVar("Result")
 
 AT_ONCE = 2 * (os.cpu_count() or 1)
-LONGEST = 7 * 3600.0  # seconds for a share at most: walks of the deep profile may take 6 hours
-CLEARING = 60.0  # seconds at most in which an interrupted share ends its workers, its etcd and TLC
-AGAIN = 6.0  # seconds until it is interrupted once more: what is raised while Python collects garbage is lost
+POLL_S = 0.2
+TIMEOUT_S = 7 * 3600.0
+"""The walks of the deep profile may take 6 hours."""
+CLEAN_UP_S = 60.0
+"""An interrupted share has this long to end its nodes, its etcd and TLC."""
+INTERRUPT_INTERVAL_S = 6.0
+"""A share is interrupted repeatedly, because Python drops what is raised while it collects garbage."""
+BUSY_S = 30.0
+"""An older fork is taken to be idle. Up to ``IDLE_FACTOR`` times as many forks as usual may then run."""
+IDLE_FACTOR = 4
 
 
 class NoResultError(UnusableError):
@@ -39,23 +43,21 @@ class NoResultError(UnusableError):
         super().__init__(what, where, "see its output, and run it again")
 
 
-def run_in_processes(
-    play: Callable[[Share], Result], shares: Iterable[Share], seconds: float = LONGEST
-) -> Iterator[Result]:
-    """Run each share in a process of its own, and yield the results in order. No process outlives the caller.
+def run_in_forks(
+    function: Callable[[Share], Result], tasks: Iterable[Share], at_once: int
+) -> Generator[tuple[Share, Result | ChildError], None, None]:
+    """Yield each task with its result as soon as that is there. The function must have a deadline of its own.
 
-    Raises NoResultError if the process of a share ends without a result, or has none after so many ``seconds``.
+    This suits tasks that mostly wait, and saves each of them the import of torch.
     """
-    results: dict[int, Result] = {}
-    following = 0
-    with contextlib.closing(run_as_completed(play, shares, seconds, AT_ONCE)) as completed:
-        for number, result in completed:
-            if isinstance(result, NoResultError):
-                raise result
-            results[number] = result
-            while following in results:
-                yield results.pop(following)
-                following += 1
+
+    def has_room(ages_s: Sequence[float]) -> bool:
+        return sum(age_s < BUSY_S for age_s in ages_s) < at_once and len(ages_s) < IDLE_FACTOR * at_once
+
+    tasks = list(tasks)
+    with closing(_run_pool(lambda task: fork(lambda _: function(task)), tasks, has_room)) as completed:
+        for index, result, _ in completed:
+            yield tasks[index], result
 
 
 def run_as_completed(
@@ -65,111 +67,108 @@ def run_as_completed(
     at_once: int,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> Generator[tuple[int, Result | NoResultError], None, None]:
-    """Yield each result with the index of its share as soon as it is there.
+    """Run each share in a new interpreter for at most so many seconds, and yield its index with its result.
 
-    A share without a result yields the error that ``run_in_processes`` would raise, and the others go on.
     ``meanwhile`` is called once in this process, when the first shares have been started.
     """
+
+    def start(share: Share) -> Child:
+        return spawn(partial(_run_share, pickle.dumps((play, share))), CLEAN_UP_S + 2 * INTERRUPT_INTERVAL_S)
+
     shares = list(shares)
-    left = deque(enumerate(shares))
-    until: dict[int, float] = {}  # by number
-    running: dict[Any, tuple[int, subprocess.Popen[bytes]]] = {}  # by their output
-    overdue: list[subprocess.Popen[bytes]] = []
+    with closing(_run_pool(start, shares, lambda ages_s: len(ages_s) < at_once, seconds, meanwhile)) as completed:
+        for index, result, child in completed:
+            if isinstance(result, ChildTimeoutError):
+                where = f"share {shares[index]!r:.60}: no result after {seconds:g} s"
+                yield index, NoResultError("a share of the run stands still", where)
+            elif isinstance(result, ChildError):
+                sys.stderr.write(f"share {shares[index]!r:.60}: {result}\n")
+                yield index, NoResultError("a process that ran a share of the run has died", child.describe_exit())
+            else:
+                yield index, result
+
+
+def run_in_processes(
+    play: Callable[[Share], Result], shares: Iterable[Share], seconds: float = TIMEOUT_S
+) -> Iterator[Result]:
+    """Yield the results of ``run_as_completed`` in the order of the shares, and raise its first NoResultError."""
+    results: dict[int, Result] = {}
+    following = 0
+    with closing(run_as_completed(play, shares, seconds, AT_ONCE)) as completed:
+        for index, result in completed:
+            if isinstance(result, NoResultError):
+                raise result
+            results[index] = result
+            while following in results:
+                yield results.pop(following)
+                following += 1
+
+
+def _run_pool(
+    start: Callable[[Share], Child],
+    tasks: Sequence[Share],
+    has_room: Callable[[Sequence[float]], bool],
+    timeout_s: float = math.inf,
+    meanwhile: Callable[[], object] = lambda: None,
+) -> Generator[tuple[int, Any, Child], None, None]:
+    """Yield each task's index, result or ChildError, and child. ``has_room`` gets the ages of the running children."""
+    left = deque(enumerate(tasks))
+    running: dict[Child, tuple[int, float]] = {}
+    children: list[Child] = []
 
     def start_more() -> None:
-        while left and len(running) < at_once:
-            number, share = left.popleft()
-            process = _begin(play, share)
-            running[process.stdout] = number, process
-            until[number] = time.monotonic() + seconds
+        while left and has_room([time.monotonic() - started_at for _, started_at in running.values()]):
+            index, task = left.popleft()
+            children.append(start(task))
+            running[children[-1]] = index, time.monotonic()
 
     try:
         start_more()
         meanwhile()
-        while left or running:
+        while running:
+            wait([child.pipe for child in running], POLL_S)
+            for child, (index, started_at) in list(running.items()):
+                if child.pipe.poll() or time.monotonic() > started_at + timeout_s:
+                    del running[child]
+                    yield index, _collect(child), child
             start_more()
-            first, (oldest, process) = next(iter(running.items()))
-            ended = wait(list(running), max(0.0, until[oldest] - time.monotonic()))
-            if not ended:
-                where = f"share {shares[oldest]!r:.60}: no result after {seconds:g} s"
-                overdue.append(process)
-                del running[first]
-                process.stdin.close()  # type: ignore[union-attr]
-                yield oldest, NoResultError("a share of the run stands still", where)
-            for output in ended:
-                number, process = running[output]
-                result = _result(process)
-                del running[output]
-                yield number, result
     finally:
-        unfinished = [*overdue, *(process for _, process in running.values())]
-        for process in unfinished:
-            process.stdin.close()  # type: ignore[union-attr]
-        for process in unfinished:
-            try:
-                process.wait(CLEARING + 2 * AGAIN)
-            except subprocess.TimeoutExpired:  # it stands still
-                process.kill()
-                process.wait()
-            process.stdout.close()  # type: ignore[union-attr]
+        for child in children:  # They all clean up at the same time.
+            child.hang_up()
+        for child in children:
+            child.close()
 
 
-def _begin(play: Callable[[Share], Result], share: Share) -> subprocess.Popen[bytes]:
-    process = subprocess.Popen(
-        [sys.executable, "-m", __name__],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        start_new_session=True,  # Ctrl-C goes to the reader
-        bufsize=0,
-    )
-    assert process.stdin is not None
-    with contextlib.suppress(BrokenPipeError):  # it has died: ``_result`` says so
-        process.stdin.write(base64.b64encode(pickle.dumps((play, share))) + b"\n")
-    return process
+def _collect(child: Child) -> object:
+    try:
+        result = child.receive(0)
+    except ChildTimeoutError as error:
+        child.hang_up()  # The other tasks go on while this one cleans up.
+        return error
+    except (ChildError, UnusableError) as error:
+        result = ChildError(str(error))
+    child.close()
+    return result
 
 
-def _result(process: subprocess.Popen[bytes]) -> Any:
-    with process:
-        assert process.stdout is not None
-        data = process.stdout.read()
-    if process.returncode or not data:
-        code = process.returncode
-        how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        return NoResultError("a process that ran a share of the run has died", how)
-    return pickle.loads(data)
+def _run_share(pickled: bytes, pipe: Connection) -> object:
+    """Play a share, and interrupt it if the parent hangs up. During the imports there is nothing to clean up yet."""
+    has_begun = threading.Event()
 
+    def watch_parent() -> None:
+        pipe.poll(None)
+        deadline = time.monotonic() + CLEAN_UP_S
+        while has_begun.is_set() and time.monotonic() < deadline:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            time.sleep(INTERRUPT_INTERVAL_S)
+        os._exit(1)
 
-# --- in the process of a share ------------------------------------------------------------------------------------
-
-
-def _follow_the_reader(playing: threading.Event) -> None:
-    """Who reads the result holds the other end of our input. Before the share is played there is nothing to clear."""
-    os.read(sys.stdin.fileno(), 1)
-    deadline = time.monotonic() + CLEARING
-    while playing.is_set() and time.monotonic() < deadline:
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
-        time.sleep(AGAIN)
-    os._exit(1)
-
-
-def _main() -> None:
-    order, playing = sys.stdin.buffer.readline(), threading.Event()
-    threading.Thread(target=_follow_the_reader, args=[playing], daemon=True).start()
-    with os.fdopen(os.dup(sys.stdout.fileno()), "wb") as results:
-        os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what is printed is no result
-        with lasting_objects():
-            play, share = pickle.loads(base64.b64decode(order))  # imports what is played: that takes seconds
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
-        with contextlib.suppress(KeyboardInterrupt):
-            playing.set()
-            try:
-                pickle.dump(play(share), results)
-            except Exception:  # The reader lets go when the pipe is closed, which must not cut the traceback off.
-                signal.signal(signal.SIGINT, signal.SIG_IGN)
-                raise
-            results.flush()
-            signal.signal(signal.SIGINT, signal.SIG_IGN)  # the reader has it all, and lets go
-
-
-if __name__ == "__main__":
-    _main()
+    threading.Thread(target=watch_parent, daemon=True).start()
+    with lasting_objects():
+        play, share = pickle.loads(pickled)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background jobs ignore it.
+    try:
+        has_begun.set()
+        return play(share)
+    finally:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -25,8 +25,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import ENDPOINT, PORT
+from rallypoint.live.processes.network import ENDPOINT, PORT, isolated
 
 
 def said(command, endpoint, *arguments):

@@ -11,8 +11,8 @@ from scripts import ScriptJob
 
 from rallypoint.impl.workers.hooks import WorkerHooks, startup_path
 from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 READY = "os.write(1, b'!'); ctypes.CDLL(None).sleep(60)"

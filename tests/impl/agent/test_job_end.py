@@ -16,8 +16,8 @@ from whole_jobs import Job
 from rallypoint.impl.agent.elastic_agent import install_agent
 from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 

@@ -7,8 +7,8 @@ import pytest
 from scripts import ScriptJob
 
 from rallypoint.live.jobs.cluster import C10D, use_release
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 EXITS = """

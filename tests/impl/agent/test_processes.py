@@ -14,7 +14,7 @@ import pytest
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.hooks import startup_path
 from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.live.processes.torchrun_agents import wait_until
+from rallypoint.live.processes.child import wait_until
 
 pytestmark = pytest.mark.ci
 

@@ -15,8 +15,8 @@ from rallypoint.impl.job.liveness import LivenessSocket
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.health import UnhealthyNodeError, check_health
 from rallypoint.live.jobs.cluster import C10D, use_release
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import FORK, PORT, wait_until
+from rallypoint.live.processes.child import FORK, wait_until
+from rallypoint.live.processes.network import PORT, isolated
 from rallypoint.model.job import limits
 
 pytestmark = pytest.mark.ci

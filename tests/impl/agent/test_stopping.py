@@ -14,8 +14,8 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
-from rallypoint.live.processes.torchrun_agents import wait_until
 
 pytestmark = pytest.mark.ci
 WAITS = (
