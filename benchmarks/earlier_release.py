@@ -23,7 +23,7 @@ from rallypoint.testing.simulation import BACKENDS, Program, workers
 
 RELEASE = "cf02cc5"
 NEWER_PROMISES = {
-    *("LogNamesTheFailure", "CutOffWorkersStop", "HungWorkerIsKilled", "RepeatedLossUsesARestart"),
+    *("CutOffWorkersStop", "HungWorkerIsKilled", "RepeatedLossUsesARestart"),
     *COST_POLICIES,
     *LOG_POLICIES,
 }

@@ -5,19 +5,25 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec, Outcome, Worker
+from rallypoint.testing.limits import GRACE_S, SHUTDOWN_TIMEOUT_S, SLOW_REPLY_MEMORY_S
+from rallypoint.testing.log_lines import Log
 from rallypoint.testing.promises import Ledger
 
 ROUND = "RALLYPOINT_ROUND"
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
+FAILURES = "RALLYPOINT_FAILURE_COUNT"
 FATAL_FAULTS = frozenset({FaultKind.KILL, FaultKind.KILL_AGENT, FaultKind.POWER_OFF, FaultKind.TERMINATE})
-SHUTDOWN_TIMEOUT_S = 30
-GRACE_S = 60
-REGISTRATION_S = 3
-"""A node that has just started may be unknown to the others for this long."""
-EXIT_BARRIER_TIMEOUT_S = 300
+DEATHS = frozenset({FaultKind.KILL, FaultKind.KILL_AGENT, FaultKind.POWER_OFF})
+WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
+CUTS_FROM_STORE = frozenset({FaultKind.CUT_STORE, FaultKind.ISOLATE, FaultKind.CUT_INBOUND})
+
+
+def end_of(worker: Worker) -> float:
+    return math.inf if worker.ended_at is None else worker.ended_at
 
 
 class Incident(NamedTuple):
@@ -59,12 +65,33 @@ class Group:
         self.is_complete = len({worker.rank for worker in workers}) == workers[0].world_size
         self.started_at = max(worker.started_at for worker in workers)
         """When its last worker started."""
-        self.ended_at = min(math.inf if worker.ended_at is None else worker.ended_at for worker in workers)
+        self.connected_at = max(math.inf if worker.connected_at is None else worker.connected_at for worker in workers)
+        self.ended_by = min(workers, key=end_of)
+        self.ended_at = end_of(self.ended_by)
         """When its first worker ended."""
+        self.gone_at = max(map(end_of, workers))
+        """When its last worker ended."""
+        self._identity = frozenset((worker.node, worker.pid, worker.started_at) for worker in workers)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Group) and self._identity == other._identity
+
+    def __hash__(self) -> int:
+        return hash(self._identity)
+
+    def workers_of(self, node: str) -> list[Worker]:
+        return [worker for worker in self.workers if worker.node == node]
+
+    def trains_at(self, time: float) -> bool:
+        return self.connected_at <= time < self.ended_at
+
+    def follows(self, other: Group) -> bool:
+        return self.number(ROUND) == other.number(ROUND) + 1
 
     @property
-    def connected_at(self) -> float:
-        return max(math.inf if worker.connected_at is None else worker.connected_at for worker in self.workers)
+    def counts_failures(self) -> bool:
+        """Whether its workers are told how many restarts are used up. Only rallypoint does that."""
+        return FAILURES in self.workers[0].environment
 
     @property
     def has_succeeded(self) -> bool:
@@ -85,7 +112,7 @@ class Group:
 
 def _completes(worker: Worker, others: Sequence[Worker]) -> bool:
     """Do the other workers lack this one's rank, and is one of them still waiting for it?"""
-    is_awaited = any(other.ended_at is None or other.ended_at > worker.started_at for other in others)
+    is_awaited = any(end_of(other) > worker.started_at for other in others)
     return is_awaited and all(other.rank != worker.rank for other in others)
 
 
@@ -107,12 +134,19 @@ class History:
     rounds: list[Group] = field(default_factory=list)
     """By RALLYPOINT_ROUND, so with the workers that never connected. Without that variable, by their token."""
     ledger: Ledger = field(default_factory=Ledger)
+    situations: dict[object, Any] = field(default_factory=dict)
+    """Those that several invariants share, until the next ``update_groups``."""
+
+    @cached_property
+    def log(self) -> Log:
+        return Log(self.cluster)
 
     def update_groups(self) -> None:
+        self.situations.clear()
         by_token: dict[object, list[Worker]] = {}
         by_round: dict[object, list[Worker]] = {}
         latest: dict[object, list[Worker]] = {}
-        relaunches = [node.started_at for name, node in self.nodes.items() if self.hosts_store(name)][1:]
+        relaunches = self.store_relaunches()
         for worker in self.cluster.workers():
             environment = worker.environment
             if worker.token:
@@ -144,9 +178,28 @@ class History:
         return self.option("keep_alive_ttl", 3 * self.option("keep_alive_interval", 10 / 3))
 
     @property
+    def outage_timeout_s(self) -> float:
+        return self.option("outage_timeout", 120)
+
+    @property
+    def last_call_s(self) -> float:
+        return self.option("last_call_timeout", 30)
+
+    @property
+    def aftermath_s(self) -> float:
+        """For how long after its end a fault can have effects: requests time out, and then heartbeats do."""
+        return max(2 * self.heartbeat_timeout_s, SLOW_REPLY_MEMORY_S)
+
+    @property
+    def slowest_restart_s(self) -> float:
+        """How long the slowest workers take to stop, a failed one's siblings and peers in turn, and to start."""
+        specs = [node.spec for node in self.nodes.values()]
+        return 2 * max((spec.stop_s for spec in specs), default=0) + max((spec.start_s for spec in specs), default=0)
+
+    @property
     def recovery_limit_s(self) -> float:
         """The sum of all waits that can lie between the end of a fault and a new round."""
-        timeouts = self.option("outage_timeout", 120) + self.option("last_call_timeout", 30)
+        timeouts = self.outage_timeout_s + self.last_call_s
         start_s = max((node.spec.start_s + node.spec.finish_s for node in self.nodes.values()), default=0)
         waits = GRACE_S + 2 * SHUTDOWN_TIMEOUT_S + self.heartbeat_timeout_s
         return timeouts + start_s + waits + self.cluster.slack_s
@@ -154,8 +207,23 @@ class History:
     @property
     def quiet_since(self) -> float:
         """When the last fault ends, the last node started, or the workers were told to finish."""
-        times = [*(incident.end for incident in self.incidents), *(node.started_at for node in self.nodes.values())]
-        return max([0.0, *times, *[self.finishing_since][: self.is_finishing]])
+        times = [*(incident.end for incident in self.incidents), *self.starts]
+        return max([self.finishing_since if self.is_finishing else 0.0, *times])
+
+    @property
+    def starts(self) -> list[float]:
+        return [node.started_at for node in self.nodes.values()]
+
+    @property
+    def first_fault_at(self) -> float:
+        return min((incident.time for incident in self.incidents), default=math.inf)
+
+    def workers_of(self, node: str) -> list[Worker]:
+        return [worker for worker in self.cluster.workers() if worker.node == node]
+
+    def groups_struck_at(self, time: float) -> list[Group]:
+        """Return the groups that trained at that time, or up to it."""
+        return [group for group in self.groups if group.connected_at <= time <= group.ended_at]
 
     @property
     def is_finishing(self) -> bool:
@@ -182,6 +250,9 @@ class History:
             and self.nodes[name].machine == self.nodes[store_node].machine
         )
 
+    def store_relaunches(self) -> list[float]:
+        return [node.started_at for name, node in self.nodes.items() if self.hosts_store(name)][1:]
+
     def store_losses(self) -> list[Incident]:
         return [incident for incident in self.faults_of(FATAL_FAULTS) if self.hosts_store(incident.fault.node)]
 
@@ -190,6 +261,9 @@ class History:
 
     def faults_between(self, start: float, end: float) -> list[Incident]:
         return [incident for incident in self.incidents if incident.end >= start and incident.time <= end]
+
+    def faults_affecting(self, start: float, end: float) -> list[Incident]:
+        return self.faults_between(start - self.aftermath_s, end)
 
     def has_enough_nodes(self) -> bool:
         healthy = self.healthy_nodes()

@@ -1,96 +1,113 @@
 """What every rendezvous must do, whoever wrote it. The first four are those of ``Meeting.tla``.
 
-An invariant looks at the history of a job, and yields the evidence of each violation. Groups are told apart by the
-token that their workers have exchanged. rallypoint's own rules are in ``policies.py``.
+Groups are told apart by the token that their workers have exchanged. rallypoint's own rules are in ``policies.py``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeAlias
 
-from rallypoint.testing.cluster import Outcome
-from rallypoint.testing.history import EXIT_BARRIER_TIMEOUT_S, History
+from rallypoint.testing import limits
+from rallypoint.testing.cluster import Outcome, Worker
+from rallypoint.testing.history import Group, History, end_of
+from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.situations import shared, successes, workers
 
 Invariant: TypeAlias = Callable[[History], Iterator[str]]
-STORE_GRACE_S = 10
+INVARIANTS = Promises()
 
 
-def ranks_are_unique(history: History) -> Iterator[str]:
-    """No two workers of a group have the same rank."""
-    for group in (*history.groups, *history.rounds):
-        if len({worker.rank for worker in group.workers}) < len(group.workers):
-            yield str(group)
+def groups_and_rounds(history: History) -> list[Group]:
+    return history.groups + history.rounds
 
 
-def ranks_are_dense(history: History) -> Iterator[str]:
-    """Every rank lies between 0 and WORLD_SIZE - 1."""
-    for worker in history.cluster.workers():
-        if not 0 <= worker.rank < worker.world_size:
-            yield f"a worker of {worker.node} has rank {worker.rank} of {worker.world_size}"
+@INVARIANTS.add("WorkerRanksUnique", groups_and_rounds, once=True)
+def ranks_are_unique(history: History, group: Group) -> Iterator[str]:
+    """No two workers of a group share a rank."""
+    if len({worker.rank for worker in group.workers}) < len(group.workers):
+        yield str(group)
 
 
-def world_agrees(history: History) -> Iterator[str]:
-    """The workers of a group have the same WORLD_SIZE and GROUP_WORLD_SIZE."""
-    for group in (*history.groups, *history.rounds):
-        if len({(worker.world_size, worker.environment["GROUP_WORLD_SIZE"]) for worker in group.workers}) > 1:
-            yield str(group)
+@INVARIANTS.add("WorkerRanksDense", workers)
+def ranks_are_dense(history: History, worker: Worker) -> Iterator[str]:
+    """Every rank lies in ``range(WORLD_SIZE)``."""
+    if not 0 <= worker.rank < worker.world_size:
+        yield f"a worker of {worker.node} has rank {worker.rank} of {worker.world_size}"
 
 
-def world_is_within_bounds(history: History) -> Iterator[str]:
-    """A group has between MIN and MAX nodes."""
+@INVARIANTS.add("WorldAgree", groups_and_rounds, once=True)
+def world_agrees(history: History, group: Group) -> Iterator[str]:
+    """A group's workers agree on its size."""
+    if len({(worker.world_size, worker.environment["GROUP_WORLD_SIZE"]) for worker in group.workers}) > 1:
+        yield str(group)
+
+
+@INVARIANTS.add("WorldBounds", workers)
+def world_is_within_bounds(history: History, worker: Worker) -> Iterator[str]:
+    """A group has MIN to MAX nodes."""
     job = history.cluster.job
-    for worker in history.cluster.workers():
-        if not job.min_nodes <= (size := int(worker.environment["GROUP_WORLD_SIZE"])) <= job.max_nodes:
-            yield f"a worker of {worker.node} is in a group of {size} nodes, not {job.min_nodes} to {job.max_nodes}"
+    if not job.min_nodes <= (size := int(worker.environment["GROUP_WORLD_SIZE"])) <= job.max_nodes:
+        yield f"a worker of {worker.node} is in a group of {size} nodes, not {job.min_nodes} to {job.max_nodes}"
 
 
-def success_is_complete(history: History) -> Iterator[str]:
-    """An agent exits with 0 only if all workers of a group have finished.
-
-    A node whose own workers have finished may also do so after the exit barrier's timeout, or without a store.
-    """
-    for name, node in history.nodes.items():
-        if node.exit_code == 0 and not any(group.has_succeeded for group in history.groups):
-            own = [worker for worker in history.cluster.workers() if worker.node == name][-node.spec.workers :]
-            if own and all(worker.outcome is Outcome.FINISHED for worker in own):
-                finished_at = own[0].ended_at or 0
-                outage_s = sum(
-                    incident.fault.seconds for incident in history.faults_between(finished_at, node.exited_at)
-                )
-                waited_s = node.exited_at - finished_at
-                has_lost_store = waited_s >= STORE_GRACE_S and (outage_s >= STORE_GRACE_S or history.store_losses())
-                if has_lost_store or waited_s >= EXIT_BARRIER_TIMEOUT_S:
-                    continue
-            yield f"{name} has exited with 0, but in no group have all workers finished"
+def exits_with_0(history: History) -> list[str]:
+    return [name for name, node in history.nodes.items() if node.exit_code == 0]
 
 
-def job_recovers(history: History) -> Iterator[str]:
-    """Once the faults have ended, a job with enough nodes trains on healthy nodes, or it ends.
+def _began_to_wait_at(history: History, name: str) -> float:
+    """Return when this node's workers finished, or when it exited if they did not."""
+    own = history.workers_of(name)[-history.nodes[name].spec.workers :]
+    has_finished = own and all(worker.outcome is Outcome.FINISHED for worker in own)
+    return end_of(own[0]) if has_finished else history.nodes[name].exited_at
 
-    Without a fault, it must not end before it has trained.
-    """
-    if history.has_ended and not history.groups and not history.incidents:
-        yield f"no fault has struck, and the job has ended without a group: {dict(history.cluster.exit_codes())}"
+
+@excuse("guides/jobs.md#how-a-job-ends", "300 s")
+def others_worked_much_longer(history: History, name: str) -> bool:
+    return history.nodes[name].exited_at - _began_to_wait_at(history, name) >= limits.EXIT_BARRIER_TIMEOUT_S
+
+
+@excuse("guides/jobs.md#how-a-job-ends", "outcome is unknown")
+def finished_node_lost_the_store(history: History, name: str) -> bool:
+    start, end = _began_to_wait_at(history, name), history.nodes[name].exited_at
+    outage_s = sum(incident.fault.seconds for incident in history.faults_between(start, end))
+    return end - start >= limits.STORE_GRACE_S and (outage_s >= limits.STORE_GRACE_S or bool(history.store_losses()))
+
+
+@INVARIANTS.add("SuccessIsComplete", exits_with_0, unless=[others_worked_much_longer, finished_node_lost_the_store])
+def success_is_complete(history: History, name: str) -> Iterator[str]:
+    """Exit code 0 means that a whole group has finished."""
+    if not successes(history):
+        yield f"{name} has exited with 0, but in no group have all workers finished"
+
+
+@shared
+def quiet_times(history: History) -> Iterator[float]:
+    """Yield for how long a running job with enough nodes has had no fault, once it is calm or should be."""
+    if not (history.has_ended or history.is_finishing) and history.has_enough_nodes():
+        quiet_s = history.cluster.now - history.quiet_since
+        if quiet_s > history.recovery_limit_s or history.is_calm():
+            yield quiet_s
+
+
+def chances_to_train(history: History) -> Sequence[float]:
+    return [history.cluster.now] if history.has_ended and not history.incidents else quiet_times(history)
+
+
+def trains_on_healthy_nodes(history: History) -> bool:
     members = set(history.cluster.training_nodes())
-    if not members or not members <= set(history.healthy_nodes()):
-        yield from overdue_recovery(history)
+    return bool(members) and members <= set(history.healthy_nodes())
 
 
-def overdue_recovery(history: History) -> Iterator[str]:
-    """Yield the evidence if the job should be calm by now, and is not."""
-    waited_s = history.cluster.now - history.quiet_since
-    is_overdue = waited_s > history.recovery_limit_s and history.has_enough_nodes()
-    if is_overdue and not (history.has_ended or history.is_finishing or history.is_calm()):
-        healthy, training = (" ".join(nodes) for nodes in (history.healthy_nodes(), history.cluster.training_nodes()))
-        yield f"{waited_s:.0f} s after the last fault, {healthy} are healthy, and {training or 'none'} train"
+def describe_standstill(history: History, quiet_s: float) -> str:
+    healthy, training = " ".join(history.healthy_nodes()), " ".join(history.cluster.training_nodes())
+    return f"{quiet_s:.0f} s after the last fault, {healthy} are healthy, and {training or 'none'} train"
 
 
-INVARIANTS: Mapping[str, Invariant] = {
-    "WorkerRanksUnique": ranks_are_unique,
-    "WorkerRanksDense": ranks_are_dense,
-    "WorldAgree": world_agrees,
-    "WorldBounds": world_is_within_bounds,
-    "SuccessIsComplete": success_is_complete,
-    "JobRecovers": job_recovers,
-}
+@INVARIANTS.add("JobRecovers", chances_to_train)
+def job_recovers(history: History, quiet_s: float) -> Iterator[str]:
+    """After its faults, a job with enough nodes trains or ends."""
+    if history.has_ended and not history.groups:
+        yield f"no fault has struck, and the job has ended without a group: {dict(history.cluster.exit_codes())}"
+    if not history.has_ended and not trains_on_healthy_nodes(history):
+        yield describe_standstill(history, quiet_s)

@@ -1,234 +1,283 @@
-"""The policies that say what the log of a job must tell, and what it must not. They need the simulation's timing."""
+"""The policies that say what the log of a job must tell, and what it must not."""
 
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
-from rallypoint.testing.cluster import FaultKind, LogLine
-from rallypoint.testing.history import FATAL_FAULTS, REGISTRATION_S, ROUND, Group, History
-from rallypoint.testing.invariants import Invariant
-from rallypoint.testing.reactions import FAILURES, Reaction, in_retrospect, is_undisturbed, reactions
+from rallypoint.testing import limits
+from rallypoint.testing.cluster import FaultKind, LogLine, Outcome, Worker
+from rallypoint.testing.history import (
+    CUTS_FROM_STORE,
+    FAILURES,
+    FATAL_FAULTS,
+    ROUND,
+    WORKER_FAULTS,
+    Group,
+    History,
+    Incident,
+    end_of,
+    simulated,
+    simulated_to_its_end,
+)
+from rallypoint.testing.log_lines import Says, Statement, without_durations
+from rallypoint.testing.promises import Promises, excuse
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.timing import DOUBT_TIMEOUT_S, WORKER_FAULTS, aftermath_s
+from rallypoint.testing.situations import (
+    Change,
+    Restart,
+    changes,
+    job_has_one_port,
+    reactions,
+    restarts,
+    rounds,
+    simulation_of,
+    store_was_lost,
+    successes,
+    undisturbed_successes,
+    whole_job,
+)
 
-FATES = {
-    FaultKind.KILL: "lost {} (connection reset)",
-    FaultKind.KILL_AGENT: "lost {} (connection reset)",
-    FaultKind.POWER_OFF: "lost {} (no heartbeat)",
-    FaultKind.TERMINATE: "{} left",
+LOG_POLICIES = Promises()
+CAUSES = {
+    FaultKind.KILL: Says.HOST_WAS_RESET,
+    FaultKind.KILL_AGENT: Says.HOST_WAS_RESET,
+    FaultKind.POWER_OFF: Says.HOST_WAS_SILENT,
+    FaultKind.TERMINATE: Says.HOST_LEFT,
+    FaultKind.FAIL_WORKER: Says.HOST_FAILED,
 }
-DOWN_TIME = re.compile(r"; down ([\d.]+) s")
 DOWN_TIME_ERROR_S = 1.0
-WAITING_TIME = re.compile(r" \((\d+) s\)$")
-JOB_FAILURE = re.compile(r"the job has failed in round .*? in total\): (.*)")
-JOINED_HOSTS = re.compile(r"^waiting for nodes: .*?: (.*) \(")
 PROGRESS_INTERVAL_S = 2
 REMINDER_S = 30
 NOTICED_OUTAGE_S = 19
 FLOOD_LINES = 8
 FLOOD_S = 3
-TROUBLE = re.compile(
-    r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:"
-    r"|was blocked|has no effect|a lost node may cost|^run 'job': "
-)
-USUAL_WARNINGS = re.compile(
-    r"sent SIGTERM|gloo: connection closed|is a standby|is not needed|the rank exchange was interrupted"
-    r"|:29400 cannot be reached.*trying again"
-)
 
 
-def _lines_of(history: History, node: str, start: float, end: float) -> list[LogLine]:
-    return [line for line in history.cluster.logs() if start <= line.time <= end and line.node == node]
+class Witness(NamedTuple):
+    """A node of the round after a failure, or a member that has exited because of it."""
+
+    name: str
+    failed: Worker
+    until: float
+
+
+def witnesses_of_failures(history: History) -> Iterator[Witness]:
+    for incident, before, _, until, after in reactions(history, FaultKind.FAIL_WORKER):
+        failed = [each for each in before.workers if (each.ended_at, each.outcome) == (incident.time, Outcome.FAILED)]
+        names = after.nodes if after else [name for name in before.nodes if history.nodes[name].exited_at < until]
+        yield from (Witness(name, worker, until) for worker in failed[:1] for name in names)
+
+
+@LOG_POLICIES.add("LogNamesTheFailure", witnesses_of_failures, when=simulated)
+def log_names_the_failed_worker(history: History, witness: Witness) -> Iterator[str]:
+    """Every member names the worker that failed."""
+    name, failed, until = witness
+    lines = history.log.find(Says.FAILURE, name, end_of(failed), until)
+    if not any(Says.RANK.is_in(line.parts["details"], failed.rank) for line in lines):
+        yield f"rank {failed.rank} has failed at {end_of(failed):.1f} s, and the log of {name} does not say so"
 
 
 def _round_line(history: History, group: Group, node: str) -> str:
     """Return the line in which this node has announced the round, or an empty text."""
-    started_at = next(worker.started_at for worker in group.workers if worker.node == node)
-    lines = _lines_of(history, node, 0, started_at)
-    return next((line.text for line in reversed(lines) if re.match(r"round \d+:", line.text)), "")
+    lines = history.log.find(Says.ROUND, node, end=group.workers_of(node)[0].started_at)
+    return lines[-1].text if lines else ""
 
 
-def rounds_are_logged(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """Each node logs the number and the size of its round, its own rank, and whether nodes have come or gone."""
-    for group in history.rounds:
-        size = group.number("GROUP_WORLD_SIZE")
-        for name, rank in group.nodes.items():
-            line = _round_line(history, group, name)
-            if not re.fullmatch(rf"round {group.number(ROUND)}: {size} node.*; this node has rank {rank}", line):
-                yield f"{name} is in {group}, and logs {line!r}"
-    for before, after in pairwise(history.rounds):
-        old, new = set(before.nodes), set(after.nodes)
-        follows = before.is_complete and after.is_complete and before.number(ROUND) + 1 == after.number(ROUND)
-        if follows and old & new and not history.store_losses():
-            line = _round_line(history, after, min(new))
-            is_right = (
-                (f" (was {len(old)})" in line) == (len(old) != len(new))
-                and (" joined" in line) == bool(new - old)
-                and bool(re.search(r"; lost | left;| a standby", line)) == bool(old - new)
-            )
-            if not is_right:
-                yield f"{before} became {after}, and the log says {line!r}"
+@LOG_POLICIES.add("RoundsAreLogged", rounds, when=simulated_to_its_end, once=True)
+def rounds_are_logged(history: History, group: Group) -> Iterator[str]:
+    """Each node logs its round, its size and its rank."""
+    for name, rank in group.nodes.items():
+        line = _round_line(history, group, name)
+        if not Says.PLACE.is_in(line, group.number(ROUND), group.number("GROUP_WORLD_SIZE"), rank):
+            yield f"{name} is in {group}, and logs {line!r}"
 
 
-def log_explains_restarts(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """The line of a round says what has ended the last one, and for how long no workers ran."""
-    for reaction in reactions(history, {FaultKind.FAIL_WORKER, *FATAL_FAULTS}):
-        incident, before, _, _, after = reaction
-        survivors = sorted(before.nodes.keys() & after.nodes.keys()) if after else []
-        if after is None or not survivors or history.store_losses() or history.has_one_port:
-            continue
-        if after.number(ROUND) != before.number(ROUND) + 1:
-            continue
-        line, kind = _round_line(history, after, survivors[0]), incident.fault.kind
-        if kind is FaultKind.TERMINATE and history.has_bench(before):
-            continue  # A node that leaves while it joins again reports nothing.
-        if kind is FaultKind.POWER_OFF and any(node.started_at == incident.time for node in history.nodes.values()):
-            continue  # A machine that is back at once resets its connections.
-        budget = f"(restart {after.number(FAILURES)} of {cluster.job.max_restarts})"
-        cause = FATES.get(kind, f"a worker failed on {{}} {budget}").format(cluster.host_name(incident.fault.node))
-        if cause not in line:
-            yield f"{after} follows {kind.value} {incident.fault.node}, and the log says {line!r}"
-        if not _is_down_time_right(history, reaction, line):
-            yield f"{after} has started {after.started_at - incident.time:.1f} s after a fault, and logs {line!r}"
+def _has_witness(before: Group, after: Group) -> bool:
+    return after.follows(before) and bool(before.nodes.keys() & after.nodes.keys())
 
 
-def _is_down_time_right(history: History, reaction: Reaction, line: str) -> bool:
+def witnessed_changes(history: History) -> list[Change]:
+    return [each for each in changes(history) if _has_witness(*each) and all(group.is_complete for group in each)]
+
+
+@LOG_POLICIES.add("ChangesAreLogged", witnessed_changes, unless=[store_was_lost], when=simulated_to_its_end, once=True)
+def changes_are_logged(history: History, change: Change) -> Iterator[str]:
+    """The log says whether nodes came or went."""
+    old, new = set(change.before.nodes), set(change.after.nodes)
+    line = _round_line(history, change.after, min(new))
+    logged = Says.EARLIER_SIZE.is_in(line, len(old)), Says.NODES_CAME.is_in(line), Says.NODES_WENT.is_in(line)
+    if logged != (len(old) != len(new), bool(new - old), bool(old - new)):
+        yield f"{change.before} became {change.after}, and the log says {line!r}"
+
+
+def witnessed_restarts(history: History) -> Iterator[Restart]:
+    for restart in restarts(history, *CAUSES):
+        is_reboot = restart.incident.fault.kind is FaultKind.POWER_OFF and restart.incident.time in history.starts
+        if _has_witness(restart.before, restart.after) and not is_reboot:
+            yield restart
+
+
+@excuse("guides/jobs.md#ranks", "join again")
+def node_left_while_it_joined_again(history: History, restart: Restart) -> bool:
+    return restart.incident.fault.kind is FaultKind.TERMINATE and history.has_bench(restart.before)
+
+
+OTHER_CAUSES = store_was_lost, job_has_one_port, node_left_while_it_joined_again
+
+
+@LOG_POLICIES.add("LogExplainsRestarts", witnessed_restarts, unless=OTHER_CAUSES, when=simulated_to_its_end, once=True)
+def log_explains_restarts(history: History, restart: Restart) -> Iterator[str]:
+    """The log gives each restart's cause and down time."""
+    (time, fault), before, after = restart
+    line = _round_line(history, after, min(before.nodes.keys() & after.nodes.keys()))
+    budget = (after.number(FAILURES), history.cluster.job.max_restarts) if fault.kind is FaultKind.FAIL_WORKER else ()
+    if not CAUSES[fault.kind].is_in(line, simulation_of(history).host_name(fault.node), *budget):
+        yield f"{after} follows {fault.kind.value} {fault.node}, and the log says {line!r}"
+    if not _is_down_time_right(history, restart, sum(map(float, Says.DOWN_TIME.values_in(line)))):
+        yield f"{after} has started {after.started_at - time:.1f} s after a fault, and logs {line!r}"
+
+
+def _is_down_time_right(history: History, restart: Restart, logged_s: float) -> bool:
     """Nobody knows when a silent machine has stopped. Workers that hang or stop for a signal count as running."""
-    incident, before, _, _, after = reaction
-    assert after is not None
-    longest_s = after.started_at - incident.time
-    shortest_s = longest_s if incident.fault.kind is FaultKind.FAIL_WORKER else 0
-    has_newcomer = any(0 <= incident.time - node.started_at < REGISTRATION_S for node in history.nodes.values())
+    (time, fault), before, after = restart
+    longest_s = after.started_at - time
+    shortest_s = longest_s if fault.kind is FaultKind.FAIL_WORKER else 0
+    has_newcomer = any(0 <= time - start < limits.REGISTRATION_S for start in history.starts)
     if has_newcomer and history.has_bench(before):  # The members see the failure only when they have joined again.
-        shortest_s -= DOUBT_TIMEOUT_S
-    error_s = DOWN_TIME_ERROR_S + (history.heartbeat_timeout_s / 2 if incident.fault.kind is FaultKind.POWER_OFF else 0)
-    logged_s = float(match[1]) if (match := DOWN_TIME.search(line)) else 0.0
+        shortest_s -= limits.DOUBT_TIMEOUT_S
+    error_s = DOWN_TIME_ERROR_S + (history.heartbeat_timeout_s / 2 if fault.kind is FaultKind.POWER_OFF else 0)
     return shortest_s - error_s <= logged_s <= longest_s + error_s
 
 
-def success_is_logged(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """Each member of the last round logs that the job has succeeded, with the round and the restarts."""
-    for group in history.groups:
-        is_alone = is_undisturbed(history, group.ended_at) and not history.faults_between(group.ended_at, math.inf)
-        if group.has_succeeded and is_alone and group is history.groups[-1]:
-            summary = f"the job has succeeded in round {group.number(ROUND)} (restarts: {group.number(FAILURES)};"
-            for name in group.nodes:
-                lines = _lines_of(history, name, group.ended_at, math.inf)
-                is_told = any(line.text.startswith(summary) or "is not needed" in line.text for line in lines)
-                if history.nodes[name].exit_code == 0 and not is_told:
-                    yield f"{name} has exited with 0 after {group}, and has not logged {summary!r}"
+def successful_members(history: History) -> Iterator[str]:
+    for last in history.groups[-1:]:
+        if last in undisturbed_successes(history) and not history.faults_between(last.ended_at, math.inf):
+            yield from (name for name in last.nodes if history.nodes[name].exit_code == 0)
 
 
-def failure_has_a_true_cause(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """The line that says why a job has failed names something that has happened."""
-    for line in cluster.logs():
-        if (match := JOB_FAILURE.search(line.text)) and not _has_happened(history, cluster, match[1], line.time):
-            yield f"{line.node} gives a wrong cause: {line.text}"
+@LOG_POLICIES.add("SuccessIsLogged", successful_members, when=simulated_to_its_end, once=True)
+def success_is_logged(history: History, name: str) -> Iterator[str]:
+    """Each member logs the success, with round and restarts."""
+    last = history.groups[-1]
+    lines = history.log.find(Says.SUCCESS, name, last.ended_at)
+    is_right = any(Says.SUCCESS.is_in(line.text, last.number(ROUND), last.number(FAILURES)) for line in lines)
+    if not (is_right or history.log.find(Says.NOT_NEEDED, name, last.ended_at)):
+        yield f"{name} has exited with 0 after {last}, and has logged {[line.text for line in lines]}"
 
 
-def _has_happened(history: History, cluster: SimulatedCluster, cause: str, time: float) -> bool:
-    incidents = history.faults_between(0, time)
-    if any(incident.fault.seconds for incident in incidents) or history.store_losses():
-        return True  # A node that is held up can look like a lost one, or make workers fail.
-    lost = [cluster.host_name(each.fault.node) for each in incidents if each.fault.kind in FATAL_FAULTS]
-    hosts = re.findall(r"host\d+", cause.partition(". The first failure")[0])
-    if "too few nodes remain and no restart is left" in cause:
-        return bool(hosts) and set(hosts) <= set(lost)
-    if "times or more" in cause:
-        return bool(hosts) and lost.count(hosts[0]) >= 3
-    has_failed_worker = any(incident.fault.kind is FaultKind.FAIL_WORKER for incident in incidents)
-    return has_failed_worker and "--max-restarts is exhausted" in cause
+def final_errors(history: History) -> list[Statement]:
+    return history.log.find(Says.JOB_FAILURE)
 
 
-def waits_are_logged(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """A node says what it waits for, and since when. One that is cut off from the store warns of that once."""
-    first_event = min((incident.time for incident in history.incidents), default=cluster.now)
-    for name, node in history.nodes.items():
-        starts = (worker.started_at for worker in cluster.workers() if worker.node == name)
-        waited_until = min(first_event, node.exited_at, *starts)
-        lines = _lines_of(history, name, 0, waited_until)
-        if waited_until - node.started_at > 2 * PROGRESS_INTERVAL_S and not any(map(_is_about_waiting, lines)):
-            yield f"{name} has waited for {waited_until - node.started_at:.0f} s, and has not said for what"
-        for line in lines:
-            if (match := WAITING_TIME.search(line.text)) and int(match[1]) > line.time - node.started_at + 1:
-                yield f"{name} logs {line.text!r} only {line.time - node.started_at:.0f} s after its start"
-            if (match := JOINED_HOSTS.search(line.text)) and not match[1].startswith("host"):
-                yield f"{name} names a machine that does not exist: {line.text}"
-    for incident, _, _, until, _ in reactions(history, {FaultKind.CUT_STORE, FaultKind.ISOLATE, FaultKind.CUT_INBOUND}):
-        name, end = incident.fault.node, incident.time + NOTICED_OUTAGE_S
-        if end <= min(incident.end, until, history.nodes[name].exited_at) and not history.hosts_store(name):
-            texts = [line.text for line in _lines_of(history, name, incident.time, end)]
-            if (count := sum("not renewed" in text for text in texts)) not in (1, 2):
-                yield f"{name} was cut off for {NOTICED_OUTAGE_S} s, and has warned {count} times of its heartbeat"
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+def node_may_have_looked_lost(history: History, line: Statement) -> bool:
+    return any(incident.fault.seconds for incident in history.faults_between(0, line.time))
 
 
-def _is_about_waiting(line: LogLine) -> bool:
-    return "waiting" in line.text or WAITING_TIME.search(line.text) is not None
+@LOG_POLICIES.add("FailureCauseIsTrue", final_errors, [store_was_lost, node_may_have_looked_lost], simulated_to_its_end)
+def failure_has_a_true_cause(history: History, line: Statement) -> Iterator[str]:
+    """A failed job names a cause that really happened."""
+    cause, faults = line.parts["cause"], [incident.fault for incident in history.faults_between(0, line.time)]
+    lost = [simulation_of(history).host_name(fault.node) for fault in faults if fault.kind in FATAL_FAULTS]
+    hosts = Says.HOST.values_in(cause)
+    if Says.TOO_FEW_NODES.is_in(cause):
+        is_true = bool(hosts) and set(hosts) <= set(lost)
+    elif Says.REPEATED_LOSS.is_in(cause):
+        is_true = bool(hosts) and lost.count(hosts[0]) >= 3
+    else:
+        is_true = Says.NO_RESTART_LEFT.is_in(cause) and any(fault.kind is FaultKind.FAIL_WORKER for fault in faults)
+    if not is_true:
+        yield f"{line.node} gives a wrong cause: {line.text}"
 
 
-def log_is_calm(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """Nobody warns of trouble that there has not been."""
-    first_fault_at = min((incident.time for incident in history.incidents), default=math.inf)
-    for line in cluster.world.warnings:
-        if line.time < first_fault_at and not USUAL_WARNINGS.search(line.text):
-            yield f"no fault has struck, and {line.node} warns: {line.text}"
-        if line.time < history.finishing_since and TROUBLE.search(line.text):
-            faults = (incident.fault for incident in history.faults_between(0, line.time))
-            if not history.store_losses() and all(fault.kind in FATAL_FAULTS | WORKER_FAULTS for fault in faults):
-                yield f"the store and the network have had no fault, and {line.node} warns: {line.text}"
-        if "outcome is unknown" in line.text and not history.store_losses():
-            lasting_s = sum(incident.fault.seconds for incident in history.faults_between(history.calm_at, math.inf))
-            if lasting_s < NOTICED_OUTAGE_S and any(group.has_succeeded for group in history.groups):
-                yield f"the faults have lasted only {lasting_s:g} s, and {line.node} warns: {line.text}"
+def nodes_before_any_fault(history: History) -> list[str]:
+    return [name for name, node in history.nodes.items() if node.started_at < history.first_fault_at]
 
 
+@LOG_POLICIES.add("WaitsAreLogged", nodes_before_any_fault, when=simulated_to_its_end)
+def waits_are_logged(history: History, name: str) -> Iterator[str]:
+    """A node says what it awaits, and since when."""
+    node, starts = history.nodes[name], (worker.started_at for worker in history.workers_of(name))
+    until = min(history.first_fault_at, history.cluster.now, node.exited_at, *starts)
+    if until - node.started_at > 2 * PROGRESS_INTERVAL_S and not history.log.find(Says.WAITING, name, end=until):
+        yield f"{name} has waited for {until - node.started_at:.0f} s, and has not said for what"
+    for line in history.log.find(Says.WAITING_TIME, name, end=until):
+        if int(line.parts["seconds"]) > line.time - node.started_at + 1:
+            yield f"{name} logs {line.text!r} only {line.time - node.started_at:.0f} s after its start"
+    for line in history.log.find(Says.JOINED_HOSTS, name, end=until):
+        if not line.parts["hosts"].startswith("host"):
+            yield f"{name} names a machine that does not exist: {line.text}"
+
+
+def noticeable_cuts(history: History) -> Iterator[Incident]:
+    for cut, _, _, until, _ in reactions(history, *CUTS_FROM_STORE):
+        is_long = cut.time + NOTICED_OUTAGE_S <= min(cut.end, until, history.nodes[cut.fault.node].exited_at)
+        if is_long and not history.hosts_store(cut.fault.node):
+            yield cut
+
+
+@LOG_POLICIES.add("OutagesAreLogged", noticeable_cuts, when=simulated_to_its_end)
+def outages_are_logged(history: History, cut: Incident) -> Iterator[str]:
+    """A cut-off node warns once or twice."""
+    count = len(history.log.find(Says.HEARTBEAT_NOT_RENEWED, cut.fault.node, cut.time, cut.time + NOTICED_OUTAGE_S))
+    if count not in (1, 2):
+        yield f"{cut.fault.node} was cut off for {NOTICED_OUTAGE_S} s, and has warned {count} times of its heartbeat"
+
+
+def warnings(history: History) -> list[LogLine]:
+    return simulation_of(history).world.warnings
+
+
+def _has_store_trouble(history: History, incidents: Sequence[Incident]) -> bool:
+    return any(fault.kind not in FATAL_FAULTS | WORKER_FAULTS for _, fault in incidents) or bool(history.store_losses())
+
+
+@LOG_POLICIES.add("LogIsCalm", warnings, when=simulated_to_its_end)
+def log_is_calm(history: History, line: LogLine) -> Iterator[str]:
+    """Nobody warns of trouble that never happened."""
+    if line.time < history.first_fault_at and not Says.USUAL_WARNING.is_in(line.text):
+        yield f"no fault has struck, and {line.node} warns: {line.text}"
+    tells_of_trouble = line.time < history.finishing_since and Says.TROUBLE.is_in(line.text)
+    if tells_of_trouble and not _has_store_trouble(history, history.faults_between(0, line.time)):
+        yield f"the store and the network have had no fault, and {line.node} warns: {line.text}"
+    if Says.OUTCOME_UNKNOWN.is_in(line.text) and successes(history) and not history.store_losses():
+        lasting_s = sum(incident.fault.seconds for incident in history.faults_between(history.calm_at, math.inf))
+        if lasting_s < NOTICED_OUTAGE_S:
+            yield f"the faults have lasted only {lasting_s:g} s, and {line.node} warns: {line.text}"
+
+
+@LOG_POLICIES.add("LogIsShort", whole_job, when=simulated_to_its_end)
 def log_is_short(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """Within one round, a node repeats no line while all is well with the store, except for a rare reminder."""
-    counts: dict[str, Counter[str]] = {}
-    last_wait: dict[str, LogLine] = {}
-    for line in cluster.logs():
-        if line.text.startswith(("round ", "FAULT", "the rank exchange was interrupted")):
+    """While the store works, only rare reminders repeat."""
+    counts: Counter[tuple[str, str]] = Counter()
+    for time, name, text in cluster.logs():
+        if Says.NEW_ATTEMPT.is_in(text):
             counts.clear()
-        elif line.node:
-            count = counts.setdefault(line.node, Counter())
-            count[line.text] += 1
-            if count[line.text] > 2 and not _has_store_trouble(history, line.time):
-                yield f"{line.node} has logged three times: {line.text}"
-        earlier, wait = last_wait.get(line.node), WAITING_TIME.search(line.text)
-        if wait and earlier and earlier.text.startswith(line.text[: wait.start()] + " ("):
-            is_same_wait = int(wait[1]) > line.time - earlier.time + 1
-            if is_same_wait and int(wait[1]) < REMINDER_S:
-                yield f"{line.node} repeats after {line.time - earlier.time:.0f} s: {line.text}"
-        if wait:
-            last_wait[line.node] = line
+        elif name:
+            counts[name, text] += 1
+            if counts[name, text] > 2 and not _has_store_trouble(history, history.faults_affecting(time, time)):
+                yield f"{name} has logged three times: {text}"
+    for name in cluster.agents:
+        for earlier, line in pairwise(history.log.find(Says.WAITING_TIME, name)):
+            is_same_wait = earlier.text.startswith(f"{line.parts['what']} (")
+            if is_same_wait and line.time - earlier.time + 1 < int(line.parts["seconds"]) < REMINDER_S:
+                yield f"{name} repeats after {line.time - earlier.time:.0f} s: {line.text}"
 
 
-def log_is_not_flooded(history: History, cluster: SimulatedCluster) -> Iterator[str]:
-    """Whatever the faults, no node repeats a warning in quick succession."""
-    times: dict[tuple[str, str], list[float]] = {}
-    for line in cluster.world.warnings:
-        earlier = times.setdefault((line.node, re.sub(r"[\d.]+ s\b", "", line.text)), [])
-        earlier.append(line.time)
-        if len(earlier) >= FLOOD_LINES and line.time - earlier[-FLOOD_LINES] < FLOOD_S:
-            yield f"{line.node} has warned {FLOOD_LINES} times within {FLOOD_S} s: {line.text}"
+def series_of_warnings(history: History) -> Iterable[list[LogLine]]:
+    series: dict[tuple[str, str], list[LogLine]] = {}
+    for line in warnings(history):
+        series.setdefault((line.node, without_durations(line)), []).append(line)
+    return series.values()
 
 
-def _has_store_trouble(history: History, time: float) -> bool:
-    faults = (incident.fault for incident in history.faults_between(time - aftermath_s(history), time))
-    return bool(history.store_losses()) or any(fault.kind not in FATAL_FAULTS | WORKER_FAULTS for fault in faults)
-
-
-LOG_POLICIES: Mapping[str, Invariant] = {
-    "RoundsAreLogged": in_retrospect(rounds_are_logged),
-    "LogExplainsRestarts": in_retrospect(log_explains_restarts),
-    "SuccessIsLogged": in_retrospect(success_is_logged),
-    "FailureCauseIsTrue": in_retrospect(failure_has_a_true_cause),
-    "WaitsAreLogged": in_retrospect(waits_are_logged),
-    "LogIsCalm": in_retrospect(log_is_calm),
-    "LogIsShort": in_retrospect(log_is_short),
-    "LogIsNotFlooded": in_retrospect(log_is_not_flooded),
-}
+@LOG_POLICIES.add("LogIsNotFlooded", series_of_warnings, when=simulated_to_its_end)
+def log_is_not_flooded(history: History, series: list[LogLine]) -> Iterator[str]:
+    """No warning repeats in quick succession."""
+    for first, last in zip(series, series[FLOOD_LINES - 1 :], strict=False):
+        if last.time - first.time < FLOOD_S:
+            yield f"{last.node} has warned {FLOOD_LINES} times within {FLOOD_S} s: {last.text}"

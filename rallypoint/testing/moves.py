@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
-from rallypoint.testing.history import FATAL_FAULTS, SHUTDOWN_TIMEOUT_S
+from rallypoint.testing.history import FATAL_FAULTS
+from rallypoint.testing.limits import SHUTDOWN_TIMEOUT_S
 from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
 from rallypoint.testing.simulation.sites import request_sites
 

@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec
+from rallypoint.testing.endings import end_limit_s, nodes_that_must_exit
 from rallypoint.testing.history import FATAL_FAULTS, History, Incident, Node
 from rallypoint.testing.invariants import INVARIANTS, Invariant
-from rallypoint.testing.policies import POLICIES, end_limit_s, nodes_that_must_exit
+from rallypoint.testing.log_lines import Says
+from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.timing import aftermath_s
 
 LAST_STEPS: tuple[Step, ...] = (Settle(), Finish(), Settle())
 LATE_NODE_S = 3
@@ -70,7 +71,7 @@ class JobRun:
     def is_ready_for_late_node(self) -> bool:
         """Whether a simulated job has ended undisturbed, on a store that outlives it."""
         history = self.history
-        faults = history.faults_between(history.calm_at - aftermath_s(history), math.inf)
+        faults = history.faults_affecting(history.calm_at, math.inf)
         is_undisturbed = all(incident.fault.kind is FaultKind.FAIL_WORKER for incident in faults)
         has_store = self._policies and self._simulation is not None and self.cluster.store_node is None
         return has_store and is_undisturbed and all(node.exit_code is not None for node in history.nodes.values())
@@ -187,7 +188,7 @@ class JobRun:
         machines = [nodes[incident.fault.node].machine for incident in self.history.faults_of(FATAL_FAULTS)]
         if nodes[name].lost_at != math.inf or machines.count(nodes[name].machine) < 3:
             return False
-        return any(line.node == name and "goes on without this node" in line.text for line in self.cluster.logs())
+        return bool(self.history.log.find(Says.TURNED_AWAY, name))
 
     def _settle(self) -> None:
         while (left_s := self._settling_deadline() - self.cluster.now) >= 0:

@@ -1,136 +1,57 @@
-"""The policies that say when a job may restart, and how soon it trains again.
-
-They hold only if no process is starved of CPU, so they are checked under simulation alone.
-"""
+"""The policies that say when a job may restart, and how soon it trains again, whatever faults come together."""
 
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
-from rallypoint.testing.cluster import FaultKind, Outcome
+from rallypoint.testing import limits
+from rallypoint.testing.cluster import Fault, FaultKind, Outcome
 from rallypoint.testing.history import (
+    CUTS_FROM_STORE,
+    DEATHS,
     FATAL_FAULTS,
-    GRACE_S,
-    REGISTRATION_S,
     ROUND,
-    SHUTDOWN_TIMEOUT_S,
+    WORKER_FAULTS,
     Group,
     History,
     Incident,
+    simulated,
 )
-from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.log_lines import Says, Statement
+from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.situations import complete_rounds, shared, store_was_lost
 
-PROMPT_RECOVERY_S = 3.0
-"""From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
-SLOW_STORE_RECOVERY_S = 230.0
-"""A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
-SLOW_REPLY_MEMORY_S = 33.0
-DOUBT_TIMEOUT_S = 2.0
-WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
+TIMING = Promises()
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
-LOSS_IN_LOG = re.compile(r"^lost |all its nodes are back")
 
 
-def aftermath_s(history: History) -> float:
-    """For how long after its end a fault can have effects.
+class Training:
+    """A group, and the faults that may have affected it up to some time."""
 
-    Requests time out, and then heartbeats do. And a slow reply lengthens a node's short deadlines for 30 s.
-    """
-    return max(2 * history.heartbeat_timeout_s, SLOW_REPLY_MEMORY_S)
+    def __init__(self, history: History, group: Group, until: float) -> None:
+        self.group = group
+        self.until = until
+        self.incidents = history.faults_affecting(group.started_at, until)
+        concerned = {"", *group.nodes, *filter(history.hosts_store, history.nodes)}
+        self.own = [incident for incident in self.incidents if incident.fault.node in concerned]
+        """Those of its members and of the store."""
+        self.lasting = [each for each in self.own if each.fault.seconds and each.fault.kind not in WORKER_FAULTS]
 
-
-def slowest_restart_s(history: History) -> float:
-    """Return how long the slowest workers take to stop, a failed one's siblings and peers in turn, and to start."""
-    specs = [node.spec for node in history.nodes.values()]
-    return 2 * max((spec.stop_s for spec in specs), default=0) + max((spec.start_s for spec in specs), default=0)
-
-
-def restarts_have_a_reason(history: History) -> Iterator[str]:
-    """Workers that train are stopped only for a failure, for a node that comes or goes, or after a long outage."""
-    for group in history.groups:
-        first = min(group.workers, key=lambda worker: worker.ended_at or math.inf)
-        if first.outcome not in (Outcome.STOPPED, Outcome.LOST_PEER):
-            continue
-        outsiders = set(history.healthy_nodes(group.ended_at)) - group.nodes.keys()
-        incidents = history.faults_between(group.started_at - aftermath_s(history), group.ended_at)
-        losses = {incident.fault.node for incident in incidents if incident.fault.kind in FATAL_FAULTS}
-        could_grow = history.round_size(len({*group.nodes, *outsiders, *losses})) > len(group.nodes)
-        standbys = outsiders | (_unnoticed_losses(history, group.ended_at) - group.nodes.keys())
-        if not could_grow and _must_be_ridden_out(history, group, incidents, len(standbys)):
-            faults = ", ".join(incident.fault.kind.value for incident in incidents) or "no fault"
-            yield f"{group} was stopped at {group.ended_at:.1f} s, after {faults}"
+    def describe_faults(self) -> str:
+        return ", ".join(incident.fault.kind.value for incident in self.incidents) or "no fault"
 
 
-def _unnoticed_losses(history: History, time: float) -> set[str]:
-    """Return the nodes that have died so recently that they can still have a heartbeat."""
-    deaths = history.faults_of(FATAL_FAULTS - {FaultKind.TERMINATE})
-    return {death.fault.node for death in deaths if 0 <= time - death.time <= history.heartbeat_timeout_s}
+@shared
+def ended_trainings(history: History) -> list[Training]:
+    return [Training(history, group, group.ended_at) for group in history.groups if group.ended_at < math.inf]
 
 
-def _must_be_ridden_out(history: History, group: Group, incidents: Sequence[Incident], standbys: int) -> bool:
-    lasting = []
-    for incident in incidents:
-        fault = incident.fault
-        concerns_group = not fault.node or fault.node in group.nodes or history.hosts_store(fault.node)
-        if concerns_group and fault.kind in FATAL_FAULTS:
-            return False
-        if fault.kind in WORKER_FAULTS and incident.end >= min(worker.started_at for worker in group.workers):
-            return False
-        if concerns_group and fault.seconds and fault.kind not in WORKER_FAULTS:
-            lasting.append(incident)
-    if not lasting:
-        return True
-    fault, nodes = lasting[0].fault, {incident.fault.node for incident in lasting}
-    is_hang_of_host = _is_one_hang_of_host(history, lasting)
-    if not is_hang_of_host and len({(each.time, each.fault.kind, each.fault.seconds) for each in lasting}) > 1:
-        return False  # Faults that follow each other can add up to more than any of the limits below.
-    if fault.kind is FaultKind.STORE_SLOW:
-        return not history.has_bench(group)
-    if fault.kind is FaultKind.REJECT_LIVENESS:
-        return True
-    if fault.kind is FaultKind.REJECT:  # A node that is refused and does not answer is evicted at once.
-        return False
-    if fault.seconds <= history.heartbeat_timeout_s / 5:
-        return True
-    if fault.seconds > min(GRACE_S, history.option("outage_timeout", 120)) - 2 * history.heartbeat_timeout_s:
-        return False
-    is_of_host = any(map(history.hosts_store, nodes))
-    is_outage = fault.kind in STORE_OUTAGES or is_hang_of_host
-    # On a TCPStore, heartbeats queue behind a late reply. On etcd they take another connection.
-    tolerated_delay_s = history.heartbeat_timeout_s / (1 if history.cluster.store_node is None else 2)
-    if is_outage or (fault.kind is FaultKind.DELAY_REPLY and fault.seconds < tolerated_delay_s):
-        return True
-    if is_of_host and fault.kind in (FaultKind.ISOLATE, FaultKind.CUT_STORE, FaultKind.CUT_INBOUND):
-        # Only the host itself still reaches the store. Afterwards, a standby may be back before a member.
-        return history.cluster.job.min_nodes > 1 and not standbys
-    unaffected = len(group.nodes.keys() - nodes) + (fault.kind is FaultKind.CUT_PEER and is_of_host)
-    return unaffected + standbys < history.cluster.job.min_nodes
-
-
-def nobody_is_lost_without_a_reason(history: History) -> Iterator[str]:
-    """A heartbeat outlasts lost replies and short faults, and nobody counts as lost while a TCPStore's host hangs.
-
-    Members that find each other again restart nobody, so only their log shows that they had lost each other.
-    """
-    for line in history.cluster.logs():
-        if not LOSS_IN_LOG.search(line.text):
-            continue
-        group = next((group for group in history.groups if group.connected_at <= line.time < group.ended_at), None)
-        if group is None or line.node not in group.nodes:
-            continue
-        if history.has_bench(group):
-            continue
-        incidents = history.faults_between(group.started_at - aftermath_s(history), line.time)
-        if any(incident.fault.kind in {*FATAL_FAULTS, *WORKER_FAULTS, FaultKind.REJECT} for incident in incidents):
-            continue
-        lasting_s = sum(incident.fault.seconds for incident in incidents)
-        if lasting_s <= history.heartbeat_timeout_s / 5 or _is_one_hang_of_host(history, incidents):
-            names = ", ".join(incident.fault.kind.value for incident in incidents) or "no fault"
-            yield f"{line.node} logs {line.text!r} at {line.time:.1f} s, after {names}"
+def _has_kind(incidents: Iterable[Incident], *kinds: FaultKind) -> bool:
+    return any(incident.fault.kind in kinds for incident in incidents)
 
 
 def _is_one_hang_of_host(history: History, incidents: Sequence[Incident]) -> bool:
@@ -138,127 +59,297 @@ def _is_one_hang_of_host(history: History, incidents: Sequence[Incident]) -> boo
     lasting = [incident for incident in incidents if incident.fault.seconds]
     if history.cluster.store_node is None or len({(incident.time, incident.end) for incident in lasting}) != 1:
         return False
-    faults = [incident.fault for incident in lasting]
-    is_of_host = all(not fault.node or history.hosts_store(fault.node) for fault in faults)
-    return is_of_host and any(fault.kind in (FaultKind.PAUSE, FaultKind.STORE_PAUSE) for fault in faults)
+    is_of_host = all(not fault.node or history.hosts_store(fault.node) for _, fault in lasting)
+    return is_of_host and _has_kind(lasting, FaultKind.PAUSE, FaultKind.STORE_PAUSE)
 
 
-def no_member_is_left_behind(history: History) -> Iterator[str]:
-    """A healthy member is in the next round, however long its workers take to stop.
-
-    A suspect may yield its place, and a member may be left over when the job shrinks by a whole ``node_unit``.
-    """
-    for before, after in pairwise(group for group in history.rounds if group.is_complete):
-        incidents = history.faults_between(before.started_at - aftermath_s(history), after.started_at)
-        # An empty store knows no member, so one is left out if it misses the last call, or if others fill the round.
-        is_full = len(after.nodes) == history.cluster.job.max_nodes
-        is_hasty = is_full or history.option("last_call_timeout", 30) < SHUTDOWN_TIMEOUT_S
-        is_unknown = is_hasty and any(before.started_at <= loss.time for loss in history.store_losses())
-        if is_unknown or any(incident.fault.seconds for incident in incidents):
-            continue
-        staying = before.nodes.keys() & set(history.healthy_nodes(after.started_at))
-        if after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying)):
-            continue
-        if _is_overrun(history, before, after, staying):
-            continue
-        failures = [incident.fault.node for incident in history.faults_of(WORKER_FAULTS)]
-        hangs = len(history.faults_of({FaultKind.HANG_WORKER}))  # The evidence of a hang may blame the wrong node.
-        for name in sorted(staying - after.nodes.keys()):
-            is_suspect = name in failures and failures.count(name) + hangs > 1
-            if not is_suspect:
-                yield f"{name} is healthy and in {before}, but not in {after}"
+def _silence(history: History, training: Training) -> Fault | None:
+    """Return the first lasting fault, if it can cost a heartbeat."""
+    for _, fault in training.lasting[:1]:
+        is_harmless = fault.kind in (FaultKind.STORE_SLOW, FaultKind.REJECT_LIVENESS)
+        if fault.seconds > history.heartbeat_timeout_s / 5 and not is_harmless:
+            return fault
+    return None
 
 
-def _is_overrun(history: History, before: Group, after: Group, staying: set[str]) -> bool:
-    """Have more nodes come than there were vacant places, and one of them too late to be counted?
+@excuse("guides/jobs.md#how-a-job-behaves", "joins")
+def job_could_grow(history: History, training: Training) -> bool:
+    lost = (fault.node for _, fault in training.incidents if fault.kind in FATAL_FAULTS)
+    candidates = {*training.group.nodes, *history.healthy_nodes(training.until), *lost}
+    return history.round_size(len(candidates)) > len(training.group.nodes)
 
-    Standbys register anew for each round, so they come late for one that breaks while it starts.
-    """
-    late = [name for name in after.nodes if history.nodes[name].started_at > before.ended_at - REGISTRATION_S]
+
+@excuse("guides/jobs.md#how-a-job-behaves", "is lost")
+def member_was_lost(history: History, training: Training) -> bool:
+    return _has_kind(training.own, *FATAL_FAULTS)
+
+
+@excuse("guides/jobs.md#how-a-job-behaves", "a worker fails")
+def worker_failed(history: History, training: Training) -> bool:
+    started_at = min(worker.started_at for worker in training.group.workers)
+    return _has_kind((incident for incident in training.incidents if incident.end >= started_at), *WORKER_FAULTS)
+
+
+@excuse("guides/jobs.md#when-the-store-is-unreachable", "add up")
+def outages_added_up(history: History, training: Training) -> bool:
+    outages = {(time, fault.kind, fault.seconds) for time, fault in training.lasting}
+    return len(outages) > 1 and not _is_one_hang_of_host(history, training.lasting)
+
+
+@excuse("guides/jobs.md#ranks", "slow store")
+def members_joined_again_on_a_slow_store(history: History, training: Training) -> bool:
+    return _has_kind(training.lasting[:1], FaultKind.STORE_SLOW) and history.has_bench(training.group)
+
+
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "no answer")
+def member_was_refused_and_silent(history: History, training: Training) -> bool:
+    return _has_kind(training.lasting[:1], FaultKind.REJECT)
+
+
+@excuse("guides/jobs.md#when-the-store-is-unreachable", "outage_timeout")
+def outage_was_long(history: History, training: Training) -> bool:
+    limit_s = min(limits.GRACE_S, history.outage_timeout_s) - 2 * history.heartbeat_timeout_s
+    return (fault := _silence(history, training)) is not None and fault.seconds > limit_s
+
+
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+def silent_member_could_be_spared(history: History, training: Training) -> bool:
+    fault, members = _silence(history, training), training.group.nodes.keys()
+    if fault is None or fault.kind in STORE_OUTAGES or _is_one_hang_of_host(history, training.lasting):
+        return False
+    # On a TCPStore, heartbeats queue behind a late reply. On etcd they take another connection.
+    tolerated_delay_s = history.heartbeat_timeout_s / (1 if history.cluster.store_node is None else 2)
+    if fault.kind is FaultKind.DELAY_REPLY and fault.seconds < tolerated_delay_s:
+        return False
+    recent = history.faults_between(training.until - history.heartbeat_timeout_s, training.until)
+    dead_with_heartbeat = (each.fault.node for each in recent if each.fault.kind in DEATHS)
+    standbys = len({*history.healthy_nodes(training.until), *dead_with_heartbeat} - members)
+    silent = {incident.fault.node for incident in training.lasting}
+    is_of_host = any(map(history.hosts_store, silent))
+    if is_of_host and fault.kind in CUTS_FROM_STORE:
+        # Only the host itself still reaches the store. Afterwards, a standby may be back before a member.
+        return history.cluster.job.min_nodes == 1 or standbys > 0
+    unaffected = len(members - silent) + (fault.kind is FaultKind.CUT_PEER and is_of_host)
+    return unaffected + standbys >= history.cluster.job.min_nodes
+
+
+REASONS_TO_RESTART = (
+    worker_failed,
+    member_was_lost,
+    job_could_grow,
+    outages_added_up,
+    members_joined_again_on_a_slow_store,
+    member_was_refused_and_silent,
+    outage_was_long,
+    silent_member_could_be_spared,
+)
+
+
+@TIMING.add("NoNeedlessRestart", ended_trainings, unless=REASONS_TO_RESTART, when=simulated)
+def restarts_have_a_reason(history: History, training: Training) -> Iterator[str]:
+    """Only a failure, changed membership or a long outage stops workers."""
+    if training.group.ended_by.outcome in (Outcome.STOPPED, Outcome.LOST_PEER):
+        yield f"{training.group} was stopped at {training.until:.1f} s, after {training.describe_faults()}"
+
+
+def _logged_losses(history: History, group: Group) -> list[Statement]:
+    """Members that find each other again restart nobody, so only their log shows that they had lost each other."""
+    return [line for line in history.log.find(Says.LOSS) if line.node in group.nodes and group.trains_at(line.time)]
+
+
+def trainings_without_a_loss(history: History) -> list[Training]:
+    """Each group is looked at whenever a member logs a loss, and at its end."""
+    found = [Training(history, group, line.time) for group in history.groups for line in _logged_losses(history, group)]
+    found += ended_trainings(history)
+    return [training for training in found if not _has_kind(training.incidents, *FATAL_FAULTS, *WORKER_FAULTS)]
+
+
+@excuse("guides/jobs.md#ranks", "join again")
+def members_joined_again(history: History, training: Training) -> bool:
+    return history.has_bench(training.group)
+
+
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+def node_was_silent(history: History, training: Training) -> bool:
+    incidents = training.incidents
+    is_long = sum(incident.fault.seconds for incident in incidents) > history.heartbeat_timeout_s / 5
+    return _has_kind(incidents, FaultKind.REJECT) or (is_long and not _is_one_hang_of_host(history, incidents))
+
+
+@TIMING.add("NoNeedlessLoss", trainings_without_a_loss, unless=[members_joined_again, node_was_silent], when=simulated)
+def nobody_is_lost_without_a_reason(history: History, training: Training) -> Iterator[str]:
+    """No member counts as lost after a short fault."""
+    for line in _logged_losses(history, training.group):
+        if line.time == training.until:
+            yield f"{line.node} logs {line.text!r} at {line.time:.1f} s, after {training.describe_faults()}"
+
+
+class Survivor(NamedTuple):
+    """A member of one round that is healthy when the next one starts."""
+
+    name: str
+    before: Group
+    after: Group
+    all_survivors: frozenset[str]
+
+
+def survivors(history: History) -> Iterator[Survivor]:
+    for before, after in pairwise(complete_rounds(history)):
+        names = frozenset(history.healthy_nodes(after.started_at)).intersection(before.nodes)
+        yield from (Survivor(name, before, after, names) for name in sorted(names))
+
+
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+def nodes_were_held_up(history: History, member: Survivor) -> bool:
+    incidents = history.faults_affecting(member.before.started_at, member.after.started_at)
+    return any(incident.fault.seconds for incident in incidents)
+
+
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "knows no members")
+def empty_store_knew_no_members(history: History, member: Survivor) -> bool:
+    is_full = len(member.after.nodes) == history.cluster.job.max_nodes
+    is_hasty = is_full or history.last_call_s < limits.SHUTDOWN_TIMEOUT_S
+    return is_hasty and any(member.before.started_at <= loss.time for loss in history.store_losses())
+
+
+@excuse("guides/jobs.md#ranks", "node_unit")
+def unit_was_incomplete(history: History, member: Survivor) -> bool:
+    _, before, after, staying = member
+    has_no_room = after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying))
+    return has_no_room and not staying <= after.nodes.keys()
+
+
+@excuse("guides/jobs.md#who-enters-the-next-round", "several nodes arrive")
+def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool:
+    """Standbys register anew for each round, so they also come late for one that breaks while it starts."""
+    _, before, after, staying = member
+    late = {name for name in after.nodes if history.nodes[name].started_at > before.ended_at - limits.REGISTRATION_S}
     if after.number(ROUND) > before.number(ROUND) + 1:
-        late = list(after.nodes)
+        late = set(after.nodes)
     is_full = len(staying) < len(after.nodes) == history.cluster.job.max_nodes
-    return is_full and bool(set(late) - staying) and bool(history.faults_between(before.started_at, after.started_at))
+    return is_full and bool(late - staying) and bool(history.faults_between(before.started_at, after.started_at))
 
 
-def recovery_is_prompt(history: History) -> Iterator[str]:
-    """After failed workers and lost nodes, the others train again without waiting for a last call.
+@excuse("guides/jobs.md#failures-and-restarts", "two rounds in a row")
+def member_failed_twice(history: History, member: Survivor) -> bool:
+    failures = sum(incident.fault.node == member.name for incident in history.faults_of(WORKER_FAULTS))
+    hangs = len(history.faults_of({FaultKind.HANG_WORKER}))  # The evidence of a hang may blame the wrong node.
+    return failures > 0 and failures + hangs > 1
 
-    A process that ends is noticed at once, and a silent machine by its heartbeat.
-    """
+
+REASONS_TO_LEAVE_OUT = (
+    nodes_were_held_up,
+    empty_store_knew_no_members,
+    unit_was_incomplete,
+    several_nodes_came_for_one_place,
+    member_failed_twice,
+)
+
+
+@TIMING.add("NoMemberLeftBehind", survivors, unless=REASONS_TO_LEAVE_OUT, when=simulated, once=True)
+def no_member_is_left_behind(history: History, member: Survivor) -> Iterator[str]:
+    """A healthy member is in the next round."""
+    if member.name not in member.after.nodes:
+        yield f"{member.name} is healthy and in {member.before}, but not in {member.after}"
+
+
+class Recovery(NamedTuple):
+    """Faults after which a group has to train in time."""
+
+    incidents: tuple[Incident, ...]
+    since: float
+    deadline: float
+
+    def __str__(self) -> str:
+        return ", ".join(f"{fault.kind.value} {fault.node}".rstrip() for _, fault in self.incidents)
+
+
+def _has_recovered(history: History, recovery: Recovery) -> bool:
+    _, start, end = recovery
+    return any(start < group.connected_at <= end or group.trains_at(end) for group in history.groups)
+
+
+def sudden_faults(history: History) -> Iterator[Recovery]:
+    """Faults without a duration have struck a job that trained, and no node has just come."""
     episode: list[Incident] = []
-    for index, incident in enumerate(history.incidents):
-        if all(incident.time > earlier.end + aftermath_s(history) for earlier in episode):
+    for index, incident in enumerate([] if history.has_ended else history.incidents):
+        if all(incident.time > earlier.end + history.aftermath_s for earlier in episode):
             episode = []
         episode.append(incident)
-        deadline = incident.time + PROMPT_RECOVERY_S + slowest_restart_s(history)
-        if len(episode) > 1:
-            deadline += 2 * history.heartbeat_timeout_s
-        elif incident.fault.kind is FaultKind.POWER_OFF:
-            deadline += history.heartbeat_timeout_s
-        if history.option("node_unit", 1) > 1:  # A node from the bench is a stranger to the last call.
-            deadline += DOUBT_TIMEOUT_S
-        ends = (later.time for later in history.incidents[index + 1 :])
-        is_judged = deadline < min(history.cluster.now, history.finishing_since, *ends)
-        if is_judged and _needs_no_wait(history, episode, deadline) and not _trains(history, incident.time, deadline):
-            faults = ", ".join(f"{each.fault.kind.value} {each.fault.node}" for each in episode)
-            yield f"no group trains {deadline - incident.time:.0f} s after {faults}"
-
-
-def _needs_no_wait(history: History, episode: Sequence[Incident], deadline: float) -> bool:
-    """Did the job train before, with enough nodes that are still there, a member and the store among them?"""
-    began_at = episode[0].time
-    groups = [group for group in history.groups if group.connected_at <= began_at <= group.ended_at]
-    remaining = history.healthy_nodes(deadline)
-    if not groups or history.has_ended or history.store_losses() or any(each.fault.seconds for each in episode):
-        return False
-    kills = history.faults_of(FATAL_FAULTS - {FaultKind.TERMINATE})
-    if history.has_one_port and any(kill.time <= deadline for kill in kills):  # A worker may still have the port.
-        return False
-    members = groups[-1].nodes.keys()
-    if any(node.started_at > began_at - 2 and name not in members for name, node in history.nodes.items()):
-        return False
-    return len(remaining) >= history.cluster.job.min_nodes and bool(members & set(remaining))
-
-
-def _trains(history: History, start: float, end: float) -> bool:
-    """Does a group begin to train in this span, or train at its end?"""
-    return any(
-        start < group.connected_at <= end or group.connected_at <= end < group.ended_at for group in history.groups
-    )
-
-
-def lasting_faults_block_nobody(history: History) -> Iterator[str]:
-    """A job recovers while its store is slow, and while one node that it can spare is silent or does not act."""
-    for incident in history.incidents:
-        fault = incident.fault
-        is_spare = fault.kind in SILENCING_FAULTS and not history.hosts_store(fault.node)
-        if fault.seconds < history.recovery_limit_s or not (is_spare or fault.kind is FaultKind.STORE_SLOW):
+        if any(fault.seconds for _, fault in episode) or not (struck := history.groups_struck_at(episode[0].time)):
             continue
-        is_crowded = len(history.healthy_nodes(incident.end)) > 3
-        if not is_spare and history.cluster.store_node is not None and (is_crowded or history.has_one_port):
-            continue  # On a slow TCPStore, nodes can keep each other from writing, or miss the round with the port.
+        recovery = Recovery(tuple(episode), incident.time, incident.time + _recovery_s(history, episode))
+        ends = (later.time for later in history.incidents[index + 1 :])
+        until = min(history.cluster.now, history.finishing_since, *ends)
+        is_back = any(incident.time < group.connected_at <= until for group in history.groups)
+        newcomers = {name for name, node in history.nodes.items() if node.started_at > episode[0].time - 2}
+        if (is_back or recovery.deadline < until) and newcomers <= struck[-1].nodes.keys():
+            yield recovery
+
+
+def _recovery_s(history: History, episode: Sequence[Incident]) -> float:
+    """A process that ends is noticed at once, and a silent machine by its heartbeat."""
+    seconds = limits.PROMPT_RECOVERY_S + history.slowest_restart_s
+    if len(episode) > 1:
+        seconds += 2 * history.heartbeat_timeout_s
+    elif _has_kind(episode, FaultKind.POWER_OFF):
+        seconds += history.heartbeat_timeout_s
+    if history.option("node_unit", 1) > 1:  # A node that was left over is a stranger to the last call.
+        seconds += limits.DOUBT_TIMEOUT_S
+    return seconds
+
+
+@excuse("guides/jobs.md#when-too-few-nodes-remain", "MIN")
+def too_few_nodes_remained(history: History, recovery: Recovery) -> bool:
+    silent = {fault.node for _, fault in recovery.incidents if fault.seconds}
+    return len(set(history.healthy_nodes(recovery.deadline)) - silent) < history.cluster.job.min_nodes
+
+
+@excuse("guides/jobs.md#one-round-at-a-time", "no member")
+def no_member_remained(history: History, recovery: Recovery) -> bool:
+    members = history.groups_struck_at(recovery.incidents[0].time)[-1].nodes
+    return members.keys().isdisjoint(history.healthy_nodes(recovery.deadline))
+
+
+@excuse("guides/jobs.md#one-round-at-a-time", "single port")
+def lost_worker_may_have_the_port(history: History, recovery: Recovery) -> bool:
+    return history.has_one_port and any(death.time <= recovery.deadline for death in history.faults_of(DEATHS))
+
+
+REASONS_TO_WAIT = store_was_lost, too_few_nodes_remained, no_member_remained, lost_worker_may_have_the_port
+
+
+@TIMING.add("RecoversPromptly", sudden_faults, unless=REASONS_TO_WAIT, when=simulated)
+def recovery_is_prompt(history: History, recovery: Recovery) -> Iterator[str]:
+    """Training resumes seconds after a failure or loss is noticed."""
+    if not _has_recovered(history, recovery):
+        yield f"no group trains {recovery.deadline - recovery.since:.0f} s after {recovery}"
+
+
+def long_faults(history: History) -> Iterator[Recovery]:
+    """The store is slow, or a node that does not host it is silent, for longer than any wait."""
+    for incident in [] if history.has_ended else history.faults_of({*SILENCING_FAULTS, FaultKind.STORE_SLOW}):
         others = [other.end for other in history.faults_between(0, incident.end) if other is not incident]
-        starts = [node.started_at for node in history.nodes.values() if node.started_at <= incident.end]
-        since = max(incident.time, *others, *starts)
-        deadline = since + max(history.recovery_limit_s, 0 if is_spare else SLOW_STORE_RECOVERY_S)
-        remaining = set(history.healthy_nodes(deadline)) - {fault.node}
-        is_judged = deadline < min(incident.end, history.cluster.now, history.finishing_since)
-        can_train = len(remaining) >= history.cluster.job.min_nodes and not (
-            history.has_ended or history.store_losses()
-        )
-        if is_judged and can_train and not _trains(history, since, deadline):
-            yield f"no group trains for {deadline - since:.0f} s during {fault.kind.value} {fault.node}".rstrip()
+        since = max([incident.time, *others, *(start for start in history.starts if start <= incident.end)])
+        slow_s = limits.SLOW_STORE_RECOVERY_S if incident.fault.kind is FaultKind.STORE_SLOW else 0
+        deadline = since + max(history.recovery_limit_s, slow_s)
+        is_due = deadline < min(incident.end, history.cluster.now, history.finishing_since)
+        if is_due and not history.hosts_store(incident.fault.node):
+            yield Recovery((incident,), since, deadline)
 
 
-def only_simulated(invariant: Invariant) -> Invariant:
-    return lambda history: invariant(history) if history.cluster.is_simulated else iter(())
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "more than three nodes")
+def slow_host_was_crowded(history: History, recovery: Recovery) -> bool:
+    """Nodes can keep each other from writing, or miss the round that has the only port."""
+    is_slow_host = _has_kind(recovery.incidents, FaultKind.STORE_SLOW) and history.cluster.store_node is not None
+    return is_slow_host and (len(history.healthy_nodes(recovery.incidents[0].end)) > 3 or history.has_one_port)
 
 
-TIMING_POLICIES: Mapping[str, Invariant] = {
-    "NoNeedlessRestart": only_simulated(restarts_have_a_reason),
-    "NoNeedlessLoss": only_simulated(nobody_is_lost_without_a_reason),
-    "NoMemberLeftBehind": only_simulated(no_member_is_left_behind),
-    "RecoversPromptly": only_simulated(recovery_is_prompt),
-    "LastingFaultsBlockNobody": only_simulated(lasting_faults_block_nobody),
-}
+REASONS_TO_BLOCK = store_was_lost, too_few_nodes_remained, slow_host_was_crowded
+
+
+@TIMING.add("LastingFaultsBlockNobody", long_faults, unless=REASONS_TO_BLOCK, when=simulated)
+def lasting_faults_block_nobody(history: History, recovery: Recovery) -> Iterator[str]:
+    """A job recovers despite a slow store or stuck node."""
+    if not _has_recovered(history, recovery):
+        yield f"no group trains for {recovery.deadline - recovery.since:.0f} s during {recovery}"

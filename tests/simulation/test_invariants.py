@@ -17,6 +17,7 @@ from rallypoint.testing.history import Incident, Node
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.moves import lose_machine_repeatedly
 from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.promises import Ledger
 from rallypoint.testing.run import Violation, replay
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
@@ -151,6 +152,11 @@ FORGERIES = {
     "NobodySpins": lambda job: job.change([job.cluster.agents["A"]], busy_loop_s=1),
     "NoTimeIsWasted": lambda job: (job.change([job.cluster.world], stall_chance=0), job.change(job.new, started_at=2)),
     "RoundsAreLogged": lambda job: job.rewrite_log("has rank 1", "has rank 0"),
+    "ChangesAreLogged": lambda job: job.rewrite_log("2 nodes", "2 nodes (was 2)"),
+    "OutagesAreLogged": lambda job: (
+        job.keep_first_round(FaultKind.CUT_STORE),
+        job.change([job.history], finishing_since=1000),
+    ),
     "LogExplainsRestarts": lambda job: job.rewrite_log("restart 1 of 1", "restart 0 of 1"),
     "SuccessIsLogged": lambda job: job.rewrite_log("restarts: 1", "restarts: 0"),
     "FailureCauseIsTrue": lambda job: job.log(
@@ -173,8 +179,10 @@ FORGERIES = {
 def test_each_invariant_notices_its_forgery(name):
     job = Forger()
     FORGERIES[name](job)
-    job.history.update_groups()
-    assert list(ALL[name](job.history))
+    history = replace(job.history, ledger=Ledger())
+    history.update_groups()
+    assert list(ALL[name](history))
+    assert history.ledger.tally.checked(name)
 
 
 @pytest.fixture(scope="module")

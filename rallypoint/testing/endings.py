@@ -1,0 +1,275 @@
+"""The policies that say when a node may exit, and when it must."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from rallypoint.testing import limits
+from rallypoint.testing.cluster import FaultKind, Outcome, Worker
+from rallypoint.testing.history import DEATHS, FAILURES, FATAL_FAULTS, Group, History, end_of, simulated
+from rallypoint.testing.log_lines import Says
+from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.situations import next_event, reactions, successes, undisturbed_successes
+
+ENDINGS = Promises()
+PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND, FaultKind.REJECT})
+
+
+def own_exits(history: History) -> list[str]:
+    return [name for name, node in history.nodes.items() if node.has_exited_by_itself]
+
+
+def _has_finished_last_round(history: History, name: str) -> bool:
+    """A round is repeated if a node is lost before it can report that its workers have finished."""
+    return any(name in group.nodes for group in successes(history)[-1:])
+
+
+def _has_finished_without_a_loss(history: History, name: str) -> bool:
+    losses = history.faults_of(FATAL_FAULTS)
+    return _has_finished_last_round(history, name) and all(loss.time < history.calm_at for loss in losses)
+
+
+def _lacks_a_restart(history: History, name: str) -> bool:
+    is_last_try = history.count_failures() == history.cluster.job.max_restarts
+    return is_last_try and not _has_finished_without_a_loss(history, name)
+
+
+@excuse("guides/jobs.md#failures-and-restarts", "no restart left")
+def restarts_were_used_up(history: History, name: str) -> bool:
+    return history.count_failures() > history.cluster.job.max_restarts
+
+
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "ends the job")
+def store_host_was_terminated(history: History, name: str) -> bool:
+    return any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
+
+
+@excuse("guides/jobs.md#addresses-and-ports", "never reached")
+def rank_0_was_never_reached(history: History, name: str) -> bool:
+    partitions = [incident for incident in history.faults_of(PARTITIONS) if incident.end >= history.calm_at]
+    if sum(incident.fault.seconds for incident in partitions) < limits.UNREACHABLE_ADDRESS_S:
+        return False
+    return not set(own_exits(history)) <= {member for group in history.groups for member in group.nodes}
+
+
+@excuse("guides/jobs.md#how-a-job-ends", "finished its part")
+def machine_had_finished_its_part(history: History, name: str) -> bool:
+    node = history.nodes[name]
+    finished = (worker for worker in history.cluster.workers() if worker.outcome is Outcome.FINISHED)
+    earlier = (worker.node for worker in finished if end_of(worker) <= node.started_at)
+    return any(history.nodes[other].machine == node.machine for other in earlier)
+
+
+@excuse("guides/jobs.md#how-a-job-ends", "times out")
+def join_timeout_passed(history: History, name: str) -> bool:
+    exited_at = history.nodes[name].exited_at
+    troubles = [incident.time for incident in history.incidents if incident.time >= history.calm_at]
+    waited_s = exited_at - (min(troubles, default=exited_at) if history.calm_at else 0)
+    return waited_s >= history.option("join_timeout", 900) and not _has_finished_without_a_loss(history, name)
+
+
+@excuse("guides/jobs.md#when-too-few-nodes-remain", "restart is left")
+def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
+    for loss in history.faults_of(FATAL_FAULTS):
+        known = set(history.healthy_nodes(loss.time - limits.REGISTRATION_S))
+        known |= {member for group in history.rounds if group.started_at <= loss.time for member in group.nodes}
+        if len(known & set(history.healthy_nodes(loss.time))) < history.cluster.job.min_nodes:
+            return _lacks_a_restart(history, name)
+    return False
+
+
+@excuse("guides/jobs.md#when-the-store-is-unreachable", "no restart left")
+def outage_and_no_restart(history: History, name: str) -> bool:
+    has_lost_peer = any(worker.outcome is Outcome.LOST_PEER for worker in history.cluster.workers())
+    has_failed = has_lost_peer or "hang_timeout" in history.cluster.job.conf
+    has_failed_in_outage = has_failed and any(incident.fault.seconds for incident in history.incidents)
+    return (has_failed_in_outage or bool(history.store_losses())) and _lacks_a_restart(history, name)
+
+
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "misses the outcome")
+def store_ended_before_it_was_read(history: History, name: str) -> bool:
+    if _has_finished_last_round(history, name):
+        return False
+    hosts = [(other, node) for other, node in history.nodes.items() if history.hosts_store(other)]
+    has_host_exited = any(node.has_exited_by_itself for other, node in hosts if other != name)
+    if not (has_host_exited or (history.has_ended and history.store_losses())):
+        return False
+    is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - limits.REGISTRATION_S
+    is_outsider = any(name not in last.nodes for last in history.rounds[-1:])
+    is_stopping = is_outsider and any(end_of(worker) > history.finishing_since for worker in history.workers_of(name))
+    recently = history.calm_at - history.heartbeat_timeout_s
+    was_store_down = any(node.started_at > recently for other, node in hosts[1:] if other != name)
+    return is_new or is_stopping or was_store_down or bool(history.faults_between(recently, math.inf))
+
+
+REASONS_TO_FAIL = (
+    restarts_were_used_up,
+    store_host_was_terminated,
+    rank_0_was_never_reached,
+    machine_had_finished_its_part,
+    join_timeout_passed,
+    too_few_nodes_and_no_restart,
+    outage_and_no_restart,
+    store_ended_before_it_was_read,
+)
+
+
+@ENDINGS.add("HealthyNodesGoOn", own_exits, unless=REASONS_TO_FAIL)
+def healthy_nodes_go_on(history: History, name: str) -> Iterator[str]:
+    """A healthy node exits only with 0."""
+    if (node := history.nodes[name]).exit_code != 0:
+        yield f"{name} has exited with {node.exit_code} at {node.exited_at:.1f} s"
+
+
+def workers_of_ended_agents(history: History) -> list[Worker]:
+    return [worker for worker in history.cluster.workers() if history.nodes[worker.node].exited_at < math.inf]
+
+
+@ENDINGS.add("WorkersEndWithAgent", workers_of_ended_agents)
+def workers_end_with_their_agent(history: History, worker: Worker) -> Iterator[str]:
+    """Workers end within a second of their agent."""
+    alive_at = history.cluster.now if worker.ended_at is None else worker.ended_at
+    if alive_at > history.nodes[worker.node].exited_at + 1 + history.cluster.slack_s:
+        yield f"the worker with rank {worker.rank} has outlived {worker.node}"
+
+
+def _was_cut_off(history: History, name: str, time: float) -> bool:
+    """May this node have been unable to use the store shortly before that time?"""
+    for _, fault in history.faults_between(time - limits.STORE_GRACE_S, time):
+        concerns_node = any(each == name or history.hosts_store(each) for each in (fault.node, fault.peer))
+        if fault.seconds and fault.kind is not FaultKind.HANG_WORKER and (concerns_node or not fault.node):
+            return True
+    return False
+
+
+@excuse("guides/jobs.md#when-the-store-is-unreachable", "gives up")
+def only_cut_off_nodes_exited(history: History, name: str) -> bool:
+    if not (exited := own_exits(history)) or successes(history):
+        return False
+    for last in history.rounds[-1:]:
+        failed = (worker for worker in last.workers if worker.outcome is Outcome.FAILED and worker.node not in exited)
+        is_reported = any(not _was_cut_off(history, worker.node, end_of(worker) + 1) for worker in failed)
+        if is_reported and last.number(FAILURES) >= history.cluster.job.max_restarts:
+            return False
+    return all(_was_cut_off(history, other, history.nodes[other].exited_at) for other in exited)
+
+
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "next job")
+def node_hosts_the_next_job(history: History, name: str) -> bool:
+    return history.nodes[name].machine != name and history.has_ended and history.hosts_store(name)
+
+
+REASONS_TO_STAY = (
+    rank_0_was_never_reached,
+    only_cut_off_nodes_exited,
+    store_ended_before_it_was_read,
+    node_hosts_the_next_job,
+)
+
+
+def nodes_that_must_exit(history: History) -> list[str]:
+    """Return the nodes that still run, although the job is to end."""
+    remaining = [name for name, node in history.nodes.items() if node.exit_code is None]
+    return [name for name in remaining if not any(reason.applies(history, name) for reason in REASONS_TO_STAY)]
+
+
+def end_limit_s(history: History) -> float:
+    """A finished node whose store has ended waits for it as long as for any other outage.
+
+    A node that times out closes nothing, so one that comes back later waits for its own timeout.
+    """
+    is_store_gone = history.cluster.store_node in history.cluster.exit_codes() or bool(history.store_losses())
+    timeouts = history.log.find(Says.TIMED_OUT) if history.has_ended else []
+    has_missed_timeout = any(history.faults_between(line.time - limits.GRACE_S, line.time) for line in timeouts)
+    wait_s = max(limits.EXIT_BARRIER_TIMEOUT_S, history.option("join_timeout", 900))
+    return history.recovery_limit_s + (wait_s if is_store_gone or has_missed_timeout else 0)
+
+
+def _ending_s(history: History) -> float:
+    first_exit_at = min((history.nodes[name].exited_at for name in own_exits(history)), default=0)
+    return history.cluster.now - max(history.quiet_since, first_exit_at)
+
+
+def nodes_at_the_end(history: History) -> Iterator[str]:
+    """Yield the nodes that have exited, and the others once nobody waits for them any more."""
+    if history.has_ended or (history.is_finishing and history.has_enough_nodes()):
+        yield from own_exits(history)
+        if _ending_s(history) > end_limit_s(history) or not nodes_that_must_exit(history):
+            yield from (name for name, node in history.nodes.items() if node.exit_code is None)
+
+
+@ENDINGS.add("JobEnds", nodes_at_the_end, unless=REASONS_TO_STAY)
+def job_ends(history: History, name: str) -> Iterator[str]:
+    """All nodes exit when the job is over."""
+    if history.nodes[name].exit_code is None:
+        yield f"{name} still runs after {_ending_s(history):.0f} s"
+
+
+class DueExit(NamedTuple):
+    name: str
+    last_group: Group
+    since: float
+    deadline: float
+
+
+def undisturbed_ends(history: History) -> Iterator[DueExit]:
+    """The workers have finished, or one has failed with no restart left, and no node was about to join."""
+    ends = [
+        (group, group.ended_at, group.gone_at, next_event(history, group.ended_at))
+        for group in undisturbed_successes(history)
+    ]
+    for incident, before, _, until, _ in reactions(history, FaultKind.FAIL_WORKER):
+        if before.number(FAILURES) >= history.cluster.job.max_restarts:
+            waits_s = limits.PROMPT_RECOVERY_S + limits.TRACEBACK_WAIT_S + history.slowest_restart_s
+            ends.append((before, incident.time, incident.time + waits_s, until))
+    for group, since, stopped_at, until in ends:
+        names = history.healthy_nodes(since)
+        are_known = set(names) <= {*group.nodes, *history.healthy_nodes(since - limits.REGISTRATION_S)}
+        if are_known and history.round_size(len(names)) <= len(group.nodes):
+            for name in names:
+                deadline = stopped_at + limits.PROMPT_EXIT_S + _linger_s(history, name, since)
+                if deadline < until or history.nodes[name].exited_at <= until:
+                    yield DueExit(name, group, since, deadline)
+
+
+def _linger_s(history: History, name: str, time: float) -> float:
+    """Nobody probes a node that dies between two rounds, so the store's host takes its heartbeat for a sign of life."""
+    recent = history.faults_between(time - history.heartbeat_timeout_s, time)
+    is_unnoticed = any(each.fault.kind in DEATHS and not history.groups_struck_at(each.time) for each in recent)
+    return limits.STORE_LINGER_S if is_unnoticed and history.hosts_store(name) else 0
+
+
+@excuse("guides/workers.md#stopping", "--shutdown-timeout")
+def older_workers_were_stopping(history: History, due: DueExit) -> bool:
+    is_outsider = due.name not in due.last_group.nodes
+    return is_outsider and any(each.started_at < due.since < end_of(each) for each in history.workers_of(due.name))
+
+
+@ENDINGS.add("EndsPromptly", undisturbed_ends, unless=[older_workers_were_stopping], when=simulated)
+def job_ends_promptly(history: History, due: DueExit) -> Iterator[str]:
+    """An undisturbed job ends within seconds."""
+    if history.nodes[due.name].is_healthy_at(due.deadline):
+        yield f"{due.name} still runs {due.deadline - due.since:.1f} s after the job began to end"
+
+
+def late_nodes(history: History) -> Iterator[str]:
+    for name, late in list(history.nodes.items())[-1:]:
+        is_last = all(node is late or node.exited_at <= late.started_at for node in history.nodes.values())
+        if (
+            is_last
+            and set(own_exits(history)) - {name}
+            and late.started_at + limits.PROMPT_EXIT_S < history.cluster.now
+        ):
+            yield name
+
+
+@ENDINGS.add("LateNodeExits", late_nodes, when=simulated)
+def late_node_exits(history: History, name: str) -> Iterator[str]:
+    """On etcd, a late node exits with the job's outcome."""
+    late = history.nodes[name]
+    outcomes = {history.nodes[other].exit_code for other in own_exits(history) if other != name}
+    is_slow = late.exited_at > late.started_at + limits.PROMPT_EXIT_S
+    if is_slow or history.workers_of(name) or late.exit_code not in outcomes:
+        yield f"{name} has come after the end of the job, and has not exited at once with its outcome"

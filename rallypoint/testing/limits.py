@@ -1,0 +1,25 @@
+"""The time limits that the invariants expect. They are not taken from the agent, whose own limits they test."""
+
+# The manual names these.
+SHUTDOWN_TIMEOUT_S = 30
+GRACE_S = 60
+EXIT_BARRIER_TIMEOUT_S = 300
+STORE_GRACE_S = 10
+UNREACHABLE_ADDRESS_S = 20
+STORE_LINGER_S = 5.0
+TRACEBACK_WAIT_S = 1.5
+EVIDENCE_WAIT_S = 2.0
+DOUBT_TIMEOUT_S = 2.0
+
+REGISTRATION_S = 3
+"""A node that has just started may be unknown to the others for this long."""
+START_UP_S = 1.0
+"""By then, simulated workers have done the collectives that ``hang_timeout`` takes for their start-up."""
+PROMPT_RECOVERY_S = 3.0
+"""From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
+PROMPT_EXIT_S = 2.5
+"""From the end of a job's last worker to the exit of its last node."""
+SLOW_STORE_RECOVERY_S = 230.0
+"""A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
+SLOW_REPLY_MEMORY_S = 33.0
+"""A slow reply lengthens a node's short deadlines for this long."""
