@@ -101,6 +101,16 @@ Alive == {"queuing", "joining", "running"}
 Active == {"running", "finishing", "suspected", "regrouping"}
 Ended == {"succeeded", "failed"}
 
+\* The phases of the agent's machine (model/job/machine/phases.py), and the values of pc that each stands for.
+\* The machine's other phases only read, wait or stop workers on behalf of one of these.
+StatesOf(phase) ==
+    CASE phase \in {"Arriving", "Queuing", "Doubting", "Withdrawing", "Returning"} -> {"queuing"}
+      [] phase \in {"Joining", "Entering", "Benched", "Starting", "Regrouping"} -> {"joining"}
+      [] phase \in {"Running", "Announcing", "Departing", "Concluding"} -> {"running"}
+      [] phase \in {"Failing", "Reporting", "Leaving", "Hosting", "AwaitingReaders", "ClosingStore", "Exited"} ->
+            {"hosting", "departed", "exited", "not needed", "crashed"}
+      [] OTHER -> {}
+
 \* The set of the elements of a sequence, and the position of one of them, counted from 0.
 Elements(s) == {s[k] : k \in DOMAIN s}
 RankIn(s, i) == (CHOOSE k \in DOMAIN s : s[k] = i) - 1
@@ -210,20 +220,21 @@ Fresh == [pc |-> "queuing", given |-> NoAssignment, workers |-> "stopped", failu
           guarded |-> TRUE]
 
 \* The store is empty, and no node has joined.
-Init ==
-    /\ store = [record |-> NoRecord, members |-> <<>>, reports |-> [i \in Slots |-> ""],
-                failures |-> [i \in Slots |-> ""], confirmed |-> {}, port |-> 0, busy_ports |-> {},
-                living |-> {}, joining |-> {}, intact |-> {}, coordinator |-> NoCoordinator, stalled |-> NoCoordinator,
-                mail |-> [i \in Slots |-> NoAssignment], unpublished |-> {},
-                collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE, saving |-> {}, save_overdue |-> FALSE]
-    /\ w = [i \in Slots |-> Fresh]
-    /\ left = [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, hangs |-> Hangs, crashes |-> Crashes,
-               blocks |-> Blocks, signals |-> Signals, expiries |-> Expiries, outages |-> Outages,
-               timeouts |-> Timeouts, lost_replies |-> LostReplies, stalls |-> Stalls,
-               bad_addresses |-> BadAddresses, probes |-> Probes, agent_kills |-> AgentKills,
-               guard_kills |-> GuardKills, refusals |-> Refusals, marks |-> Marks, saves |-> Saves,
-               announcements |-> Announcements, fatal_exits |-> FatalExits]
-    /\ hist = [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
+EmptyStore ==
+    [record |-> NoRecord, members |-> <<>>, reports |-> [i \in Slots |-> ""],
+     failures |-> [i \in Slots |-> ""], confirmed |-> {}, port |-> 0, busy_ports |-> {},
+     living |-> {}, joining |-> {}, intact |-> {}, coordinator |-> NoCoordinator, stalled |-> NoCoordinator,
+     mail |-> [i \in Slots |-> NoAssignment], unpublished |-> {},
+     collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE, saving |-> {}, save_overdue |-> FALSE]
+Budgets ==
+    [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, hangs |-> Hangs, crashes |-> Crashes,
+     blocks |-> Blocks, signals |-> Signals, expiries |-> Expiries, outages |-> Outages,
+     timeouts |-> Timeouts, lost_replies |-> LostReplies, stalls |-> Stalls,
+     bad_addresses |-> BadAddresses, probes |-> Probes, agent_kills |-> AgentKills,
+     guard_kills |-> GuardKills, refusals |-> Refusals, marks |-> Marks, saves |-> Saves,
+     announcements |-> Announcements, fatal_exits |-> FatalExits]
+NoHistory == [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
+Init == store = EmptyStore /\ w = [i \in Slots |-> Fresh] /\ left = Budgets /\ hist = NoHistory
 
 \* The record, and the set of its round's members.
 Record == store.record

@@ -1,11 +1,11 @@
-"""Has TLC validate the traces of whole jobs against ``Job.tla``. ``JobTrace.tla`` says what is checked."""
+"""Has TLC validate the traces of whole jobs against ``Job.tla``. ``JobTrace`` and ``JobStepTrace`` say how."""
 
 from __future__ import annotations
 
 import shutil
 import tempfile
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -33,6 +33,8 @@ from rallypoint.model.job.rules import Rules
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
+from rallypoint.tla.tools.output import TlcResult
+from rallypoint.tla.tools.trace_steps import CONSTANTS, NodeStep, StepObserver
 from rallypoint.tla.tools.twin_job import tla_record
 from rallypoint.tla.tools.values import canonical, show
 
@@ -67,9 +69,10 @@ class Validation:
 
     @property
     def size(self) -> str:
-        counts = ", ".join(f"{self.checked[kind]:,} {kind}s" for kind in _PROBLEMS)
-        replayed = f"{self.checked['step']:,} steps replayed in the node's machine"
-        return f"{counts}; {self.outside:,} plans are outside the specification; {replayed}"
+        counts = ", ".join(f"{self.checked[kind]:,} {kind}s" for kind in ("step", *_PROBLEMS))
+        return (
+            f"{counts}; {self.checked['mixed step']:,} steps and {self.outside:,} plans are outside the specification"
+        )
 
 
 def parse_trace(name: str, text: bytes) -> AgentTrace:
@@ -102,7 +105,7 @@ def read_jobs(folder: Path) -> list[list[AgentTrace]]:
 
 
 def validate_jobs(jobs: Sequence[Sequence[AgentTrace]], timeout_s: float = 600.0) -> Validation:
-    """Validate these jobs in one run of TLC. Each needs the traces of all its agents."""
+    """Validate these jobs together. Each needs the traces of all its agents."""
     places: dict[str, tuple[str, str]] = {}  # Equal events of different jobs are checked once.
     checked: Counter[str] = Counter()
     outside = 0
@@ -115,32 +118,67 @@ def validate_jobs(jobs: Sequence[Sequence[AgentTrace]], timeout_s: float = 600.0
                 places.setdefault(show(canonical(event)), (place, str(event["kind"])))
     if not checked["start"]:
         return Validation(NOT_CHECKED, checked, outside, ("no node has started workers",))
-    with tempfile.TemporaryDirectory(prefix="rallypoint-job-trace-") as folder:
-        for module in ("Job", "JobTrace"):
-            shutil.copy(SPEC_DIR / f"{module}.tla", folder)
-        events = ",\n".join(places)
-        text = f"---- MODULE Recorded ----\nEXTENDS JobTrace\nRecordedEvents == <<\n{events}>>\n====\n"
-        (Path(folder) / "Recorded.tla").write_text(text, encoding="utf-8")
-        cfg = "INIT Init\nNEXT Next\nCONSTANT Events <- RecordedEvents\n"
-        result = tlc.run(tlc.Job(Path(folder), "Recorded", cfg, timeout_s=timeout_s, coverage=False))
-    if result.verdict != HOLDS or result.states != len(places) + 1:
-        return Validation(HARNESS_FAILED, checked, outside, (result.reason or f"TLC: {result.verdict}",))
-    in_order = list(places.values())
-    wrong = (in_order[int(line.split()[1]) - 1] for line in result.printed if line.startswith("wrong "))
-    problems = tuple(f"{place}: {_PROBLEMS[kind]}" for place, kind in wrong)
-    problems += tuple(problem for traces in jobs for trace in traces if (problem := replay_steps(trace, checked)))
+    steps: dict[NodeStep, str] = {}
+    differences = [problem for traces in jobs for trace in traces if (problem := _replay(trace, steps, checked))]
+    try:
+        problems = (*_validate_events(places, timeout_s), *differences, *_validate_steps(steps, timeout_s))
+    except _TlcFailedError as error:
+        return Validation(HARNESS_FAILED, checked, outside, (str(error),))
     return Validation(VIOLATED if problems else HOLDS, checked, outside, problems)
 
 
-def replay_steps(trace: AgentTrace, checked: Counter[str]) -> str:
-    """Count the steps as checked, and return the first difference. The steps of another machine are left out."""
+class _TlcFailedError(Exception):
+    pass
+
+
+def _run_tlc(module: str, cfg: str, values: Iterable[str], timeout_s: float) -> TlcResult:
+    """Run the module with these values as the sequence ``Recording``."""
+    with tempfile.TemporaryDirectory(prefix="rallypoint-job-trace-") as folder:
+        for name in ("Job", module):
+            shutil.copy(SPEC_DIR / f"{name}.tla", folder)
+        lines = ",\n".join(values)
+        text = f"---- MODULE Recorded ----\nEXTENDS {module}\nRecording == <<\n{lines}>>\n====\n"
+        (Path(folder) / "Recorded.tla").write_text(text, encoding="utf-8")
+        result = tlc.run(tlc.Job(Path(folder), "Recorded", cfg, timeout_s=timeout_s, coverage=False))
+    if result.verdict != HOLDS:
+        raise _TlcFailedError(result.reason or f"TLC: {result.verdict}")
+    return result
+
+
+def _validate_events(places: Mapping[str, tuple[str, str]], timeout_s: float) -> list[str]:
+    result = _run_tlc("JobTrace", "INIT Init\nNEXT Next\nCONSTANT Events <- Recording\n", places, timeout_s)
+    if result.states != len(places) + 1:
+        raise _TlcFailedError("TLC has not reached the last event")
+    in_order = list(places.values())
+    wrong = (in_order[int(line.split()[1]) - 1] for line in result.printed if line.startswith("wrong "))
+    return [f"{place}: {_PROBLEMS[kind]}" for place, kind in wrong]
+
+
+def _validate_steps(places: Mapping[NodeStep, str], timeout_s: float) -> list[str]:
+    if not places:
+        return []
+    constants = "".join(f"CONSTANT {name} = {value}\n" for name, value in CONSTANTS.items())
+    cfg = f"INIT StepInit\nNEXT StepNext\nCONSTANT Steps <- Recording\n{constants}"
+    printed = set(_run_tlc("JobStepTrace", cfg, (show(canonical(step.to_tla())) for step in places), timeout_s).printed)
+    wrong = (step for number, step in enumerate(places, 1) if f"right {number}" not in printed)
+    return [f"{places[step]}: on what this node had read, Job.tla has no step {step}" for step in wrong]
+
+
+def _replay(trace: AgentTrace, places: dict[NodeStep, str], checked: Counter[str]) -> str:
+    """Add the steps to ``places``, and return the first difference. The steps of another machine are left out."""
     began = next((event for _, event in trace.events if isinstance(event, Began)), None)
     if began is None or began.version != recording.VERSION:
         return ""
-    steps = [(number, event) for number, event in trace.events if isinstance(event, Stepped)]
-    checked["step"] += len(steps)
-    difference = recording.replay(began, steps)
-    return "" if difference is None else f"{trace.name}, line {difference[0]}: {difference[1]}"
+    observer, lines = StepObserver(), [(number, event) for number, event in trace.events if isinstance(event, Stepped)]
+    try:
+        for number, event, ready in recording.replay(began, lines):
+            steps = [step for step in observer.describe(event, ready) if step.is_specified]
+            checked["step" if steps else "mixed step"] += 1
+            for step in steps:
+                places.setdefault(step, f"{trace.name}, line {number}")
+    except recording.ReplayError as error:
+        return f"{trace.name}, {error}"
+    return ""
 
 
 def count_versions(events: Sequence[Event]) -> tuple[Counter[Record], Counter[Record]]:

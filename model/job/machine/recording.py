@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterable
-from dataclasses import fields, is_dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import is_dataclass
 from enum import Enum
 from typing import Any
 
@@ -19,6 +19,7 @@ from rallypoint.model.job.machine.state import Ready
 VERSION = 1
 """Raise it when the machine decides otherwise than in the last release, whose steps can then not be replayed."""
 
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 _CLASSES: dict[str, Any] = {
     name: value
     for module in (actions, events, updates, state, values, assignments, fencing, node, roster, evidence)
@@ -29,16 +30,18 @@ _CLASSES: dict[str, Any] = {
 
 def to_json(value: Any) -> Any:
     """An instance becomes an object with one key, which is the name of its class."""
+    if type(value) in _SCALARS:
+        return value
     name = type(value).__name__
+    if isinstance(value, tuple):
+        items = [item if type(item) in _SCALARS else to_json(item) for item in value]
+        return items if type(value) is tuple else {name: items}
     if isinstance(value, Enum):
         return {name: value.name}
-    if is_dataclass(value):
-        return {name: [to_json(getattr(value, each.name)) for each in fields(value)]}
     if isinstance(value, frozenset):
         return {name: sorted(value)}
-    if isinstance(value, tuple):
-        items = list(map(to_json, value))
-        return items if type(value) is tuple else {name: items}
+    if is_dataclass(value):
+        return {name: [to_json(getattr(value, field)) for field in value.__dataclass_fields__]}
     return value
 
 
@@ -70,8 +73,12 @@ def describe_step(last: Ready, event: Event, now: float, ready: Ready) -> Steppe
     )
 
 
-def replay(began: Began, steps: Iterable[tuple[int, Stepped]]) -> tuple[int, str] | None:
-    """Make these numbered steps again, and return the first one that the machine makes differently, and how."""
+class ReplayError(Exception):
+    """The machine makes a recorded step differently."""
+
+
+def replay(began: Began, steps: Iterable[tuple[int, Stepped]]) -> Iterator[tuple[int, Event, Ready]]:
+    """Make the steps of these numbered lines again, and yield each. Raises ReplayError."""
     number = 0
     try:
         last = life.begin(from_json(began.setup))
@@ -80,10 +87,12 @@ def replay(began: Began, steps: Iterable[tuple[int, Stepped]]) -> tuple[int, str
             ready = life.advance(last, event, link, recorded.time)
             expected = describe_step(last, event, recorded.time, ready)
             if expected._replace(reason=recorded.reason) != recorded:
-                return number, f"the node's machine makes another step: {expected.phase}, {list(expected.actions)}"
+                step = f"{expected.phase}, {list(expected.actions)}"
+                raise ReplayError(f"line {number}: the node's machine makes another step: {step}")
             if not life.may_follow(last.phase, ready.phase):
-                return number, f"the table of phases has no way from {type(last.phase).__name__} to {expected.phase}"
+                way = f"from {type(last.phase).__name__} to {expected.phase}"
+                raise ReplayError(f"line {number}: the table of phases has no way {way}")
+            yield number, event, ready
             last = ready
     except (life.UnexpectedEventError, AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
-        return number, f"the node's machine cannot take this event: {error}"
-    return None
+        raise ReplayError(f"line {number}: the node's machine cannot take this event: {error}") from None
