@@ -102,7 +102,7 @@ Active == {"running", "finishing", "suspected", "regrouping"}
 Ended == {"succeeded", "failed"}
 
 \* The phases of the agent's machine (model/job/machine/phases.py), and the values of pc that each stands for.
-\* The machine's other phases only read, wait or stop workers on behalf of one of these.
+\* The machine's other phases only read, wait or stop workers on behalf of one of these.  Mixed is not specified.
 StatesOf(phase) ==
     CASE phase \in {"Arriving", "Queuing", "Doubting", "Withdrawing", "Returning"} -> {"queuing"}
       [] phase \in {"Joining", "Entering", "Benched", "Starting", "Regrouping"} -> {"joining"}
@@ -608,10 +608,10 @@ Resume(i) == IsTold(i, "resume") /\ Free /\ Become(i, Delivered(i), [w[i] EXCEPT
 Refused(i) == IsTold(i, "refuse") /\ Free /\ LeaveWithError(i, Delivered(i))
 
 \* A node that is told to try again, or whose rendezvous has broken, stops any workers, says so, and will join again.
-\* This is also how a node leaves the bench.
+\* This is also how a node leaves the bench.  One whose workers still run does not stay there.
 Withdraw(i) ==
     /\ Exchanges(i) /\ Free
-    /\ IF IsTold(i, "retry") THEN TRUE ELSE i \notin store.intact
+    /\ IF IsTold(i, "retry") \/ (IsTold(i, "bench") /\ w[i].workers = "running") THEN TRUE ELSE i \notin store.intact
     /\ LET round == IF store.mail[i].round > 0 THEN store.mail[i].round ELSE w[i].given.round
        IN  Stop(i, Reported(GivenUp(i), i, round, "withdrawn"), "queuing")
 

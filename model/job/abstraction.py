@@ -19,8 +19,9 @@ from dataclasses import replace
 from functools import cache, lru_cache
 
 from rallypoint.model.job import FAILED
-from rallypoint.model.job.assignments import Neighbour
+from rallypoint.model.job.assignments import Address, Application, Assignment, LastRound, Neighbour
 from rallypoint.model.job.evidence import Evidence, Failure
+from rallypoint.model.job.fates import NO_FATES
 from rallypoint.model.job.fencing import Sign
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.limits import DEFAULT_LIMITS
@@ -41,15 +42,23 @@ from rallypoint.model.job.machine.actions import (
     ReadRound,
     ReadSaveStatuses,
     ReturnResult,
+    UpdateRecord,
+    WriteReport,
     WriteSaveStatus,
+    unwrap,
 )
 from rallypoint.model.job.machine.events import (
     Aborted,
+    Assigned,
+    ClosedRead,
+    ConnectionFailed,
     Done,
     Entered,
     Event,
     Failed,
     JoinAbandoned,
+    LastRoundRead,
+    LivingRead,
     MachineInspected,
     MembershipRead,
     News,
@@ -64,25 +73,34 @@ from rallypoint.model.job.machine.events import (
 )
 from rallypoint.model.job.machine.phases import (
     Arriving,
+    CheckingAddress,
+    ClosingStore,
+    Coordinating,
     Departing,
     Doubting,
+    Entering,
+    Exchanging,
     Hosting,
     Inspecting,
     Joining,
     Phase,
+    Probing,
     Regrouping,
     Reporting,
     Round,
     Running,
     ShutOut,
+    Starting,
     Stopping,
     Timers,
 )
 from rallypoint.model.job.machine.running import FINISHING_PROBES
 from rallypoint.model.job.machine.state import NodeState, Ready, SaveWait, Setup
 from rallypoint.model.job.machine.updates import ScheduleSignal
-from rallypoint.model.job.machine.values import Link, Problem, SaveStatus, SignOfLife, Trouble
+from rallypoint.model.job.machine.values import Link, Meeting, Problem, SaveStatus, SignOfLife, Trouble
 from rallypoint.model.job.node import Node
+from rallypoint.model.job.planning import RESUME, START
+from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import RUNNING, Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
@@ -92,6 +110,10 @@ NOW = 0.0
 LONG_AGO = -math.inf
 _MEMBER = Member("member", "ticket", "lease", lifetime=DEFAULT_LIMITS.lifetime_s)
 _NEIGHBOUR = Neighbour(0, _MEMBER, "", 0)
+_ROUND = Round(Node("self", "round", 1), 2, _NEIGHBOUR, NO_RECORD)
+_RANKS = Ranks(1, 2, 1, 2, 1, 2)
+_ADDRESS = Address("host", 1)
+_ENTERING = Entering(Joining(), Meeting(1, 1, 2, _ADDRESS))
 _SIGNAL, _SIGNAL_TIME = 15, 1.0
 _SIGNALLED = Problem(Trouble.ABORTED)
 
@@ -140,9 +162,80 @@ def counts_as_stopped(rules: Rules, sign: Sign) -> bool:
         found = MachineInspected((_MEMBER,), frozenset({_MEMBER.host}), frozenset({_MEMBER.liveness_port}))
         ready = _feed(Inspecting(Arriving()), _node(rules), found)
     else:
-        running = Running(Round(Node("self", "round", 1), 2, _NEIGHBOUR, NO_RECORD), NOW)
+        running = Running(_ROUND, NOW)
         ready = _feed(running, _node(rules), News(RUNNING, sign=sign), ProbeEnded(SignOfLife.MISSING))
     return MarkDead(_MEMBER.ticket, is_proved=True) in ready.actions
+
+
+@cache
+def makes_plan(rules: Rules, *, are_all_living: bool) -> bool:
+    """Does a coordinator go on to its plan with offers of which some may come from lost nodes?"""
+    offer = Offer(_MEMBER, "", 1, node_unit=rules.node_unit)
+    phase = Coordinating(
+        Exchanging(_ENTERING, is_coordinator=True), (Application(offer, 0, "", 0, 0.0),) * rules.min_nodes
+    )
+    living = frozenset({_MEMBER.rendezvous_id} if are_all_living else ())
+    last = LastRound(NO_RECORD, Roster(), living, None, (), NO_FATES)
+    return bool(_feed(phase, _node(rules), LastRoundRead(last, "round", NOW)).actions)
+
+
+@cache
+def follow_assignment(rules: Rules, action: str, *, is_regrouping: bool) -> type[Phase]:
+    """Return the phase into which an assignment leads a node."""
+    ranks = _RANKS if action in (START, RESUME) else None
+    phase = Regrouping(RUNNING) if is_regrouping else _ENTERING
+    return type(_settle(_feed(phase, _node(rules), Assigned(Assignment(action, NO_RECORD, ranks, _NEIGHBOUR)))).phase)
+
+
+@cache
+def report_of_broken_exchange(rules: Rules, *, is_regrouping: bool) -> str:
+    phase = Regrouping(RUNNING, deadline=LONG_AGO) if is_regrouping else _ENTERING
+    return _first_report(_feed(phase, _node(rules), Failed(Problem(Trouble.INTERRUPTED))))
+
+
+@cache
+def report_after_outage(rules: Rules) -> str:
+    """Return what a member reports if the store stays away for its workers' whole lifetime, or "" if they go on."""
+    failed = Failed(Problem(Trouble.UNREACHABLE))
+    return _first_report(_feed(Running(_ROUND, NOW), _node(rules), failed, now=DEFAULT_LIMITS.outage_s))
+
+
+def _settle(ready: Ready) -> Ready:
+    """Let the machine handle its own failure, and stop its workers."""
+    while isinstance(ready.event, Failed):
+        ready = _feed(ready.phase, ready.node, ready.event)
+    return _feed(ready.phase, ready.node, WorkersStopped(False)) if isinstance(ready.phase, Stopping) else ready
+
+
+def _first_report(ready: Ready) -> str:
+    ready = _settle(ready)
+    actions = map(unwrap, _feed(ready.phase, ready.node, Entered()).actions)
+    return next((action.report for action in actions if isinstance(action, WriteReport)), "")
+
+
+@cache
+def blame_address(rules: Rules, record: Record, others: int, *, has_had_workers: bool) -> Record | None:
+    """Return the record if a node gives up on the address of a rank 0 that lives, or None if it tries again."""
+    checking = CheckingAddress(Starting(_ROUND, _ENTERING, Assignment(START, record)), _ADDRESS, LONG_AGO)
+    node = _node(rules)._replace(has_had_workers=has_had_workers)
+    if not isinstance(_feed(checking, node, ConnectionFailed("")).phase, Probing):
+        return None
+    return _updated(record, _feed(checking, node, LivingRead(frozenset(map(str, range(others + 1))))))
+
+
+@cache
+def probe(rules: Rules, record: Record, round_id: str, rank: int) -> Record:
+    return _updated(record, _feed(Probing(Running(_ROUND, NOW), round_id, (rank,), 0.0), _node(rules), Entered()))
+
+
+@cache
+def close_store(rules: Rules, record: Record) -> Record:
+    return _updated(record, _feed(ClosingStore(), _node(rules), ClosedRead(is_closed=False)))
+
+
+def _updated(record: Record, ready: Ready) -> Record:
+    action = unwrap(ready.actions[-1])
+    return action.change(record) if isinstance(action, UpdateRecord) else record
 
 
 def regroups_again(rules: Rules, record: Record, round_id: str, workers: str) -> bool:

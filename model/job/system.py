@@ -24,7 +24,16 @@ from rallypoint.model.job.fencing import Sign, find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.machine.actions import ReplaceRecord, WriteReport
 from rallypoint.model.job.machine.events import MembershipRead
-from rallypoint.model.job.machine.phases import Concluding, Failing, Regrouping, Reporting, Returning
+from rallypoint.model.job.machine.phases import (
+    Concluding,
+    Failing,
+    Regrouping,
+    Reporting,
+    Returning,
+    Running,
+    Starting,
+    Withdrawing,
+)
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import ACTIVE, ENDED, PRESENT, RUNNING, WITHDRAWN, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
@@ -85,7 +94,7 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     yield from _guard_moves(config, store, worker)
     yield from _sign_moves(config, store, worker)
     if worker.pc == "hosting" and not abstraction.keeps_hosting(config.rules, store.record, store.living):
-        left = store._replace(record=config.rules.store_host_leaves(store.record))
+        left = store._replace(record=abstraction.close_store(config.rules, store.record))
         yield Move("StopHosting", left, worker._replace(pc="exited"))
     if worker.pc not in ALIVE:
         return
@@ -176,7 +185,7 @@ def _stopped(store: Store, worker: Worker, pc: str) -> tuple[Store, Worker]:
 
 def _exited(config: Config, store: Store, worker: Worker, pc: str) -> tuple[Store, Worker]:
     if int(worker.id) in config.host:
-        store = store._replace(record=config.rules.store_host_leaves(store.record))
+        store = store._replace(record=abstraction.close_store(config.rules, store.record))
     return _stopped(_without(store, worker.id), worker, pc)
 
 
@@ -248,7 +257,9 @@ def _coordinator_events(rules: Rules, store: Store) -> Iterator[Event]:
         yield Event("Conflict", store._replace(coordinator=coordinator._replace(seen=None)), None)
     elif coordinator.seen is not None:
         yield from _planned(rules, store, coordinator.seen)
-    elif coordinator.offers and _names(coordinator.offers) <= store.living:
+    elif coordinator.offers and abstraction.makes_plan(
+        rules, are_all_living=_names(coordinator.offers) <= store.living
+    ):
         reports, offers = dict(store.reports), sorted(coordinator.offers)
         stopped = find_stopped_members(store.record, store.members, reports, store.confirmed, offers)
         # The fields that cannot change the plan are left empty, so that they do not tell states apart.
@@ -384,22 +395,26 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
     mail = dict(store.mail).get(name, Assignment())
     action = "" if name in store.unpublished else mail.action
     store = _delivered(store, name)
-    if action == planning.START:
+    is_regrouping = worker.workers == RUNNING or action == planning.RESUME
+    phase = abstraction.follow_assignment(config.rules, action, is_regrouping=is_regrouping) if action else None
+    if phase is Starting:
         yield Move("StartWorkers", store, Worker(name, "running", mail, RUNNING, guarded=worker.guarded))
-        if config.rules.blames_address(has_had_workers=bool(worker.given.round), has_waited=True):
-            record = config.rules.address_unreachable(store.record, len(store.living - {name}))
+        others = len(store.living - {name})
+        record = abstraction.blame_address(config.rules, store.record, others, has_had_workers=bool(worker.given.round))
+        if record is not None:
             yield Move("AddressUnreachable", *_failed(config, store._replace(record=record), worker), "bad_addresses")
-    if action == planning.RESUME:
+    if phase is Running:
         yield Move("Resume", store, worker._replace(pc="running"))
-    if action == planning.REFUSE:
+    if phase is Reporting:
         yield Move("Refused", *_failed(config, store, worker))
-    if action == planning.RETRY or name not in store.intact:
+    if phase in (Withdrawing, Returning) or name not in store.intact:
         store = store._replace(coordinator=store.coordinator.without(name), stalled=store.stalled.without(name))
         regroups = abstraction.regroups_again(config.rules, store.record, str(worker.given.round), worker.workers)
         if regroups and name not in store.intact:
             yield Move("RegroupAgain", *_joined(config, store, worker))
         if round_number := mail.round or worker.given.round:
-            store = _reported(store, name, round_number, WITHDRAWN)
+            report = abstraction.report_of_broken_exchange(config.rules, is_regrouping=is_regrouping)
+            store = _reported(store, name, round_number, report)
         yield Move("Withdraw", *_stopped(store, worker, "queuing"))
 
 
@@ -417,12 +432,17 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
     if worker.leaving and worker.workers == RUNNING:
         yield Move("StopWorkers", *_stopped(store, worker, "running"))
         return
-    if worker.workers == RUNNING and name not in store.living:
-        withdrawn = _reported(store, name, worker.given.round, WITHDRAWN)
+    if (
+        worker.workers == RUNNING
+        and name not in store.living
+        and (report := abstraction.report_after_outage(config.rules))
+    ):
+        withdrawn = _reported(store, name, worker.given.round, report)
         yield Move("OutlastOutage", *_stopped(withdrawn, worker, "queuing"), "outages")
-    if worker.given.round == record.round and record.phase in ACTIVE and record.probed is None:
+    if worker.given.round == record.round and record.probed is None:
         neighbour = (worker.given.ranks.group_rank + 1) % len(store.members)
-        yield Move("Probe", store._replace(record=record._replace(probed=neighbour)), worker, "probes")
+        if (probed := abstraction.probe(config.rules, record, record.round_id, neighbour)) != record:
+            yield Move("Probe", store._replace(record=probed), worker, "probes")
     if (decided := _decided(config, store, worker, time_is_up=False)) is not None:
         yield Move("Decide", *decided)
     elif (decided := _decided(config, store, worker, time_is_up=True)) is not None:
