@@ -20,6 +20,7 @@ from rallypoint.testing.campaign import BACKEND_ORDER, Result, plan_batches, pla
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.probes import install_probes
 
 PROGRESS_INTERVAL_S = 30
 
@@ -47,7 +48,7 @@ def command(
     """
     seed = secrets.randbelow(10**9) if seed is None else seed
     click.echo(f"{jobs:,} simulated jobs with --seed {seed}")
-    installed_program()
+    install_probes(installed_program())
     gc.freeze()
     total, shown_at = Result(), time.monotonic()
     with multiprocessing.get_context("fork").Pool(processes, _leave_signals_to_parent) as pool:
@@ -64,10 +65,12 @@ def command(
             _save(violation, file)
             where = f"{violation.invariant} on {violation.schedule.job.backend}, in {counts[_name(violation)]} jobs"
             click.echo(printable(f"{where}: {violation.evidence}\n  rallypoint replay {file}", "\n"))
+    click.echo(f"reached: {total.coverage}")
     click.echo(total.tally)
     click.echo(f"{total.verdict}: {total.size}, {total.seconds:.0f} s of CPU")
     found = {"verdict": total.verdict, "seed": seed, "counts": dict(total.counts), "seconds": total.seconds}
-    write_json(json_file, {**found, "violations": dict(counts), "invariants": total.tally.as_json()})
+    details = {"violations": dict(counts), "invariants": total.tally.as_json(), "coverage": total.coverage.as_json()}
+    write_json(json_file, {**found, **details})
     return int(total.verdict != HOLDS)
 
 

@@ -7,20 +7,26 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from itertools import cycle, islice
+from typing import Any, ClassVar, NamedTuple
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.choices import RandomChoices
-from rallypoint.testing.cluster import Cluster, JobSpec
+from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.coverage import Coverage
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
 from rallypoint.testing.promises import Tally
 from rallypoint.testing.run import JobRun, Violation, replay, shrink
-from rallypoint.testing.schedule import Schedule
+from rallypoint.testing.schedule import Finish, Schedule, Settle, Step
+from rallypoint.testing.search import Search, SearchedRun
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.sites import request_sites
 from rallypoint.tla.tools.trace_job import AgentTrace, parse_trace
 
-BATCH_JOBS = 50
+BATCH_JOBS = 150
+"""A search learns only from its own batch, and a batch uses only one processor."""
+FOLLOW_UP_PERIOD = 4
 SHRINK_SEEDS = 3
 SHAPES: Mapping[str, Mapping[str, Any]] = {
     "small": {},
@@ -55,6 +61,7 @@ class Result:
     traces: list[list[AgentTrace]] = field(default_factory=list)
     """The traces of each job of a traced batch."""
     tally: Tally = field(default_factory=Tally)
+    coverage: Coverage = field(default_factory=Coverage)
 
     def __add__(self, other: Result) -> Result:
         return Result(
@@ -63,6 +70,7 @@ class Result:
             self.seconds + other.seconds,
             self.traces + other.traces,
             self.tally + other.tally,
+            self.coverage + other.coverage,
         )
 
     @property
@@ -81,46 +89,72 @@ def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) 
     shapes = ("long", 0.001, 2), ("large", 0.01, 5), ("simple", 0.5, BATCH_JOBS), ("small", 1, BATCH_JOBS)
     for shape, share, limit in shapes:
         count = int(share * jobs) if shape != "small" else jobs - sum(batch.jobs for batch in batches)
-        size = min(limit, count // len(backends) + 1)
-        for index, done in enumerate(range(0, count, size)):
-            backend = backends[index % len(backends)]
-            batches.append(Batch(backend, min(size, count - done), first_seed + len(batches), shape))
+        for backend, total in Counter(islice(cycle(backends), count)).items():
+            for done in range(0, total, limit):
+                batches.append(Batch(backend, min(limit, total - done), first_seed + len(batches), shape))
     return batches
+
+
+class _BatchJob(JobGenerator):
+    is_traced: ClassVar[bool]
+    violation: Violation | None = None
+    cluster: SimulatedCluster
+    run: SearchedRun
+
+    def create_cluster(self, job: JobSpec) -> SimulatedCluster:
+        cluster = SimulatedCluster(job, self.program)
+        self.traces = cluster.record_traces() if self.is_traced else {}
+        return cluster
+
+    def create_run(self) -> SearchedRun:
+        return SearchedRun(self.cluster, only=self.only)
+
+    def report(self, violation: Violation) -> None:
+        self.violation = violation
+
+    def end_job(self) -> None:
+        """The end of the training becomes a step of the schedule, so that a follow-up can strike after it."""
+        self._perform_and_check([Settle(), Finish()])
+        super().end_job()
+
+    def play_schedule(self, schedule: Schedule) -> None:
+        with self.create_cluster(schedule.job) as self.cluster:
+            self.run = self.create_run()
+            self._perform_and_check(schedule.steps)
+            self.end_job()
+
+    def _perform_and_check(self, steps: Sequence[Step]) -> None:
+        for step in steps:
+            if not self.has_failed:
+                self.run.perform(step)
+                self.check_promises()
 
 
 def play_batch(
     batch: Batch, program: Program | None = None, on_success: Callable[[JobRun], object] | None = None
 ) -> Result:
     """Play all jobs of a batch, also after a violation."""
-    result, started = Result(), time.process_time()
-    known_options = (program or installed_program()).module("rallypoint.impl.core.options").OPTION_TABLE
-
-    class Generator(JobGenerator):
-        def draw_conf(self) -> dict[str, str]:
-            conf = super().draw_conf()  # An earlier release may not know all options.
-            return {name: value for name, value in conf.items() if name in (*known_options, "join_timeout")}
-
-        def create_cluster(self, job: JobSpec) -> Cluster:
-            cluster = SimulatedCluster(job, program)
-            self.traces = cluster.record_traces() if batch.is_traced else {}
-            return cluster
-
-        def report(self, violation: Violation) -> None:
-            result.violations.append(violation)
-
-    for name, value in {**SHAPES[batch.shape], "backend": batch.backend, "program": program}.items():
-        setattr(Generator, name, value)
+    started, seed = time.process_time(), f"{batch.seed} {batch.backend}"
+    attributes = {**SHAPES[batch.shape], "backend": batch.backend, "program": program, "is_traced": batch.is_traced}
+    generator: type[_BatchJob] = type("Job", (_BatchJob,), attributes)
+    request_sites(batch.backend, program)  # It plays a job once in each process, which the search must not count.
+    search = Search(program or installed_program(), seed, generator.faults)
+    result = Result(coverage=search.coverage)
     for number in range(1, batch.jobs + 1):
-        job = Generator(RandomChoices(f"{batch.seed} {batch.backend} {number}"))
-        job.play(MOVES_PER_SIMPLE_JOB if batch.shape == "simple" else MOVES_PER_JOB)
+        job = generator(RandomChoices(f"{seed} {number}"))
+        if number % FOLLOW_UP_PERIOD == 0 and (follow_up := search.draw_follow_up()):
+            job.play_schedule(follow_up)
+        else:
+            job.play(MOVES_PER_SIMPLE_JOB if batch.shape == "simple" else MOVES_PER_JOB)
+        search.learn(job.run, has_failed=job.has_failed)
         result.counts.update({**job.run.counts, "simulated seconds": round(job.cluster.now)})
         result.tally += job.run.history.ledger.tally
         if job.traces:
-            title = f"job {number} on {batch.backend}"
-            result.traces.append(
-                [parse_trace(f"{title}, node {node}", bytes(text)) for node, text in job.traces.items()]
-            )
-        if on_success is not None and not job.has_failed:
+            title, texts = f"job {number} on {batch.backend}", job.traces.items()
+            result.traces.append([parse_trace(f"{title}, node {node}", bytes(text)) for node, text in texts])
+        if job.violation is not None:
+            result.violations.append(job.violation)
+        elif on_success is not None:
             on_success(job.run)
     result.seconds = time.process_time() - started
     return result

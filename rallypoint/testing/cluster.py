@@ -71,6 +71,11 @@ class NodeSpec:
     """A simulated node's own ``--rdzv-conf``, which goes before the job's."""
     kind: NodeKind = NodeKind.AGENT
 
+    @property
+    def options(self) -> dict[str, str]:
+        entries = (entry.partition("=") for entry in self.conf.split(",") if entry)
+        return {name: value for name, _, value in entries}
+
 
 class FaultKind(str, Enum):
     """What can go wrong. The first six kinds happen once, and most others last for ``Fault.seconds``."""

@@ -14,6 +14,7 @@ from rallypoint.testing.moves import MOVES, Move
 from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
+from rallypoint.testing.simulation.cluster import installed_program
 
 _T = TypeVar("_T")
 MOVES_PER_JOB = 4
@@ -142,7 +143,7 @@ class JobGenerator:
             conf["hang_timeout"] = "5"
         if self.backend == "rallypoint-etcd3" and self.one_in(40):
             conf["closed_ttl"] = str(SHORT_CLOSED_TTL_S)
-        return {**conf, **self.conf}
+        return {**self._drop_unknown_options(conf), **self.conf}
 
     def draw_job(self, nodes: int) -> JobSpec:
         """Return the options of a job that starts with so many nodes."""
@@ -218,6 +219,11 @@ class JobGenerator:
         """Start one more node, unless the job has ``max_nodes``."""
         if len(self.run.history.healthy_nodes()) < self.max_nodes:
             self.perform(Start(self.run.unused_name("N"), spec))
+
+    def _drop_unknown_options(self, conf: Mapping[str, str]) -> dict[str, str]:
+        """The ``program`` may be an earlier release."""
+        known = (self.program or installed_program()).module("rallypoint.impl.core.options").OPTION_TABLE
+        return {name: value for name, value in conf.items() if name in known or name == "join_timeout"}
 
     def _mix_factor(self, name: str) -> int:
         return Random(f"{self._mix} {name}").choice(MIX_FACTORS) if self._mix else 1

@@ -25,7 +25,6 @@ from rallypoint.testing.cluster import (
     JobSpec,
     LogLine,
     NodeSpec,
-    Outcome,
     Worker,
 )
 from rallypoint.testing.simulation.etcd import EtcdServer
@@ -34,17 +33,16 @@ from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import Cut, Firewall, Network, NetworkProcess, Server, Socket
 from rallypoint.testing.simulation.places import is_within
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
-from rallypoint.testing.simulation.training import Agent, Training
+from rallypoint.testing.simulation.training import Activity, Agent, Habit, Training
 
 C10D, ETCD3 = "rallypoint-c10d", "rallypoint-etcd3"
 BACKENDS = (C10D, ETCD3, "rallypoint-etcd", "rallypoint-etcd-v2")
 STORE_ADDRESS = "10.0.0.1"
+SCRIPT = "/train"
 SLOW_REPLY_S = 1.1
 LAUNCH_S = 0.2
 """The longest time that an agent needs before its first request."""
-SIMULATED_FAULTS = (
-    frozenset(FaultKind) - HANDLER_ONLY_FAULTS - {FaultKind.FAIL_HEALTH, FaultKind.SAVE, FaultKind.MISFIT}
-)
+SIMULATED_FAULTS = frozenset(FaultKind) - HANDLER_ONLY_FAULTS
 MISSING_FAULTS = {C10D: {FaultKind.STORE_FULL, FaultKind.STORE_RESTART}, ETCD3: set()}
 
 _PLAIN_NODE = NodeSpec()
@@ -83,6 +81,8 @@ class SimulatedCluster(Cluster):
         self.network = Network(self.world)
         self.network.before_send = self._before_send
         self.agents: dict[str, Agent] = {}
+        self.misfits: list[tuple[float, Agent]] = []
+        """The nodes that must never get into the job, with the times of their starts. They are not in ``agents``."""
         self.struck: list[tuple[float, Fault]] = []
         self.requests = 0
         self.key_counts: list[tuple[float, int]] = []
@@ -149,7 +149,10 @@ class SimulatedCluster(Cluster):
         address = self.agents[spec.host].address if spec.host else self._add_machine()
         if address in self._powered_off:
             self.network.remove_cut(self._powered_off.pop(address))
-        agent = self.agents[name] = Agent(self._training, name, address, spec)
+        try:
+            agent = self.agents[name] = Agent(self._training, name, address, spec)
+        except ValueError as error:
+            raise ClusterError(f"NodeSpec.habits of {name}: {error}; choose from {', '.join(Habit)}") from None
         agent.on_death.append(self._note_change)
         self.program.prepare(agent)
         self.world.write_log(name, f"starts on {self.host_name(name)} ({address})")
@@ -190,6 +193,10 @@ class SimulatedCluster(Cluster):
             self._require_node(fault.peer, "Fault.peer")
         if fault.at_request:
             self._traps.append(_Trap(fault, fault.at_request))
+        elif fault.kind is FaultKind.FAIL_HEALTH:
+            self.agents[fault.node].fail_health_check = partial(self._fail_health_check, fault)
+        elif fault.kind is FaultKind.MISFIT:
+            self._start_misfit(self.agents[fault.node].spec.role)
         else:
             self._strike(fault)
 
@@ -233,6 +240,9 @@ class SimulatedCluster(Cluster):
     def workers(self) -> Sequence[Worker]:
         return [worker.record for worker in self._training.workers]
 
+    def activities(self) -> Sequence[Activity]:
+        return self._training.activities
+
     def exit_codes(self) -> Mapping[str, int]:
         return {name: agent.exit_code for name, agent in self.agents.items() if agent.exit_code is not None}
 
@@ -257,7 +267,23 @@ class SimulatedCluster(Cluster):
         address = self.network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
         return address
 
-    def _run_agent(self, agent: Agent, options: Mapping[str, Any]) -> None:
+    def _fail_health_check(self, fault: Fault) -> None:
+        self._strike(fault)
+        raise self.program.module("rallypoint.impl.core.errors").UnhealthyNodeError("the health command exited with 1")
+
+    def _start_misfit(self, role: str) -> None:
+        job, unit = self.job, int(self.job.conf.get("node_unit", 1))
+        launches: list[tuple[dict[str, Any], str]] = [({"max_nodes": job.max_nodes + unit}, SCRIPT), ({}, "/evaluate")]
+        if job.min_nodes % 2 == job.max_nodes % 2 == 0:
+            launches.append(({"rdzv_configs": {"node_unit": "2" if unit == 1 else "1"}}, SCRIPT))
+        options, script = self.world.random.choice(launches)
+        agent = Agent(self._training, f"X{len(self.misfits) + 1}", self._add_machine(), NodeSpec(role=role))
+        self.misfits.append((self.now, agent))
+        self.program.prepare(agent)
+        self.world.write_log(agent.name, f"starts with {options or script}")
+        Task(agent, partial(self._run_agent, agent, options, script))
+
+    def _run_agent(self, agent: Agent, options: Mapping[str, Any], script: str = SCRIPT) -> None:
         task, job, code = current_task(), self.job, 1
         task.sleep(self.world.random.random() * LAUNCH_S)
         launcher = self.program.module("torch.distributed.launcher.api")
@@ -272,10 +298,10 @@ class SimulatedCluster(Cluster):
             "rdzv_backend": job.backend,
             "rdzv_endpoint": self.endpoint,
             **options,
-            "rdzv_configs": {**job.conf, **options.get("rdzv_configs", {})},
+            "rdzv_configs": {**job.conf, **agent.spec.options, **options.get("rdzv_configs", {})},
         }
         try:
-            launcher.launch_agent(launcher.LaunchConfig(**arguments), "/train", [])
+            launcher.launch_agent(launcher.LaunchConfig(**arguments), script, [])
             code, ending = 0, ""
         except ChildFailedError:
             ending = ": its workers have failed"
@@ -331,7 +357,10 @@ class SimulatedCluster(Cluster):
         here = agent.address
         match fault.kind:
             case FaultKind.FAIL_WORKER if agent.workers:
-                agent.workers[-1].end(Outcome.FAILED, 1)
+                agent.workers[-1 - fault.worker % len(agent.workers)].fail(fault.exit_code)
+            case FaultKind.SAVE if agent.workers:
+                agent.workers[-1 - fault.worker % len(agent.workers)].save(fault.seconds)
+                return self._note_change
             case FaultKind.HANG_WORKER if agent.workers:
                 agent.workers[-1].hang(fault.seconds)
             case FaultKind.KILL:
@@ -420,8 +449,7 @@ class SimulatedCluster(Cluster):
 def _kill(agent: Agent) -> None:
     if agent.guard is not None:
         agent.guard.exit(-signal.SIGKILL)
-    for worker in list(agent.workers):
-        worker.send_signal(signal.SIGKILL)
+    agent.kill_workers()
     agent.exit(-signal.SIGKILL)
 
 

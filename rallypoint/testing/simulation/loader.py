@@ -29,6 +29,7 @@ from rallypoint.testing.simulation.kernel import Process, Variable
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
     "rallypoint.impl.workers.fencing": {"Guard": workers.Guard},
+    "rallypoint.impl.workers.health": {"check_health": workers.check_health},
     "rallypoint.impl.workers.processes": {"WorkerProcesses": workers.create_processes},
     "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
 }
@@ -55,6 +56,8 @@ class Program:
         self._folder = folder
         self._sources = sources or {}
         self._prefix = f"simulated{next(_copies)}."
+        self.loaded_files: dict[str, tuple[ModuleType, str]] = {}
+        """The module and the text of each file of the product."""
         self._modules: dict[str, Any] = {}
         self._variables: list[_Definition] = []
         self._builtins = {**vars(builtins), "__import__": self._import}
@@ -132,6 +135,7 @@ class Program:
         vars(module).update(STAND_INS.get(name, {}))
         if is_ours:
             setattr(package, last, module)
+            self.loaded_files[file.relative_to(self._folder).as_posix()] = module, source
         if name.startswith("rallypoint.impl."):
             self._find_variables(source, vars(module))
 

@@ -9,8 +9,12 @@ from __future__ import annotations
 import math
 import signal
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum
 
 from rallypoint.model.job.events import Event
+from rallypoint.model.workers.failures import SHELL_SIGNAL_BASE
+from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation import devices
@@ -25,6 +29,41 @@ FINISH_S = (0.0, 0.3)
 COLLECTIVES_PER_SECOND = 20
 ERRORS = {Outcome.FAILED: "ValueError: the test's fault", Outcome.LOST_PEER: "RuntimeError: gloo: connection closed"}
 TIMEOUT_ERROR = "RuntimeError: gloo: timed out"
+
+
+class Habit(str, Enum):
+    """How a worker spends the ``stop_s`` of its node."""
+
+    HANDLER = "handler"
+    """Its handler of the signal takes that long."""
+    NONE = "none"
+    """It ends at once."""
+    CLEAN_UP = "clean-up"
+    """When a collective has lost a peer, its ``finally`` block takes that long."""
+    BUSY_CHILD = "busy child"
+    """Unless it has finished, it leaves a child behind, which writes for that long."""
+    IDLE_CHILD = "idle child"
+    """Unless it has finished, it leaves a child behind, which sleeps until it gets a signal."""
+
+
+@dataclass(eq=False)
+class Activity:
+    """Something that a worker or its child has begun, and that a signal cuts short."""
+
+    habit: Habit | None
+    """None stands for a save."""
+    worker: Worker
+    began_at: float
+    due_at: float
+    cut_at: float = math.inf
+
+    @property
+    def ends_at(self) -> float:
+        return min(self.due_at, self.cut_at)
+
+    def cut_short(self, now: float) -> None:
+        if now < self.ends_at:
+            self.cut_at = now
 
 
 class Training:
@@ -49,6 +88,7 @@ class Training:
         self.device_spec: devices.DeviceSpec | None = None
         """If it is set, the workers train on asynchronous devices."""
         self.workers: list[WorkerProcess] = []
+        self.activities: list[Activity] = []
         self.ranks_by_store: dict[Listener, dict[int, WorkerProcess]] = {}
         self._groups: list[list[WorkerProcess]] = []
         self._is_finishing = False
@@ -115,6 +155,18 @@ class Agent(NetworkProcess):
         self.workers: list[WorkerProcess] = []
         self.guard: NetworkProcess | None = None
         """The latest guard that it has started."""
+        self.habits = [Habit(word) for word in (spec.habits or Habit.HANDLER.value).split(",")]
+        self.health_checks: list[float] = []
+        """When it has passed its health command."""
+        self.fail_health_check: Callable[[], None] | None = None
+        """It raises the product's error, once the node is unhealthy."""
+
+    def kill_workers(self) -> None:
+        """Kill the workers and their children."""
+        for worker in self.training.workers:
+            if worker.agent is self:
+                worker.send_signal(signal.SIGKILL)
+                worker.kill_child()
 
 
 class WorkerProcess:
@@ -127,7 +179,12 @@ class WorkerProcess:
         self.group: list[WorkerProcess] = []
         self.device: devices.Device | None = None
         self.is_hung = self.is_stopping = self.is_saving = False
-        self.has_handler = agent.spec.stop_s > 0
+        self.habit = (
+            agent.habits[int(environment["LOCAL_RANK"]) % len(agent.habits)] if agent.spec.stop_s else Habit.NONE
+        )
+        self.has_handler = self.habit is Habit.HANDLER
+        self.child: Activity | None = None
+        self._activities: list[Activity] = []
         self._hung_at = math.inf
         self._error = ""
         self.on_exit: list[Callable[[], None]] = []
@@ -147,23 +204,56 @@ class WorkerProcess:
             collectives["0"] = int(COLLECTIVES_PER_SECOND * max(0.0, seconds)) + is_waiting
         status = WorkerStatus(
             errors=(self._error,) if self._error else (),
-            is_uncaught=bool(self._error),
+            is_uncaught=bool(self._error) and not self.record.is_running,
             is_exiting=not self.record.is_running,
             collectives=collectives,
             is_in_collective=is_waiting,
             has_runtime_error=self._error.startswith("RuntimeError"),
             uses_torch=True,
-            is_saving=self.is_saving,
+            is_saving=self.is_saving or (self._marks_saves and self._has_save_under_way),
         )
         return status if self.device is None else self.device.describe(status)
 
+    def list_written_files(self) -> list[WrittenFile]:
+        files = [WrittenFile("progress", b"step 1\n", 0)] if self.record.is_running else []
+        if self._has_save_under_way and not self._marks_saves:
+            files.append(WrittenFile("model.pt", b"PK\x03\x04\n", 0))
+        return files
+
+    @property
+    def _marks_saves(self) -> bool:
+        """Some workers use ``rallypoint.worker.saving``, and the others only have a file open."""
+        return self.record.rank % 2 == 1
+
+    @property
+    def _has_save_under_way(self) -> bool:
+        return any(each.habit is None and self.agent.world.now < each.ends_at for each in self._activities)
+
+    def save(self, seconds: float) -> None:
+        self._activities.append(self._begin(None, seconds))
+
+    def fail(self, exit_code: int) -> None:
+        self.end(Outcome.FAILED, exit_code if exit_code <= SHELL_SIGNAL_BASE else SHELL_SIGNAL_BASE - exit_code)
+
+    def kill_child(self) -> None:
+        if self.child is not None and not self.agent.world.is_closed:
+            self.child.cut_short(self.agent.world.now)
+
+    def _begin(self, habit: Habit | None, seconds: float) -> Activity:
+        now = self.agent.world.now
+        self._training.activities.append(activity := Activity(habit, self.record, now, now + seconds))
+        return activity
+
     def send_signal(self, number: int) -> None:
         """A worker that takes time to stop has a handler, which does not run while it hangs."""
-        if number == signal.SIGKILL or (self.is_hung and not (self.has_handler or self.agent.spec.stop_s)):
+        if number == signal.SIGKILL or ((self.is_hung or self._error) and not self.has_handler):
             self.end(Outcome.STOPPED, -number)
         elif not (self.is_hung or self.is_stopping):
             self.is_stopping = True
-            self._training.call_after(STOP_S, self.agent.spec.stop_s, self.end, Outcome.STOPPED, -number)
+            stop_s = self.agent.spec.stop_s if self.has_handler else 0
+            if stop_s and self.record.is_running:
+                self._activities.append(self._begin(Habit.HANDLER, stop_s))
+            self._training.call_after(STOP_S, stop_s, self.end, Outcome.STOPPED, -number)
 
     def hang(self, timeout_s: float) -> None:
         """Make no more progress. The peers' collectives fail after the timeout."""
@@ -183,6 +273,10 @@ class WorkerProcess:
         self.exit_code, self.record.outcome, self.record.ended_at = exit_code, outcome, self.agent.world.now
         self.agent.world.write_log(self.agent.name, f"worker with rank {self.record.rank}: {outcome.value}")
         self.agent.workers.remove(self)
+        for activity in self._activities:
+            activity.cut_short(self.agent.world.now)
+        if self.habit in (Habit.BUSY_CHILD, Habit.IDLE_CHILD) and outcome is not Outcome.FINISHED:
+            self.child = self._begin(self.habit, self.agent.spec.stop_s if self.habit is Habit.BUSY_CHILD else math.inf)
         if not self._training.collectives_hang and self.device is None:
             for peer in self.group:
                 self._training.call_after(NOTICE_S, 0, peer._notice_loss, self)
@@ -202,7 +296,13 @@ class WorkerProcess:
             self.agent.world.call_later(RETRY_S, self._notice_loss, lost)
 
     def _fail_collective(self, cause: WorkerProcess) -> None:
-        if self.group and not (self.is_hung or self.is_stopping):
+        if not self.group or self.is_hung or self.is_stopping or self._error or not self.record.is_running:
+            return
+        if self.habit is Habit.CLEAN_UP and not cause.record.is_running:
+            self._error = ERRORS[Outcome.LOST_PEER]
+            self._activities.append(self._begin(self.habit, self.agent.spec.stop_s))
+            self.agent.world.call_later(self.agent.spec.stop_s, self.end, Outcome.LOST_PEER, 1)
+        else:
             self.end(Outcome.LOST_PEER, 1, TIMEOUT_ERROR if cause.record.is_running else "")
 
     def _join_store(self) -> None:

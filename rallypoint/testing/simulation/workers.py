@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -15,9 +16,9 @@ from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import Leftover
-from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
+from rallypoint.testing.simulation.kernel import WaitQueue, current_process, sleep, wall_time
 from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkProcess, Socket, wait_for_input
-from rallypoint.testing.simulation.training import Agent, WorkerProcess
+from rallypoint.testing.simulation.training import Agent, Habit, WorkerProcess
 
 GUARD_LATENCY_S = 0.002
 GUARD_CHECK_S = 0.25
@@ -31,6 +32,15 @@ def _current_agent() -> Agent:
 
 def _raise_signal_exception(number: int, frame: object) -> None:
     raise SignalException(f"process {current_process().pid} has received signal {number}", signal.Signals(number))
+
+
+def check_health(command: str, timeout: float) -> None:
+    """The function of this name in ``impl/workers/health.py``. A command takes no time, unless it is ``sleep N``."""
+    agent = _current_agent()
+    sleep(float(match[1]) if (match := re.fullmatch(r"sleep (\d+)", command)) else 0)
+    if agent.fail_health_check is not None:
+        agent.fail_health_check()
+    agent.health_checks.append(agent.world.now)
 
 
 def is_tracing_on() -> bool:
@@ -192,25 +202,30 @@ class WorkerProcesses:
         return False
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        return ()
+        """A child is known by the number of its worker."""
+        now = self._agent.world.now
+        children = (it.child for it in self._workers.values() if it.child is not None and now < it.child.ends_at)
+        return tuple(
+            Leftover(child.worker.pid, work=round(1000 * now) if child.habit is Habit.BUSY_CHILD else 0)
+            for child in children
+        )
 
     def terminate_leftover(self, pid: int) -> None:
-        raise ProcessLookupError(pid)
+        next(worker for worker in self._workers.values() if worker.record.pid == pid).kill_child()
 
     def read_samples(self) -> dict[int, Sample]:
         return {rank: Sample(status) for rank, status in self._read_hooks().items() if not status.is_exiting}
 
     def list_written_files(self) -> list[WrittenFile]:
         self._traffic = -1  # An agent that watches for a save is not idle, so its next poll must not be skipped.
-        return []
+        return [file for worker in self._workers.values() for file in worker.list_written_files()]
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         return set()
 
     def kill(self) -> None:
         if not self._is_closed:
-            for worker in list(self._agent.workers):
-                worker.send_signal(signal.SIGKILL)
+            self._agent.kill_workers()
 
     def read_status(self) -> dict[int, WorkerStatus]:
         return self._read_hooks()
@@ -222,7 +237,7 @@ class WorkerProcesses:
         return ""
 
     def release(self) -> None:
-        """Simulated workers leave no processes behind."""
+        """Simulated workers that have finished leave no processes behind."""
 
     def close(self) -> None:
         self.kill()
