@@ -19,7 +19,8 @@ CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if
 
 @pytest.fixture(scope="module")
 def runs():
-    return [(CONFIGS[index], result, graph) for index, result, graph in state_graphs([it.job() for it in CONFIGS], 1)]
+    found = state_graphs([it.job() for it in CONFIGS], 1, [it.expected.verdict == "holds" for it in CONFIGS])
+    return [(CONFIGS[index], result, graph) for index, result, graph in found]
 
 
 def test_every_property_and_every_rule_has_a_violating_variant():

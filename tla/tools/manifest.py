@@ -151,13 +151,19 @@ def load_manifest(*paths: Path) -> tuple[Config, ...]:
 
     Raises UnusableError for a file that does not keep the format, and for two configurations of one name.
     """
-    paths = paths or tuple(sorted(SPEC_DIR.glob("manifest*.toml")))
+    if not paths:
+        return _load_own()
     configs = tuple(config for path in paths for config in _load(path))
     names = [config.name for config in configs]
     if twice := sorted({name for name in names if names.count(name) > 1}):
         what = f"configurations of the same name: {', '.join(twice)}"
         raise UnusableError(what, paths[-1].name, "give each [[config]] a name of its own")
     return configs
+
+
+@cache
+def _load_own() -> tuple[Config, ...]:
+    return load_manifest(*sorted(SPEC_DIR.glob("manifest*.toml")))
 
 
 @dataclass(frozen=True, slots=True)

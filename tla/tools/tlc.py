@@ -28,7 +28,7 @@ from rallypoint.tla.tools.toolchain import Jar, Java, class_archive, find_jar, f
 from rallypoint.tla.tools.values import UnreadableError
 
 _FINGERPRINT_POLYNOMIAL = "7"  # fixed, so that two runs give the same node ids and the same order
-_SMALL = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g")
+_SMALL = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g", "-Xmn32m")
 _LARGE = ("-XX:+UseParallelGC", "-XX:MaxRAMPercentage=50")
 _STACK = "-Xss64m"  # a recorded run of 48 workers needs more than Java's 1 MB
 _NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # a killed JVM would leave them behind
@@ -133,19 +133,26 @@ def state_graph(job: Job) -> tuple[TlcResult, Graph | None]:
     return result, graph
 
 
-def state_graphs(jobs: Sequence[Job], parallel: int) -> Iterator[tuple[int, TlcResult, Graph | None]]:
+def state_graphs(
+    jobs: Sequence[Job], parallel: int, wanted: Sequence[bool] | None = None
+) -> Iterator[tuple[int, TlcResult, Graph | None]]:
     """``run_all``, with the whole state graph of each job; None unless the verdict is ``holds``.
 
     TLC stops at the first violation and the dump with it: leave the properties out of the cfg to get the whole graph.
     With SYMMETRY or VIEW, the graph has one arbitrary state of each class and is good for nothing but counting.
     A dump with another number of states than TLC counted makes the verdict ``harness failed``.
+    ``wanted`` says for each job whether its graph is needed. Writing one takes a third of TLC's time.
     """
     with tempfile.TemporaryDirectory(prefix="rallypoint-graph-") as place:
-        dumps = [Path(place) / f"{index}.dot" for index in range(len(jobs))]
+        wanted = wanted or [True] * len(jobs)
+        dumps = [Path(place) / f"{index}.dot" if is_wanted else None for index, is_wanted in enumerate(wanted)]
         dumping = [replace(job, dump=dump, coverage=False) for job, dump in zip(jobs, dumps, strict=True)]
         for index, result in run_all(dumping, parallel):
-            yield index, *_with_graph(result, dumps[index])
-            dumps[index].unlink(missing_ok=True)
+            if dump := dumps[index]:
+                yield index, *_with_graph(result, dump)
+                dump.unlink(missing_ok=True)
+            else:
+                yield index, result, None
 
 
 def _with_graph(result: TlcResult, dump: Path) -> tuple[TlcResult, Graph | None]:

@@ -41,11 +41,11 @@ def worker(it: Any, **own: object) -> Value:
 def variables(state: Any, record: Callable[[Any], Value], **own: Value) -> State:
     """The same for a state, in which each worker is its ``record``."""
     workers = function(dict(enumerate(map(record, state.workers))))
-    return State({"w": workers, "left": _record_of(state.left), "hist": _record_of(state.history), **own})
+    return State({"w": workers, "left": record_of(state.left), "hist": record_of(state.history), **own})
 
 
 @lru_cache(maxsize=1 << 12)
-def _record_of(it: Any) -> Value:
+def record_of(it: Any) -> Value:
     return canonical(asdict(it))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict
 from functools import lru_cache
 
 from rallypoint.model.job.ranks import Offer
@@ -39,7 +38,7 @@ def model_config(config: manifest.Config) -> Config:
 def tla_state(config: Config, state: State) -> tla.State:
     """Return a state of the model as TLC prints it."""
     nodes, store = function(dict(enumerate(map(_node, state.workers)))), _store(state.store, config.workers)
-    left = canonical(asdict(state.left))
+    left = twin.record_of(state.left)
     return tla.State({"store": store, "w": nodes, "left": left, "hist": _history(state.history)})
 
 
@@ -59,22 +58,26 @@ def tla_record(record: Record, slot: Callable[[str], int] = int) -> dict[str, ob
     }
 
 
-def _assignment(assignment: Assignment) -> dict[str, object]:
-    return {**assignment._asdict(), "ranks": assignment.ranks._asdict(), "members": set(map(int, assignment.members))}
+@lru_cache(maxsize=1 << 14)
+def _assignment(assignment: Assignment) -> Value:
+    members = set(map(int, assignment.members))
+    return canonical({**assignment._asdict(), "ranks": assignment.ranks._asdict(), "members": members})
 
 
+@lru_cache(maxsize=1 << 14)
 def _offer(offer: Offer) -> Value:
     last = {"round": offer.known.round, "last_rank": offer.last_rank, "workers_running": offer.workers_running}
     return canonical({"node": int(offer.member.node), **last})
 
 
-def _coordinator(coordinator: Coordinator) -> dict[str, object]:
+@lru_cache(maxsize=1 << 14)
+def _coordinator(coordinator: Coordinator) -> Value:
     seen = coordinator.seen or Snapshot(Record(), RollCall((), (), (), (), (), 0), ())
 
     def slots(*ranks: int) -> set[int]:
         return {int(seen.call.members[rank].node) for rank in ranks}
 
-    return {
+    fields = {
         "offers": set(map(_offer, coordinator.offers)),
         "withdrawn": set(map(int, coordinator.withdrawn)),
         "has_read": coordinator.seen is not None,
@@ -83,6 +86,7 @@ def _coordinator(coordinator: Coordinator) -> dict[str, object]:
         "absent": slots(*seen.call.missing),
         "stopped": slots(*seen.stopped),
     }
+    return canonical(fields)
 
 
 @lru_cache(maxsize=1 << 14)

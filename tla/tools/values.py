@@ -92,7 +92,7 @@ def canonical(value: object) -> Value:
     ``dict`` (any mapping) is a function or record, ``list`` and ``tuple`` a sequence, ``set`` and ``frozenset`` a set.
     Raises TypeError for a value that TLA+ has no word for (``None``, ``float``, an object).
     """
-    if isinstance(value, _ATOMS):
+    if isinstance(value, _ATOMS) or type(value) is Fn:
         return value
     if isinstance(value, (list, tuple)):
         return tuple(map(canonical, value))

@@ -60,17 +60,22 @@ def check_model(configs: Sequence[Config]) -> Checked:
 def check_tla(configs: Sequence[Config]) -> Checked:
     """Run TLC on every configuration, two at a time, and compare each complete graph with the model's."""
     checked = Checked([])
-    for index, result, graph in state_graphs([config.job() for config in configs], min(2, os.cpu_count() or 1)):
+    jobs, is_compared = [config.job() for config in configs], list(map(_is_compared, configs))
+    for index, result, graph in state_graphs(jobs, min(2, os.cpu_count() or 1), is_compared):
         config = configs[index]
         checked.tools["TLC"] = result.version
         odd = config.surprises(result)
         verdict = HARNESS_FAILED if result.verdict == HARNESS_FAILED else VIOLATED if odd else HOLDS
         size = f"{result.states:,} states, {result.edges:,} edges"
         checked.rows.append(Row("TLC", _claim(config), size, verdict, result.seconds, "; ".join(odd), _subject(config)))
-        of_model = config.expected.verdict == HOLDS and not spaces.left_to_tlc(config)
-        if of_model and (config.counts.states or 0) <= LARGEST_GRAPH:
+        if is_compared[index]:
             checked.rows.append(_compared(config, graph))
     return checked
+
+
+def _is_compared(config: Config) -> bool:
+    is_modelled = config.expected.verdict == HOLDS and not spaces.left_to_tlc(config)
+    return is_modelled and (config.counts.states or 0) <= LARGEST_GRAPH
 
 
 def _compared(config: Config, graph: Graph | None) -> Row:

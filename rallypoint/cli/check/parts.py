@@ -7,6 +7,7 @@ To add a part, write a function that yields its tasks and enter it in ``PARTS``.
 from __future__ import annotations
 
 import importlib.util
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -115,10 +116,13 @@ def _plan_torchrun(options: Options) -> Iterator[Task | Row]:
 
 
 def _plan_model(options: Options) -> Iterator[Task]:
-    manifest = load_manifest()
-    quick = [config for config in manifest if config.time == "quick"]
+    """One search for each property shows that it can be violated. ``rallypoint explore`` runs all such searches."""
+    manifest = [config for config in load_manifest() if not spaces.left_to_tlc(config)]
+    configs = [config for config in manifest if config.time == "quick"]
     violated = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
-    configs = [config for config in (*quick, *violated) if not spaces.left_to_tlc(config)]
+    for config in sorted(violated, key=lambda config: config.expected.steps or math.inf):
+        if (config.module, config.expected.property) not in {(it.module, it.expected.property) for it in configs}:
+            configs.append(config)
     yield Task("model", partial(check_model, configs), "model", in_main_process=True)
 
 
