@@ -24,7 +24,9 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
+from hypothesis.internal.conjecture import providers
 from hypothesis.statistics import collector, describe_statistics
+from parallel_runs import DurationRecorder, FailurePrinter, sort_longest_first
 
 os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
@@ -45,21 +47,11 @@ IN_CI = bool(os.environ.get("CI"))
 TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "ci")
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
 left_out: Counter[str] = Counter()  # by folder
-LONGEST_FILES = """
-    simulation/test_campaign simulation/test_job_machine npu/test_faults
-    model/test_contracts impl/agent/test_recovery stateful/test_live torchrun/test_dynamic_handler live/test_walks
-    tla/test_side_by_side cli/test_cli impl/agent/test_job_end stateful/test_machine_backends tla/test_proofs
-    defects/test_defects stateful/test_whole_jobs live/trace/test_trace_judges tla/test_job_graph
-    stateful/test_machine_live mutation/test_mutation hosts/test_hosts model/test_dynamic tla/test_prover_expressions
-    examples/test_training examples/test_kubernetes cli/test_review_since
-    tla/test_rendezvous_graph live/trace/test_trace_dynamic docs/test_docs
-    torchrun/test_dynamic_mishaps npu/test_emulation cli/test_replay tla/test_register_graph tla/test_meeting
-    npu/test_workers model/test_worker tla/test_dynamic_graph torchrun/test_access differential/test_etcd_model
-    torchrun/test_ends tla/test_tlc_command model/test_worker3 cli/pages/test_report impl/core/test_handler
-    impl/server/test_etcd_server interop/test_mixed cli/test_explore
-"""
-"""The processes of pytest-xdist start with these, in this order, so that none of them is left to run alone."""
-PLACES = {f"tests/{name}.py": place for place, name in enumerate(LONGEST_FILES.split())}
+RUN = "quick" if "ci" in TOO_LONG else "ci"
+
+# hypothesis mixes the literals of all imported modules into its examples. With a fixed seed, these would still depend
+# on the tests that the same process has run before.
+providers.HypothesisProvider._local_constants = providers.Constants()
 
 for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
     settings.register_profile(
@@ -73,6 +65,18 @@ for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
         suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much],
     )
 settings.load_profile(os.environ.get("RALLYPOINT_PROFILE") or ("ci" if IN_CI else "default"))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--store-durations", action="store_true", help="write tests/durations.json after a whole run")
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    config = session.config
+    if config.pluginmanager.has_plugin("dsession"):  # This process controls those of pytest-xdist.
+        config.pluginmanager.register(FailurePrinter(config))
+        if config.option.store_durations:
+            config.pluginmanager.register(DurationRecorder(RUN))
 
 
 @pytest.hookimpl(tryfirst=True)  # before hypothesis reads its options
@@ -104,7 +108,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for item in items:
             item.user_properties.append(("sources", tests_checksum()))
     if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: PLACES.get(item.nodeid.partition("::")[0], len(PLACES)))
+        sort_longest_first(items, RUN)
     if config.args_source is config.ArgsSource.ARGS or config.option.markexpr:
         return
     long = {item for item in items if any(item.get_closest_marker(name) for name in TOO_LONG)}
@@ -175,6 +179,16 @@ def earlier_objects_frozen() -> None:
     """A collection of all that earlier files have left would hold up this one's heartbeats for seconds."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def rare_collections(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Searches and proofs build millions of objects. The garbage collector would take a seventh of their time."""
+    usual = gc.get_threshold()
+    if request.path.parent.name in ("model", "spec", "tla", "simulation"):
+        gc.set_threshold(100_000)
+    yield
+    gc.set_threshold(*usual)
 
 
 @pytest.fixture(autouse=True)

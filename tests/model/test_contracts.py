@@ -14,6 +14,7 @@ from contracts import CONTRACTS, COVERED, PLANTS
 from hypothesis import settings
 from running import judge
 
+EXAMPLES_IN_CI = 150
 CROSSHAIR_BUDGET_S = 10.0  # of the processor, for each protocol
 LEAST_TRIED = 5  # contracts of each protocol, however slow the processor is
 
@@ -32,9 +33,9 @@ needs_crosshair = pytest.mark.skipif(
 )
 
 
-@pytest.mark.parametrize("least", [0, pytest.param(150, marks=pytest.mark.ci)], ids=["quick", "thorough"])
 @pytest.mark.parametrize("contract", EVERY_CONTRACT)
-def test_the_contract_holds(contract: Contract, least: int) -> None:
+def test_the_contract_holds(contract: Contract) -> None:
+    least = EXAMPLES_IN_CI if settings.get_current_profile_name() == "ci" else 0
     verdict = judge(contract, examples=max(least, settings().max_examples), shrink=True)
     if verdict.failure is not None:
         raise verdict.failure  # with the smallest arguments

@@ -1,10 +1,11 @@
 """Random jobs keep all invariants. The nightly profile draws new ones."""
 
 import pytest
+from hypothesis import settings
 
 from rallypoint.testing import JobMachine
 
-pytestmark = pytest.mark.timeout(2700)  # One test plays all jobs of a backend, and CI gives it a quarter of a core.
+pytestmark = pytest.mark.ci  # The quick run has the jobs of test_campaign.py.
 
 
 class C10d(JobMachine):
@@ -25,5 +26,7 @@ class EtcdV2(JobMachine):
 
 TestC10d = C10d.TestCase
 TestEtcd3 = Etcd3.TestCase
-TestEtcd = pytest.mark.ci(Etcd.TestCase)
-TestEtcdV2 = pytest.mark.ci(EtcdV2.TestCase)
+TestEtcd = Etcd.TestCase
+TestEtcdV2 = EtcdV2.TestCase
+# Agents poll etcd's v2 API, so that a job on it takes five times as long.
+TestEtcd.settings = TestEtcdV2.settings = settings(TestEtcd.settings, max_examples=max(1, settings().max_examples // 5))

@@ -40,7 +40,7 @@ def edited(folder: Path, module: str, old: str, new: str) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("name", proof.PROOFS)
 def test_the_proof_holds(name: str) -> None:
     """`rallypoint check` runs these proofs, too."""

@@ -118,6 +118,7 @@ def two_processes():
     return describe("1"), describe("2")
 
 
+@pytest.mark.ci
 def test_the_details_of_a_process_are_no_difference_but_a_value_is_one(two_processes):
     (first, _), (same, other) = two_processes
     for kind, launch_before in first.items():
@@ -128,6 +129,7 @@ def test_the_details_of_a_process_are_no_difference_but_a_value_is_one(two_proce
         assert why_another_job(other[kind], job, came_late=True, ran_before=False) == "it ran another command", kind
 
 
+@pytest.mark.ci
 def test_a_launch_with_such_details_matches_what_an_earlier_release_has_stored(two_processes):
     (first, _), (same, _) = two_processes
     for kind, launch_before in first.items():
