@@ -6,21 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from hypothesis import strategies as st
+from rallypoint.testing.contracts.contract import Contract
 
-
-@dataclass(frozen=True)
-class Contract:
-    """A property, what it is about, and its arguments. ``symbolic``: arguments that crosshair can solve for."""
-
-    check: Callable[..., None]
-    about: tuple[str, ...]
-    arguments: dict[str, st.SearchStrategy[Any]]
-    symbolic: bool = True
-
-    @property
-    def name(self) -> str:
-        return self.check.__name__
+__all__ = ["Contract", "Faulty", "Plant", "after", "instead"]
 
 
 Faulty = Callable[..., Any]

@@ -8,21 +8,23 @@ import etcd3_contracts
 import etcd_contracts
 import etcd_plants
 import job_contracts
-import worker_contracts
+import worker_plants
+
+from rallypoint.testing.contracts import workers
 
 CONTRACTS = {
     "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
     "etcd3": etcd3_contracts.CONTRACTS,
     "dynamic": dynamic_contracts.CONTRACTS,
     "job": job_contracts.CONTRACTS,
-    "workers": worker_contracts.CONTRACTS,
+    "workers": workers.CONTRACTS,
 }
 PLANTS = {
     "etcd": etcd_plants.PLANTS,
     "etcd3": etcd3_contracts.PLANTS,
     "dynamic": dynamic_contracts.PLANTS,
     "job": job_contracts.PLANTS,
-    "workers": worker_contracts.PLANTS,
+    "workers": worker_plants.PLANTS,
 }
 COVERED = {
     "etcd": ("document", "store"),

@@ -10,13 +10,15 @@ import __future__
 import ast
 import inspect
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache, reduce
 from importlib import import_module
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
+
+import rallypoint
 
 OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Eq: ast.NotEq,
@@ -30,7 +32,6 @@ OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Is: ast.IsNot,
     ast.IsNot: ast.Is,
 }
-ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
 @dataclass(frozen=True)
@@ -95,25 +96,27 @@ KINDS: tuple[tuple[str, Callable[[ast.AST], bool], Callable[..., None]], ...] = 
 )
 
 
-def _functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.FunctionDef]]:
+def list_functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.FunctionDef]]:
     for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.FunctionDef):
             yield prefix + node.name, node
         elif isinstance(node, ast.ClassDef):
-            yield from _functions(node, f"{node.name}.")
+            yield from list_functions(node, f"{node.name}.")
 
 
-def _import(module: str) -> ModuleType:
-    return import_module(f"rallypoint.{module}" if module.startswith("impl.") else f"rallypoint.model.{module}")
+def _full_name(module: str) -> str:
+    return f"rallypoint.{module}" if module.startswith("impl.") else f"rallypoint.model.{module}"
 
 
 def file_of(module: str) -> str:
-    return inspect.getfile(_import(module))
+    """The module is not imported, because those of impl/workers/startup act when they are."""
+    path = Path(inspect.getfile(rallypoint)).parent.joinpath(*_full_name(module).split(".")[1:])
+    return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
 
 
 @cache
 def _definitions(module: str) -> dict[str, ast.FunctionDef]:
-    return dict(_functions(ast.parse(Path(file_of(module)).read_text(encoding="utf-8"))))
+    return dict(list_functions(ast.parse(Path(file_of(module)).read_text(encoding="utf-8"))))
 
 
 def candidates(module: str) -> list[Mutant]:
@@ -166,12 +169,9 @@ def _compile(mutant: Mutant, definition: ast.FunctionDef) -> CodeType:
     return code
 
 
-def plant(mutant: Mutant, module: ModuleType | None = None) -> None:
-    """Replace the function's code, for all that have imported it. It is not undone, so call it in a child process.
-
-    ``module`` is a copy of the mutant's module, such as that of the simulation.
-    """
-    function_of(mutant, module or _import(mutant.module)).__code__ = compiled(mutant)
+def plant(mutant: Mutant) -> None:
+    """Replace the function's code, for all that have imported it. It is not undone, so call it in a child process."""
+    function_of(mutant, import_module(_full_name(mutant.module))).__code__ = compiled(mutant)
 
 
 def function_of(mutant: Mutant, module: ModuleType) -> Any:
@@ -179,40 +179,3 @@ def function_of(mutant: Mutant, module: ModuleType) -> Any:
     function = reduce(getattr, mutant.function.split("."), module)
     function = getattr(function, "fget", None) or getattr(function, "func", function)
     return inspect.unwrap(getattr(function, "__func__", function))
-
-
-def compiled_with_probes(mutants: Sequence[Mutant]) -> CodeType:
-    """Return the unchanged function of these mutants, with probes that tell when each would have made a difference.
-
-    It adds the name of such a mutant to the global set ``_reached``. A skipped ``if`` counts only if its test is true,
-    and a comparison such as ``<`` only if its two sides are equal.
-    """
-    definition = ast.parse(ast.unparse(_definitions(mutants[0].module)[mutants[0].function])).body[0]
-    assert isinstance(definition, ast.FunctionDef)
-    nodes = list(ast.walk(definition))
-    names: dict[ast.AST, list[str]] = {}
-    boundaries: dict[ast.AST, str] = {}
-    for mutant in mutants:
-        node = nodes[mutant.at]
-        if mutant.kind == "guard" and isinstance(node, ast.If):
-            node.body.insert(0, ast.parse(f"_reached.add({mutant.name!r})").body[0])
-        elif isinstance(node, ast.Compare) and len(node.ops) == 1 and isinstance(node.ops[0], ORDERINGS):
-            boundaries[node] = mutant.name
-        else:
-            names.setdefault(getattr(node, "test", node), []).append(mutant.name)
-
-    class Probes(ast.NodeTransformer):
-        def visit(self, node: ast.AST) -> Any:
-            self.generic_visit(node)
-            if not isinstance(node, ast.expr):
-                return node
-            probed = node
-            if isinstance(node, ast.Compare) and node in boundaries:
-                comparison = ast.unparse(ast.Compare(ast.Name("a"), node.ops, [ast.Name("b")]))
-                probe = f"lambda a, b: (a == b and _reached.add({boundaries[node]!r})) or {comparison}"
-                probed = ast.Call(ast.parse(probe, mode="eval").body, [node.left, *node.comparators], [])
-            if node not in names:
-                return probed
-            return ast.BoolOp(ast.Or(), [ast.parse(f"_reached.update({names[node]!r})", mode="eval").body, probed])
-
-    return _compile(mutants[0], Probes().visit(definition))

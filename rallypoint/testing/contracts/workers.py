@@ -1,6 +1,10 @@
-"""The contracts of the decisions about one node's workers, and the bugs that they must find. No process runs here."""
+"""The contracts of the decisions about one node's workers."""
 
-from contract import Contract, Plant, after, instead
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
 from hypothesis import strategies as st
 
 from rallypoint.model.job.evidence import OWN, SUDDEN
@@ -19,6 +23,7 @@ from rallypoint.model.workers.stopping import (
     TellOfWait,
     TerminateLeftovers,
 )
+from rallypoint.testing.contracts.contract import Contract
 
 FLAG = st.booleans()
 STATUSES = st.builds(
@@ -29,10 +34,13 @@ LEFTOVERS = st.builds(Leftover, st.just(7), FLAG, st.just(False), FLAG, st.integ
 SIGNALS = st.sampled_from([stopping.SIGINT, stopping.SIGTERM])
 STOPS = st.builds(Stop, SIGNALS, st.integers(0, 20), FLAG, FLAG, FLAG)
 SURVEYS = st.builds(Survey, *(st.lists(kind, max_size=1).map(tuple) for kind in (WORKERS, LEFTOVERS, SIGNALS)))
-HISTORY = {"stop": STOPS, "surveys": st.lists(st.tuples(st.integers(0, 8), SURVEYS), min_size=1, max_size=5)}
+HISTORY: dict[str, st.SearchStrategy[Any]] = {
+    "stop": STOPS,
+    "surveys": st.lists(st.tuples(st.integers(0, 8), SURVEYS), min_size=1, max_size=5),
+}
 
 
-def play(stop, surveys):
+def play(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> Iterator[tuple[int, Survey, stopping.StopStep]]:
     state, now = StopState(stop, 0), 0
     for pause, survey in surveys:
         now += pause
@@ -43,12 +51,12 @@ def play(stop, surveys):
         state = step.state
 
 
-def only_a_final_success_leaves_processes_alone(sequel, has_succeeded):
+def only_a_final_success_leaves_processes_alone(sequel: Sequel, has_succeeded: bool) -> None:
     stop = stopping.plan_stop(StopOrder(sequel), (), 30, has_succeeded, False)
     assert (stop is None) == (has_succeeded and sequel is not Sequel.NEXT_ROUND)
 
 
-def every_stop_ends_within_its_timeout(stop, surveys):
+def every_stop_ends_within_its_timeout(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     for now, survey, step in play(stop, surveys):
         if step.wake_at is None:
             assert KillAll() in step.actions or not survey.workers
@@ -56,7 +64,7 @@ def every_stop_ends_within_its_timeout(stop, surveys):
             assert now < step.wake_at <= stop.timeout_s
 
 
-def nobody_is_killed_early_unless_the_log_has_offered_it(stop, surveys):
+def nobody_is_killed_early_unless_the_log_has_offered_it(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     has_offered = False
     for now, survey, step in play(stop, surveys):
         for action in step.actions:
@@ -68,24 +76,24 @@ def nobody_is_killed_early_unless_the_log_has_offered_it(stop, surveys):
             has_offered |= isinstance(action, TellOfWait)
 
 
-def a_worker_that_may_be_training_gets_its_signal_at_once(stop, has_errors):
+def a_worker_that_may_be_training_gets_its_signal_at_once(stop: Stop, has_errors: bool) -> None:
     worker = LivingWorker(0, WorkerStatus(("E",) if has_errors else (), collectives={"0": 9}), has_handler=True)
     [(_, _, step)] = play(stop, [(0, Survey((worker,)))])
     assert SignalWorkers(frozenset({0}), stop.number) in step.actions
 
 
-def a_leftover_that_works_gets_its_time(stop, pauses):
+def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> None:
     surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
     for now, _, step in play(stop, surveys):
         assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
 
 
-def a_worker_that_has_waited_is_not_accused(exit_code, symptom):
+def a_worker_that_has_waited_is_not_accused(exit_code: int, symptom: Symptom) -> None:
     last = WorkerStatus(has_runtime_error=symptom is not Symptom.NONE, uses_torch=True)
     assert failures.classify_failure(exit_code, symptom, last, may_have_waited=True) not in (OWN, SUDDEN)
 
 
-def a_hang_is_noticed_at_its_limit(timeout, work, is_waiting):
+def a_hang_is_noticed_at_its_limit(timeout: int, work: str, is_waiting: bool) -> None:
     last = WorkerStatus(collectives={"0": 50}, is_in_collective=is_waiting)
     watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not work else 10 * timeout
     for now in range(limit + 2):
@@ -95,11 +103,13 @@ def a_hang_is_noticed_at_its_limit(timeout, work, is_waiting):
         assert (hangs.find_hang(watch, {0: track}, now) is not None) == (now > limit)
 
 
-def a_suspension_counts_for_little(seconds, timeout):
+def a_suspension_counts_for_little(seconds: int, timeout: int) -> None:
     assert hangs.count_time(seconds, timeout) <= timeout / 10
 
 
-def the_wait_for_devices_ends_and_spares_cpus(kinds, is_clean, holders, now):
+def the_wait_for_devices_ends_and_spares_cpus(
+    kinds: frozenset[str], is_clean: bool, holders: Sequence[int], now: int
+) -> None:
     is_busy = bool(devices.why_devices_are_busy(devices.LastWorkers(0, kinds, is_clean), holders, now))
     assert not is_busy or (kinds and now < 50)
     assert is_busy or not ("npu" in kinds and not is_clean and now < 10)
@@ -145,64 +155,5 @@ CONTRACTS = (
             "holders": st.lists(st.just(7), max_size=1),
             "now": st.integers(0, 60),
         },
-    ),
-)
-PLANTS = (
-    Plant(
-        stopping,
-        "plan_stop",
-        "it always stops",
-        after(lambda stop: stop or Stop(15, 30)),
-        "only_a_final_success_leaves_processes_alone",
-    ),
-    Plant(
-        stopping,
-        "step_stop",
-        "it oversleeps",
-        after(lambda step: step._replace(wake_at=99)),
-        "every_stop_ends_within_its_timeout",
-    ),
-    Plant(
-        stopping,
-        "step_stop",
-        "it kills at once",
-        after(lambda step: step._replace(actions=(KillAll(),))),
-        "nobody_is_killed_early_unless_the_log_has_offered_it",
-    ),
-    Plant(
-        stopping,
-        "is_cleaning_up",
-        "any exception counts",
-        instead(lambda worker, stop: bool(worker.status.errors)),
-        "a_worker_that_may_be_training_gets_its_signal_at_once",
-    ),
-    Plant(
-        stopping,
-        "_choose_leftovers",
-        "it spares none",
-        instead(lambda state, *_: (state, frozenset({7}))),
-        "a_leftover_that_works_gets_its_time",
-    ),
-    Plant(
-        failures,
-        "killing_signal",
-        "an abort is a kill",
-        after(lambda number: 9 if number else 0),
-        "a_worker_that_has_waited_is_not_accused",
-    ),
-    Plant(status, "_has_worked", "nobody is busy", instead(lambda *_: False), "a_hang_is_noticed_at_its_limit"),
-    Plant(
-        hangs,
-        "count_time",
-        "all time counts",
-        instead(lambda seconds, timeout: seconds),
-        "a_suspension_counts_for_little",
-    ),
-    Plant(
-        devices,
-        "why_devices_are_busy",
-        "it waits for CPUs",
-        after(lambda why: why or "busy"),
-        "the_wait_for_devices_ends_and_spares_cpus",
     ),
 )

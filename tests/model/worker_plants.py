@@ -1,0 +1,69 @@
+"""The bugs that the contracts of one node's workers must find."""
+
+from contract import Plant, after, instead
+
+from rallypoint.model.workers import devices, failures, hangs, status, stopping
+from rallypoint.model.workers.stopping import (
+    KillAll,
+    Stop,
+)
+
+PLANTS = (
+    Plant(
+        stopping,
+        "plan_stop",
+        "it always stops",
+        after(lambda stop: stop or Stop(15, 30)),
+        "only_a_final_success_leaves_processes_alone",
+    ),
+    Plant(
+        stopping,
+        "step_stop",
+        "it oversleeps",
+        after(lambda step: step._replace(wake_at=99)),
+        "every_stop_ends_within_its_timeout",
+    ),
+    Plant(
+        stopping,
+        "step_stop",
+        "it kills at once",
+        after(lambda step: step._replace(actions=(KillAll(),))),
+        "nobody_is_killed_early_unless_the_log_has_offered_it",
+    ),
+    Plant(
+        stopping,
+        "is_cleaning_up",
+        "any exception counts",
+        instead(lambda worker, stop: bool(worker.status.errors)),
+        "a_worker_that_may_be_training_gets_its_signal_at_once",
+    ),
+    Plant(
+        stopping,
+        "_choose_leftovers",
+        "it spares none",
+        instead(lambda state, *_: (state, frozenset({7}))),
+        "a_leftover_that_works_gets_its_time",
+    ),
+    Plant(
+        failures,
+        "killing_signal",
+        "an abort is a kill",
+        after(lambda number: 9 if number else 0),
+        "a_worker_that_has_waited_is_not_accused",
+    ),
+    Plant(status, "_has_worked", "nobody is busy", instead(lambda *_: False), "a_hang_is_noticed_at_its_limit"),
+    Plant(
+        hangs,
+        "count_time",
+        "all time counts",
+        instead(lambda seconds, timeout: seconds),
+        "a_suspension_counts_for_little",
+    ),
+    Plant(
+        devices,
+        "why_devices_are_busy",
+        "it waits for CPUs",
+        after(lambda why: why or "busy"),
+        "the_wait_for_devices_ends_and_spares_cpus",
+    ),
+)

@@ -1,0 +1,117 @@
+"""Finds the mutants that a list of tests kills, at little more than the cost of running each test once.
+
+A test runs with all living mutants at once. Only if it fails are they halved, until single ones remain. A mutant counts
+as killed if the test passes without any, and fails with that one alone. One mutant can hide another, so the count may
+be too low.
+"""
+
+from __future__ import annotations
+
+import math
+import multiprocessing
+import os
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from switches import Switches
+
+TEST_TIMEOUT_S = 300
+POLL_INTERVAL_S = 0.02
+
+
+class Case(NamedTuple):
+    """A job, a contract or a test of pytest."""
+
+    name: str
+    run: Callable[[], object]
+    """It raises an error if the test fails."""
+    reaches: Collection[int] | None = None
+    """The mutants that it reaches, if that was recorded. Such a case is deterministic, and known to pass."""
+    cpu_limit_s: float = 0
+    """0 stands for no limit."""
+
+
+class Outcome(NamedTuple):
+    cases: Sequence[Case]
+    killed: Collection[int] = ()
+    """What the last of these cases has killed."""
+    is_unusable: bool = False
+    """Whether the last one also fails without a mutant."""
+
+
+def try_cases(cases: Sequence[Case], living: Collection[int], switches: Switches) -> Iterator[Outcome]:
+    """The cases share one process up to a failure, and so its fixtures."""
+    living = set(living)
+    while cases:
+        passed = _count_passes(cases, living, switches)
+        if passed == len(cases):
+            yield Outcome(cases)
+            return
+        killed = _find_killed(cases[passed], living, switches)
+        yield Outcome(cases[: passed + 1], killed or (), is_unusable=killed is None)
+        living, cases = living - set(killed or ()), cases[passed + 1 :]
+
+
+def _find_killed(case: Case, living: set[int], switches: Switches) -> list[int] | None:
+    reaches, timeout_s = case.reaches, TEST_TIMEOUT_S
+    if reaches is None:
+        started = time.monotonic()
+        if not _count_passes([case], set(), switches):
+            return None
+        reaches, timeout_s = switches.reached(), 20 + 4 * (time.monotonic() - started)
+
+    def fails(group: list[int]) -> bool:
+        return bool(group) and not _count_passes([case], set(group), switches, timeout_s)
+
+    def halve(group: list[int]) -> Iterator[int]:
+        for half in filter(fails, (group[::2], group[1::2])):
+            if len(half) > 1:
+                yield from halve(half)
+            elif case.reaches is not None or fails(half):  # A test with real processes can fail by chance.
+                yield half[0]
+
+    return list(halve(sorted(living.intersection(reaches))))
+
+
+def _count_passes(
+    cases: Sequence[Case], mutants: set[int], switches: Switches, timeout_s: float = TEST_TIMEOUT_S
+) -> int:
+    """Run the cases in a forked process, and return how many pass before the first failure."""
+    passed = multiprocessing.RawValue("i", 0)
+    sys.stdout.flush()
+    if (child := os.fork()) == 0:
+        try:
+            os.setsid()
+            for case in cases:
+                if case.reaches is None or mutants.intersection(case.reaches):
+                    switches.turn_on(mutants if case.reaches is None else mutants.intersection(case.reaches))
+                    signal.setitimer(signal.ITIMER_PROF, case.cpu_limit_s)
+                    case.run()
+                passed.value += 1
+        except BaseException:
+            print(f"{cases[passed.value].name} with {sorted(mutants)}: {traceback.format_exc(0)}", file=sys.stderr)
+        finally:
+            os._exit(0)
+    is_init = os.getpid() == 1  # Then it inherits all that a test leaves behind.
+    seen, deadline = -1, math.inf
+    while os.waitpid(-1 if is_init else child, os.WNOHANG)[0] != child:
+        if passed.value != seen:
+            seen, deadline = passed.value, time.monotonic() + timeout_s
+        if time.monotonic() > deadline:
+            os.kill(child, signal.SIGKILL)
+        time.sleep(POLL_INTERVAL_S)
+    if is_init:
+        _end_orphans()
+    return passed.value
+
+
+def _end_orphans() -> None:
+    while orphans := Path("/proc/thread-self/children").read_text().split():
+        for pid in map(int, orphans):
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
