@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from rallypoint.impl.transport.etcd_http import Access
     from rallypoint.retired_jobs import Setting
-    from rallypoint.testing.real_campaign import Result
+    from rallypoint.testing.results import Result
 
 Progressing = Callable[[str], None]
 
@@ -86,22 +86,24 @@ def without_fsync(binary: str) -> list[str]:
 
 
 def search_jobs(examples: int, seed: int, setting: Setting, backend: str, invariant: str = "") -> Result:
-    from rallypoint.testing.real_campaign import Target, search
+    from rallypoint.testing.campaign import search
+    from rallypoint.testing.target import Target
 
     target = Target(backend, "", setting.device, {**os.environ, **setting.environment}, None, setting.release)
     result = search([target], examples, seed)[backend]
-    result.findings = {name: finding for name, finding in result.findings.items() if invariant in ("", name)}
+    result.violations = [violation for violation in result.violations if invariant in ("", violation.invariant)]
     return result
 
 
 def search_all_backends(examples: int, seed: int) -> dict[str, Result]:
-    from rallypoint.testing.real_campaign import Target, search
+    from rallypoint.testing.campaign import search
     from rallypoint.testing.simulation import BACKENDS
+    from rallypoint.testing.target import Target
 
     return search([Target(backend) for backend in BACKENDS], examples, seed)
 
 
 def play_jobs_profile(examples: int, seed: int, tell: Callable[[str], object]) -> str:
-    from rallypoint.testing.real_campaign import summarize
+    from rallypoint.testing.campaign import summarize
 
     return summarize(search_all_backends(examples, seed), tell)

@@ -1,11 +1,9 @@
-"""``rallypoint live``: the live property tests of a profile, one part after the other.
-
-May live here: which parts a profile has, and how large. Must not live here: playing and judging (``rallypoint.live``).
-"""
+"""``rallypoint live``: the live property tests of a profile, one part after the other."""
 
 from __future__ import annotations
 
 import functools
+import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -17,24 +15,30 @@ import click
 from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, number_option
-from rallypoint.live.machine import find, run
-from rallypoint.live.machine.draw import JobSpace
-from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.script import KINDS, UPSTREAM
 from rallypoint.live.model_walks import walks
-from rallypoint.live.model_walks.coverage import Coverage
+from rallypoint.live.model_walks.coverage import Coverage, possible_kinds
 from rallypoint.live.model_walks.paths import UNPLAYABLE
 from rallypoint.live.mutants import kills
 from rallypoint.live.mutants.faults import FAULTS
 from rallypoint.live.processes import network
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
-from rallypoint.testing.real_campaign import Target, search, summarize
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.model.walks import Graph
+from rallypoint.testing.campaign import search, summarize
+from rallypoint.testing.handlers import target as handlers
+from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
 from rallypoint.testing.simulation import BACKENDS
+from rallypoint.testing.target import Target
+from rallypoint.testing.validation import model_coverage
 
 Tell: TypeAlias = Callable[[str], object]
 JOB_OPTIONS = ("--backend", "--endpoint", "--examples", "--device")
+HANDLER_SESSIONS_AT_ONCE = max(1, (os.cpu_count() or 1) // 2)  # The pool runs four times as many tasks that last long.
+COVERED_MODELS = ("lost-announcement", "closed-under-way", "lost-lease", "spare", "dead-participant")
+"""The configurations of the model whose kinds of steps the random jobs should reach."""
 
 
 class Choices(NamedTuple):
@@ -67,33 +71,43 @@ class Part(NamedTuple):
     """Those of ``JOB_OPTIONS`` that it takes."""
 
 
-def _drawn(about: str, sizes: Mapping[str, Any], jobs: JobSpace) -> Part:
-    about = f"{jobs.backend}: {about}"
-    if jobs.kinds == (UPSTREAM,):
-        return Part(about, sizes, _with_seed(functools.partial(find.play_upstream, jobs)), jobs.on.listens)
+def _handler_part(about: str, sizes: Mapping[str, Any], target: HandlerTarget) -> Part:
+    about, listens = f"{target.backend}: {about}", PROTOCOLS[target.backend].needs_own_network
+    if target.kinds == PYTORCH:
+        return Part(about, sizes, functools.partial(_play_pytorch_handlers, target.backend), listens)
     options = ["--examples"]
-    if UPSTREAM not in jobs.kinds:
+    if target.kinds == OURS:
         options.append("--device")
-        if "etcd" in jobs.backend and jobs.members == 1:
+        if "etcd" in target.backend and target.store_members == 1:
             options.append("--endpoint")
-    return Part(about, sizes, functools.partial(_play_handlers, jobs), jobs.on.listens, tuple(options))
+    return Part(about, sizes, functools.partial(_play_handlers, target), listens, tuple(options))
 
 
 def _with_seed(play: Callable[[Any, int, Coverage, Tell], str]) -> Callable[[Any, Choices, Coverage, Tell], str]:
     return lambda size, choices, coverage, tell: play(size, choices.seed, coverage, tell)
 
 
-def _play_handlers(jobs: JobSpace, profile: str, choices: Choices, coverage: Coverage, tell: Tell) -> str:
+def _play_handlers(target: HandlerTarget, profile: str, choices: Choices, coverage: Coverage, tell: Tell) -> str:
     """A profile's minimum counts apply only to that profile as it is."""
-    if not choices.options:
-        return find.play_profile(jobs, profile, choices.seed, coverage, tell)
-    devices = choices.devices or find_devices("cpu", None)
-    size = run.PROFILES[profile]
-    size = replace(size, examples=choices.examples or size.examples, floors={"processes": 1})
-    jobs = jobs._replace(endpoint=choices.endpoint, most=devices.members)
-    result = run.run_machine(size, jobs, choices.seed, devices.kind, devices.environment, tell)
-    tell("\n".join(filter(None, [result.size(), result.failure])))
-    return result.verdict
+    target = target.with_profile(profile)
+    if choices.options:
+        target = replace(target, floors={}, endpoint=choices.endpoint)
+    if devices := choices.devices:
+        target = replace(target, device=devices.kind, environment=devices.environment, max_nodes=devices.members)
+    examples = choices.examples or handlers.PROFILES[profile].jobs
+    results = search([target], examples, choices.seed, tell, at_once=HANDLER_SESSIONS_AT_ONCE)
+    if "kinds of steps" in target.floors:
+        seen, configs = model_coverage(results[target.backend]), walks.configurations()
+        possible = possible_kinds((Graph(configs[name]) for name in COVERED_MODELS), UNPLAYABLE)
+        seen.possible = {kind for kind in possible if " > " in kind}  # A trace shows only steps that end with a reply.
+        coverage.merge(seen)
+    return summarize(results, tell)
+
+
+def _play_pytorch_handlers(backend: str, seconds: float, choices: Choices, _: Coverage, tell: Tell) -> str:
+    found = find_pytorch_defects(backend, seconds, choices.seed, tell)
+    tell(f"{len(found)} defects that break jobs ({', '.join(found) or 'none'}; the floor is {MIN_DEFECTS[backend]})")
+    return HOLDS if len(found) >= MIN_DEFECTS[backend] else VIOLATED
 
 
 def _play_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
@@ -112,9 +126,13 @@ HUNT = {"nightly": 600.0, "deep": 1800.0}
 EVERY_FAULT = "random jobs of rallypoint nodes, with every kind of fault"
 MIXED = "PyTorch's nodes and rallypoint's in one job"
 ALONE = "PyTorch's nodes alone: their known defects must appear"
+ETCD = HandlerTarget("rallypoint-etcd")
 PARTS: Mapping[str, Part] = {
-    "ours": _drawn(EVERY_FAULT, OWN, JobSpace()),
-    **{name.removeprefix("rallypoint-"): _drawn(EVERY_FAULT, OWN, JobSpace(name)) for name in list(backends())[1:]},
+    "ours": _handler_part(EVERY_FAULT, OWN, ETCD),
+    **{
+        name.removeprefix("rallypoint-"): _handler_part(EVERY_FAULT, OWN, HandlerTarget(name))
+        for name in list(PROTOCOLS)[1:]
+    },
     "jobs": Part(
         "whole torchrun jobs of real agents, with random faults",
         {"ci": 12, "nightly": 300, "deep": 2000},
@@ -122,11 +140,13 @@ PARTS: Mapping[str, Part] = {
         listens=True,
         options=JOB_OPTIONS,
     ),
-    "mixed": _drawn(MIXED, OWN, JobSpace(kinds=KINDS)),
-    "mixed-dynamic": _drawn(MIXED, SMALLER, JobSpace("rallypoint-c10d", KINDS)),
-    "cluster": _drawn("on an etcd of three members, whose leader is killed", SMALLER, JobSpace(members=3)),
-    "upstream": _drawn(ALONE, HUNT, JobSpace(kinds=(UPSTREAM,))),
-    "upstream-dynamic": _drawn(ALONE, HUNT, JobSpace("rallypoint-etcd-v2", (UPSTREAM,))),
+    "mixed": _handler_part(MIXED, OWN, replace(ETCD, kinds=OURS + PYTORCH)),
+    "mixed-dynamic": _handler_part(MIXED, SMALLER, HandlerTarget("rallypoint-c10d", kinds=OURS + PYTORCH)),
+    "cluster": _handler_part(
+        "on an etcd of three members, whose leader is killed", SMALLER, replace(ETCD, store_members=3)
+    ),
+    "upstream": _handler_part(ALONE, HUNT, replace(ETCD, kinds=PYTORCH)),
+    "upstream-dynamic": _handler_part(ALONE, HUNT, HandlerTarget("rallypoint-etcd-v2", kinds=PYTORCH)),
     "walks": Part("the model's own runs, step by step", OWN, _with_seed(walks.play_profile)),
     "mutants": Part(
         "mutants: the checks must catch each",

@@ -66,17 +66,15 @@ print(json.dumps([npu is not None, libraries]))
 LIVE = """
 import json, os, sys
 from rallypoint.live.processes import network
-from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.draw import JobSpace
-from rallypoint.live.machine.run import MachineResult, run_machine, sample_profile
+from rallypoint.testing.campaign import Result, search
+from rallypoint.testing.handlers.target import PROTOCOLS, HandlerTarget
 from rallypoint.npu.cann import find_cann
 examples, device = int(sys.argv[1]), sys.argv[2]
 cann = find_cann() if device == "npu" else None
 environment, most = (cann.environment, min(2, cann.devices)) if cann else (os.environ, 2)
-found = MachineResult("holds")
-names = [name for name, backend in backends().items() if not (backend.listens and network.why_unavailable())]
-for name in names:
-    found.add(run_machine(sample_profile(examples), JobSpace(name, most=most), 0, device, environment))
+names = [name for name, it in PROTOCOLS.items() if not (it.needs_own_network and network.why_unavailable())]
+targets = [HandlerTarget(name, "", device, environment, max_nodes=most).with_profile("sample") for name in names]
+found = sum(search(targets, examples, 0).values(), Result())
 size = "{0[examples]} jobs on {1} backends, {0[kills]} kills, {0[groups]} groups".format(found.counts, len(names))
 print(json.dumps([found.verdict, size, found.failure or ""]))
 """

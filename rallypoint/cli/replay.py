@@ -14,21 +14,21 @@ from typing import Any
 import click
 
 from rallypoint.cli.shared.options import FILE, json_option, write_json
-from rallypoint.live.machine import script as scripts
-from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.run import replay_script
-from rallypoint.live.machine.script import Script
 from rallypoint.live.model_walks import paths, walks
 from rallypoint.live.model_walks.paths import ModelPath
 from rallypoint.live.model_walks.walks import Walk
 from rallypoint.live.mutants.faults import FAULTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeKind
+from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
+from rallypoint.testing.handlers.pytorch_defects import defect_of
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.target import replay_handlers
 from rallypoint.testing.real import RealCluster
-from rallypoint.testing.run import replay
-from rallypoint.testing.schedule import Schedule, load_schedule
+from rallypoint.testing.run import Violation, replay
+from rallypoint.testing.schedule import Schedule, Start, load_schedule
 from rallypoint.testing.simulation import SimulatedCluster
 
 LONGEST = 1 << 20  # bytes of a schedule; one that was drawn has less than a thousand
@@ -57,14 +57,14 @@ def command(
     The exit code is 0 if they hold, 1 if one is violated, and 2 if FILE is not a schedule or cannot be run here.
     """
     written, schedule = read(file)
-    if isinstance(schedule, Schedule) and not schedule.is_simulated:
+    if isinstance(schedule, Schedule) and schedule.job.kind is NodeKind.AGENT and not schedule.is_simulated:
         size, result = _whole_job(schedule, lambda job: RealCluster(job, shlex.split(launcher), endpoint, device or ""))
     elif launcher or endpoint or device:
         raise click.UsageError("--launcher, --endpoint and --device are only for a whole job of real agents")
     elif isinstance(schedule, Schedule):
-        size, result = _whole_job(schedule, SimulatedCluster)
+        size, result = _whole_job(schedule, SimulatedCluster) if schedule.is_simulated else _handlers(schedule)
     else:
-        size, result = _job(schedule) if isinstance(schedule, Script) else _walk(schedule)
+        size, result = _walk(schedule)
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
     if result["failure"] is not None:
         click.echo(printable(result["failure"], "\n"))
@@ -79,9 +79,8 @@ def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster])
     except (ClusterError, ValueError) as error:
         raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
     click.echo(printable(run.cluster.timeline(), "\n"))
-    verdict = VIOLATED if violation else HOLDS if run.counts["rounds"] else NOT_CHECKED
     found = {
-        "verdict": verdict,
+        "verdict": run.result().verdict,
         "failure": str(violation) if violation else None,
         "seconds": time.monotonic() - started,
     }
@@ -90,17 +89,27 @@ def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster])
     return ", ".join(f"{count} {name}" for name, count in run.counts.items()), {**found, "counts": counts}
 
 
-def _job(script: Script) -> tuple[str, dict[str, Any]]:
-    result = replay_script(script)
+def _handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
+    result = replay_handlers(schedule)
+    violation = next(iter(result.violations), None)
+    if violation:
+        click.echo(printable(violation.timeline, "\n"))
     found = {
         "verdict": result.verdict,
-        "failure": result.failure,
-        "finding": None if result.finding is None else asdict(result.finding),
+        "failure": str(violation or result.failure) or None,
+        "finding": violation and _finding(violation),
         "counts": dict(result.counts),
         "seconds": result.seconds,
         **{field: result.counts[name] for field, name in SIZES.items()},
     }
-    return result.size(), found
+    return result.size, found
+
+
+def _finding(violation: Violation) -> dict[str, str]:
+    defect = defect_of(violation)
+    text = violation.evidence.removesuffix(f" [{defect}]")
+    blame = "ours" if violation.schedule.job.kind is NodeKind.HANDLER else "upstream"
+    return {"judge": violation.invariant, "text": text, "blame": blame, "defect": defect}
 
 
 def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
@@ -111,7 +120,7 @@ def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
     return f"{result.walks} walks, {result.steps} steps", {"schedule": asdict(walk), **found}
 
 
-def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
+def read(file: Path) -> tuple[Any, Schedule | Walk | ModelPath]:
     """The JSON in a file, and the schedule that it is. Raises UnusableError for anything else."""
     todo = "name a file with one line of JSON, as a failed test or `rallypoint simulate` saves or prints it"
     try:
@@ -127,17 +136,25 @@ def read(file: Path) -> tuple[Any, Schedule | Script | Walk | ModelPath]:
         raise UnusableError("cannot read the schedule", f"{file}: {error}", todo) from error
 
 
-def _loads(text: str) -> Schedule | Script | Walk | ModelPath:
+def _loads(text: str) -> Schedule | Walk | ModelPath:
     """Raises ValueError for anything else."""
     data = json.loads(text)
-    if isinstance(data, dict) and "job" in data:
-        return load_schedule(text)
     if isinstance(data, dict) and "steps" not in data and data.keys() & {"path", "walk"}:
         return paths.loads(text) if "path" in data else walks.loads(text)
-    script = scripts.loads(text)
-    for what, name, known in ("fault", script.fault, FAULTS), ("backend", script.backend, backends()):
-        if name is not None and name not in known:
-            raise ValueError(f"unknown {what} {name!r}, there are {', '.join(known)}")
-    if not script.kinds <= set(backends()[script.backend].kinds):
-        raise ValueError(f"PyTorch has no handler for {script.backend}")
-    return script
+    schedule = load_schedule(text)
+    if schedule.job.kind is not NodeKind.AGENT:
+        _check_handlers_exist(schedule)
+    return schedule
+
+
+def _check_handlers_exist(schedule: Schedule) -> None:
+    job = schedule.job
+    if job.backend not in PROTOCOLS:
+        raise ValueError(f"job.backend: {job.backend!r:.40} is unknown (known: {', '.join(PROTOCOLS)})")
+    if job.bug and job.bug not in FAULTS:
+        raise ValueError(f"job.bug: {job.bug!r:.40} is unknown (known: {', '.join(FAULTS)})")
+    if unknown := set(schedule.only) - HANDLER_INVARIANTS.keys():
+        raise ValueError(f"only: {min(unknown)!r:.40} is no invariant of bare handlers")
+    kinds = {step.spec.kind for step in schedule.steps if isinstance(step, Start)}
+    if NodeKind.PYTORCH_HANDLER in kinds and not PROTOCOLS[job.backend].has_pytorch_handler:
+        raise ValueError(f"PyTorch has no handler for {job.backend}")

@@ -16,7 +16,8 @@ import click
 from rallypoint.cli.shared.options import json_option, number_option, write_json, write_text
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
-from rallypoint.testing.campaign import BACKEND_ORDER, Result, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.campaign import BACKEND_ORDER, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.results import Result
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program

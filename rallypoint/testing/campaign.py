@@ -1,28 +1,35 @@
-"""Plays many simulated jobs on all processors, and sums up what they have found."""
+"""Plays many jobs, sums up their results, and shrinks what they find.
+
+Simulated jobs compute, so they come in batches for one processor each. Real jobs mostly wait, so they run side by side.
+"""
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from itertools import cycle, islice
 from typing import Any, ClassVar, NamedTuple
 
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.live.processes.parallel import run_in_forks
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import JobSpec
-from rallypoint.testing.coverage import Coverage
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
-from rallypoint.testing.promises import Tally
+from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun, Violation, replay, shrink
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Step
 from rallypoint.testing.search import Search, SearchedRun
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.sites import request_sites
-from rallypoint.tla.tools.trace_job import AgentTrace, parse_trace
+from rallypoint.testing.target import Target
+from rallypoint.testing.validation import count_kinds_of_steps, validate_requests
+from rallypoint.tla.tools.trace_job import parse_trace
 
 BATCH_JOBS = 150
 """A search learns only from its own batch, and a batch uses only one processor."""
@@ -39,6 +46,10 @@ MOVES_PER_SIMPLE_JOB = 1
 """The strictest invariants apply only while nothing else disturbs a job, which is rare after several steps."""
 BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1, 0, 1, 0, 0, 1, 0, 0, 1, 0, 0))
 """The two recommended backends get nine jobs in ten."""
+SESSIONS_AT_ONCE = 3 * (os.cpu_count() or 1)
+MIN_EXTRA_JOBS = 8
+MAX_EXTENSIONS = 6
+"""A campaign that is below its floors is extended by a third of its jobs, at most this often."""
 
 
 class Batch(NamedTuple):
@@ -49,37 +60,6 @@ class Batch(NamedTuple):
     seed: int
     shape: str = "small"
     is_traced: bool = False
-
-
-@dataclass
-class Result:
-    """What was played, and all violations. ``seconds`` are those of the processor."""
-
-    counts: Counter[str] = field(default_factory=Counter)
-    violations: list[Violation] = field(default_factory=list)
-    seconds: float = 0.0
-    traces: list[list[AgentTrace]] = field(default_factory=list)
-    """The traces of each job of a traced batch."""
-    tally: Tally = field(default_factory=Tally)
-    coverage: Coverage = field(default_factory=Coverage)
-
-    def __add__(self, other: Result) -> Result:
-        return Result(
-            self.counts + other.counts,
-            self.violations + other.violations,
-            self.seconds + other.seconds,
-            self.traces + other.traces,
-            self.tally + other.tally,
-            self.coverage + other.coverage,
-        )
-
-    @property
-    def verdict(self) -> str:
-        return VIOLATED if self.violations else HOLDS if self.counts["rounds"] else NOT_CHECKED
-
-    @property
-    def size(self) -> str:
-        return ", ".join(f"{count:,} {name}" for name, count in self.counts.items())
 
 
 def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) -> list[Batch]:
@@ -167,3 +147,114 @@ def simulate(schedule: Schedule, program: Program | None = None) -> Violation | 
 
 def shrink_simulated(violation: Violation, program: Program | None = None) -> Violation:
     return shrink(violation, partial(simulate, program=program), SHRINK_SEEDS)
+
+
+class _Session(NamedTuple):
+    """Work on real jobs that one process does."""
+
+    target: Target
+    work: Callable[[type[JobGenerator]], Result]
+
+    def run(self) -> Result:
+        try:
+            return self.target.in_session(self.work)
+        except UnusableError as error:
+            return Result(unusable=str(error))
+
+
+def search(
+    targets: Sequence[Target],
+    examples: int,
+    seed: int,
+    tell: Callable[[str], object] = str,
+    scenarios: Callable[[Target], Iterable[Schedule]] = lambda target: (),
+    at_once: int = SESSIONS_AT_ONCE,
+) -> dict[str, Result]:
+    """Play the scenarios and so many random real jobs on each target, and return the results by backend.
+
+    ``tell`` gets one line for each job, in the process that has played it.
+    """
+    started = time.monotonic()
+    sessions: list[_Session] = []
+    for target in targets:
+        first_jobs = target.first_jobs()
+        seeds = [f"{seed} {number}" for number in range(examples - len(first_jobs))]
+        sessions += _plan_sessions(target, [*scenarios(target), *first_jobs, *seeds], tell)
+    results = {target.backend: Result() for target in targets}
+    _run_sessions(sessions, results, at_once)
+
+    def below_floors() -> list[Target]:
+        passed = [target for target in targets if results[target.backend].verdict == HOLDS]
+        return [target for target in passed if results[target.backend].shortfall(target.floors)]
+
+    for extension in range(MAX_EXTENSIONS):
+        seeds = [f"{seed} {extension} {number}" for number in range(max(MIN_EXTRA_JOBS, examples // 3))]
+        sessions = [session for target in below_floors() for session in _plan_sessions(target, seeds, tell)]
+        _run_sessions(sessions, results, at_once)
+    for target in below_floors():
+        result = results[target.backend]
+        result.errors.append(f"too little happened: {result.shortfall(target.floors)}")
+    sessions = [
+        _Session(target, partial(_shrink_real, target, violation, tell))
+        for target in targets
+        for violation in results[target.backend].findings.values()
+    ]
+    _run_sessions(sessions, results, at_once)
+    for result in results.values():
+        result.seconds = time.monotonic() - started
+    return results
+
+
+def summarize(results: Mapping[str, Result], tell: Callable[[str], object]) -> str:
+    """Tell each result, and return the worst verdict."""
+    for backend, result in results.items():
+        tell(f"{backend}: {result.verdict}, {result.size}\n{result.tally}\n{result.failure}".strip())
+    verdicts = (result.verdict for result in results.values())
+    return max(verdicts, key=(HOLDS, NOT_CHECKED, HARNESS_FAILED, VIOLATED).index)
+
+
+def _plan_sessions(target: Target, jobs: Sequence[Schedule | str], tell: Callable[[str], object]) -> Iterator[_Session]:
+    def play_from(start: int, generator: type[JobGenerator]) -> Result:
+        total = Result()
+        for number, job in enumerate(jobs[start : start + target.jobs_per_session], start + 1):
+            total += target.play(generator, job)
+            outcome = ", ".join(f"{name} {VIOLATED}" for name in total.findings) or total.verdict
+            tell(f"job {number} of {len(jobs)} on {target.backend}: {outcome}")
+            if total.failure:
+                break
+        return total
+
+    for start in range(0, len(jobs), target.jobs_per_session):
+        yield _Session(target, partial(play_from, start))
+
+
+def _run_sessions(sessions: Sequence[_Session], results: dict[str, Result], at_once: int) -> None:
+    """Add what the sessions find to the results. A single one runs in this process, where Ctrl-C lets it clean up."""
+    if any(session.target.workers_import_torch for session in sessions):
+        at_once = 1
+    if len(sessions) <= 1:
+        done = [(session, session.run()) for session in sessions]
+    else:
+        with closing(run_in_forks(_Session.run, sessions, at_once)) as completed:
+            done = [
+                (session, result if isinstance(result, Result) else Result(errors=[f"{HARNESS_FAILED}: {result}"]))
+                for session, result in completed
+            ]
+    validate_requests([result for _, result in done])
+    for session, result in done:
+        results[session.target.backend] += result
+    for backend in {session.target.backend for session in sessions}:
+        count_kinds_of_steps(results[backend])
+
+
+def _shrink_real(
+    target: Target, violation: Violation, tell: Callable[[str], object], generator: type[JobGenerator]
+) -> Result:
+    def play(schedule: Schedule) -> Violation | None:
+        result = target.play(generator, schedule)
+        if violation.invariant == "TLC":
+            validate_requests([result])
+        return result.findings.get(violation.invariant)
+
+    tell(f"shrinking the job that violates {violation.invariant} on {target.backend}")
+    return Result(violations=[shrink(violation, play, timeout_s=target.shrinking_s)])

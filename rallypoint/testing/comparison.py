@@ -9,12 +9,14 @@ from dataclasses import replace
 from importlib.metadata import PackageNotFoundError, version
 
 from rallypoint.model.verdicts import VIOLATED
+from rallypoint.testing.campaign import search
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.real_campaign import Result, Target, search
+from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS
+from rallypoint.testing.target import Target
 
 DEFAULT_BACKENDS = ("c10d", "etcd", "etcd-v2", "ft_launcher", *BACKENDS)
 COMPARED_POLICIES = (
@@ -60,7 +62,7 @@ def compare(backends: Sequence[str], examples: int, seed: int, tell: Callable[[s
 def schedule_files(results: Mapping[str, Result]) -> dict[str, str]:
     """Return the name and the text of one file for each violation in the table. It checks only that property."""
     return {
-        _file_name(backend, name): replace(result.findings[name].violation.schedule, only=(name,)).dumps() + "\n"
+        _file_name(backend, name): replace(result.findings[name].schedule, only=(name,)).dumps() + "\n"
         for backend, result in results.items()
         for properties in SECTIONS.values()
         for name in properties
@@ -95,7 +97,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
     lines += ["", "## The violations", "", legend, "", _row("backend", "property", "what was seen"), "|---|---|---|"]
     for backend, result in results.items():
         names = [name for properties in SECTIONS.values() for name in properties if name in result.findings]
-        lines += [_row(f"`{backend}`", name, result.findings[name].violation.evidence) for name in names]
+        lines += [_row(f"`{backend}`", name, result.findings[name].evidence) for name in names]
     return "\n".join([*lines, ""])
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from time import monotonic
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec
 from rallypoint.testing.endings import end_limit_s, nodes_that_must_exit
@@ -14,7 +15,8 @@ from rallypoint.testing.history import FATAL_FAULTS, History, Incident, Node
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.log_lines import Says
 from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
+from rallypoint.testing.results import Result
+from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait, describe_step
 from rallypoint.testing.simulation import SimulatedCluster
 
 LAST_STEPS: tuple[Step, ...] = (Settle(), Finish(), Settle())
@@ -31,9 +33,15 @@ class Violation(AssertionError):  # noqa: N818
         self.invariant = invariant
         self.evidence = evidence
         self.schedule = schedule
+        self.timeline = ""
+        """The logs of a real job, which a replay may not show again."""
+
+    @property
+    def summary(self) -> str:
+        return f"{self.invariant}: {self.evidence}"
 
     def __str__(self) -> str:
-        return f"{self.invariant}: {self.evidence}\nschedule: {self.schedule.dumps()}"
+        return f"{self.summary}\nschedule: {self.schedule.dumps()}"
 
 
 class JobRun:
@@ -47,14 +55,19 @@ class JobRun:
         self.history = History(cluster, must_grow=policies)
         self._policies = policies
         self._only = tuple(only)
-        if unknown := set(only) - INVARIANTS.keys() - (POLICIES.keys() if policies else set()):
+        if unknown := set(only) - self.invariants.keys():
             raise ValueError(f"no such invariant is checked: {min(unknown)!r}")
+        self.violations: dict[str, Violation] = {}
         self._steps: list[Step] = []
         self._simulation = cluster if isinstance(cluster, SimulatedCluster) else None
         self._wait_until = cluster.wait_until
         if self._simulation is not None:
             self.history.crashes = self._simulation.world.crashes
             self._wait_until = self._simulation.wait_for_change
+
+    @property
+    def invariants(self) -> Mapping[str, Invariant]:
+        return {**INVARIANTS, **POLICIES} if self._policies else INVARIANTS
 
     @property
     def schedule(self) -> Schedule:
@@ -75,6 +88,27 @@ class JobRun:
         is_undisturbed = all(incident.fault.kind is FaultKind.FAIL_WORKER for incident in faults)
         has_store = self._policies and self._simulation is not None and self.cluster.store_node is None
         return has_store and is_undisturbed and all(node.exit_code is not None for node in history.nodes.values())
+
+    def result(self) -> Result:
+        result = Result(self.counts, list(self.violations.values()), tally=self.history.ledger.tally)
+        if not self.cluster.is_simulated:
+            result.largest_world = max(
+                (worker.world_size for worker in self.cluster.workers() if worker.token), default=0
+            )
+            for violation in result.violations:
+                violation.timeline = self.cluster.timeline()
+        return result
+
+    def play(self, steps: Iterable[Step]) -> Violation | None:
+        """Perform the steps and end the job. Return the violation that has stopped it, if one has."""
+        try:
+            for step in steps:
+                self.perform(step)
+                self.check_all()
+            self.play_to_end()
+        except Violation as violation:
+            return violation
+        return None
 
     def perform(self, step: Step) -> None:
         self._steps.append(step)
@@ -98,12 +132,10 @@ class JobRun:
         for name, invariant in invariants.items():
             if name in self._only or not self._only:
                 for evidence in invariant(self.history):
-                    raise Violation(name, evidence, self.schedule)
+                    raise self.violations.setdefault(name, Violation(name, evidence, self.schedule))
 
     def check_all(self) -> None:
-        self.check(INVARIANTS)
-        if self._policies:
-            self.check(POLICIES)
+        self.check(self.invariants)
 
     def unused_name(self, prefix: str) -> str:
         return next(name for number in itertools.count(1) if (name := f"{prefix}{number}") not in self.history.nodes)
@@ -121,8 +153,13 @@ class JobRun:
             case Finish() if not self.history.is_finishing:
                 self.history.finishing_since = self.cluster.now
                 self.cluster.finish_training()
+            case _ if not isinstance(step, Finish):
+                self._control(step)
         self._observe()
         self.history.update_groups()
+
+    def _control(self, step: Step) -> None:
+        raise ValueError(f"this step is only for bare handlers: {describe_step(step)}")
 
     def _wait(self, seconds: float) -> None:
         end = self.cluster.now + seconds
@@ -228,17 +265,12 @@ def replay(schedule: Schedule, cluster: Cluster) -> tuple[JobRun, Violation | No
     """Play a schedule on a new cluster, up to its first violation, and close the cluster."""
     run = JobRun(cluster, policies=schedule.policies, only=schedule.only)
     with cluster:
-        try:
-            for step in schedule.steps:
-                run.perform(step)
-                run.check_all()
-            run.play_to_end()
-        except Violation as violation:
-            return run, violation
-    return run, None
+        return run, run.play(schedule.steps)
 
 
-def shrink(violation: Violation, play: Callable[[Schedule], Violation | None], attempts: int = 1) -> Violation:
+def shrink(
+    violation: Violation, play: Callable[[Schedule], Violation | None], attempts: int = 1, timeout_s: float = math.inf
+) -> Violation:
     """Drop what the violation does not need. A smaller schedule has other timing, so each gets several seeds."""
 
     def reproduce(schedule: Schedule) -> Violation | None:
@@ -247,7 +279,8 @@ def shrink(violation: Violation, play: Callable[[Schedule], Violation | None], a
         return next((result for result in results if result and result.invariant == violation.invariant), None)
 
     position = misses = 0
-    while misses < len(candidates := list(simplifications(violation.schedule))):
+    deadline = monotonic() + timeout_s
+    while monotonic() < deadline and misses < len(candidates := list(simplifications(violation.schedule))):
         if smaller := reproduce(candidates[position % len(candidates)]):
             violation, misses = smaller, 0
         else:
@@ -260,7 +293,7 @@ def simplifications(schedule: Schedule) -> Iterator[Schedule]:
     steps, job = schedule.steps, schedule.job
     for index, step in reversed(list(enumerate(steps))):
         yield replace(schedule, steps=steps[:index] + steps[index + 1 :])
-        if isinstance(step, Start) and step.spec != (plain := NodeSpec(host=step.spec.host)):
+        if isinstance(step, Start) and step.spec != (plain := NodeSpec(host=step.spec.host, kind=step.spec.kind)):
             yield replace(schedule, steps=(*steps[:index], Start(step.name, plain), *steps[index + 1 :]))
     if job.collectives_hang:
         yield replace(schedule, job=replace(job, collectives_hang=False))

@@ -34,16 +34,16 @@ def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tm
     monkeypatch.setattr(check_parts, "load_manifest", tuple)
     monkeypatch.setattr(check, "run_as_completed", run_with_two_dead)
     files = ["--json", str(tmp_path / "check.json"), "--html", str(tmp_path / "check.html")]
-    assert main(["check", "--only", "live", "--only", "tlc", *files]) == 1
+    assert main(["check", "--only", "live", "--only", "tlc", "--only", "simulation", *files]) == 1
     report = json.loads((tmp_path / "check.json").read_text())
     failed = [row for row in report["checks"] if row["verdict"] == "harness failed"]
     assert report["holds"] is False
     assert [row["part"] for row in failed] == ["TLC", "live"]
     assert all(f"gave no result ({how})" in row["detail"] for row in failed)
-    assert [row["verdict"] for row in report["checks"] if row["what"] == "another part"][:2] == ["holds"] * 2
+    assert [row["verdict"] for row in report["checks"] if row["what"] == "another part"][:1] == ["holds"]
     out = capfd.readouterr().out
-    assert "harness failed: live, the part 'live jobs on " in out
-    assert out.count("harness failed (1 of") == len(MODELLED) + 2  # The column of TLC, and one live protocol.
+    assert "harness failed: live, the part 'live jobs'" in out
+    assert out.count("harness failed (1 of") == 2 * (len(MODELLED) + 1)  # The columns of TLC and of the live jobs.
     assert "gave no result" in (tmp_path / "check.html").read_text()
 
 

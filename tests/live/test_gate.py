@@ -16,10 +16,10 @@ from torch.distributed.elastic.rendezvous import etcd_rendezvous as upstream_ren
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, EtcdUnavailable
-from rallypoint.live.machine.etcd import step_of
 from rallypoint.live.proxies.gate import Gate, HeldRequest, is_watch
 from rallypoint.live.proxies.proxy import Exchange, FaultProxy
 from rallypoint.model.errors import UnusableError
+from rallypoint.testing.handlers.etcd import purpose_of
 
 # PyTorch's renewal of the run's directory dies in a thread of its own: etcd 3.5 refuses it (L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -225,7 +225,7 @@ def test_a_whole_rendezvous_step_by_step(kind: str, etcd_server: EtcdServer, pre
         deadline = time.monotonic() + 30
         while "confirm" not in steps and time.monotonic() < deadline:
             held = gate.await_request()
-            steps.append(step_of(held.exchange))
+            steps.append(purpose_of(held.exchange))
             held.release()
         gate.hand_to(HeldRequest.release)
         info = doing.done()
@@ -242,11 +242,11 @@ def test_a_lost_reply_comes_back_as_the_same_request(
     with Kept(("127.0.0.1", etcd_server.get_port())) as gate:
         doing = Meeting(kind, gate, prefix.rpartition("/")[2])
         takes_a_place = "join" if kind == UPSTREAM else "publish"
-        while step_of((held := gate.await_request()).exchange) != takes_a_place:
+        while purpose_of((held := gate.await_request()).exchange) != takes_a_place:
             held.release()
         held.release(drop_reply=True)
         again = gate.await_request()
-        assert (step_of(again.exchange), again.exchange.form) == (takes_a_place, held.exchange.form)
+        assert (purpose_of(again.exchange), again.exchange.form) == (takes_a_place, held.exchange.form)
         again.release()
         assert gate.await_reply(again) == 412  # compare failed: its own success stands in the way
         http.call("PUT", held.exchange.key, {"value": '{"status": "closed"}'}, time.monotonic() + 10)
@@ -257,7 +257,7 @@ def test_a_lost_reply_comes_back_as_the_same_request(
 
 def test_steps_are_named() -> None:
     def step(method: str, form: dict[str, str], key: str = "/r/active_version") -> str:
-        return step_of(Exchange(0, method, "/v2/keys" + key, key, form))
+        return purpose_of(Exchange(0, method, "/v2/keys" + key, key, form))
 
     assert step("GET", {}) == "GET active_version"
     assert step("DELETE", {"prevValue": "{}"}) == "DELETE active_version"

@@ -14,11 +14,11 @@ from real_settings import KILLED_NODE
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.jobs.idle import WORKER, run_job
-from rallypoint.live.machine.draw import JobSpace
-from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.npu.cann import Cann
 from rallypoint.npu.pool import lease_devices
+from rallypoint.testing.campaign import search
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import replay
 
@@ -78,10 +78,11 @@ def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", backends())
+@pytest.mark.parametrize("backend", PROTOCOLS)
 def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann, backend: str) -> None:
     """What `rallypoint check --device npu` plays: kills and rejoins, every request replayed in the model."""
-    result = run_machine(sample_profile(8), JobSpace(backend, most=DEVICES), 1, "npu", cann.environment)
+    target = HandlerTarget(backend, "", "npu", cann.environment, max_nodes=DEVICES).with_profile("sample")
+    result = search([target], 8, 1)[backend]
     assert result.verdict == "holds", result.failure
     assert result.counts["groups"] >= 5
 

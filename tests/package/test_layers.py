@@ -62,7 +62,8 @@ def test_every_package_has_a_layer():
 
 
 def test_the_modules_of_the_live_checks_import_each_other_without_a_circle():
-    files = {".".join(file.relative_to(PACKAGE).with_suffix("").parts): file for file in PACKAGE.glob("live/*/*.py")}
+    paths = [*PACKAGE.glob("live/*/*.py"), *PACKAGE.glob("testing/handlers/*.py")]
+    files = {".".join(file.relative_to(PACKAGE).with_suffix("").parts): file for file in paths}
     graph = networkx.DiGraph()
     for module, file in files.items():
         for name in imports_of(file):

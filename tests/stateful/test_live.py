@@ -1,4 +1,4 @@
-"""Drawn jobs on every backend; that the model rejects mutants of a recorded run; the workers' nursery."""
+"""Random jobs of bare handlers on every backend, forged runs that the model must reject, and the fork server."""
 
 from __future__ import annotations
 
@@ -9,68 +9,95 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from hypothesis import Phase, settings
+from handler_jobs import ETCD, outcome, play_all, schedule
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis.database import InMemoryExampleDatabase
+from hypothesis.stateful import run_state_machine_as_test
+from hypothesis.statistics import collector, note_statistics
 from real_settings import real_settings
 
-from rallypoint.live.machine import worker
-from rallypoint.live.machine.draw import HARMS_SERVER, JobSpace, explore
-from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.run import in_session, run_property
-from rallypoint.live.machine.script import KINDS, OURS, Script, arrival
 from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.traces.record import LEASE, MEET, History, Met, Record
 from rallypoint.live.traces.recorded import RecordedRun
 from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.verdicts import HOLDS
+from rallypoint.testing import JobMachine, Violation
+from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
+from rallypoint.testing.results import Result
+from rallypoint.testing.validation import validate_requests
 
 pytestmark = pytest.mark.ci
 
-SOME_JOB = Script(2, 3, (*arrival(0, 0, ""), *arrival(1, 3, ""), *arrival(2, 8, "grouped 1")), last_call=1)
+SOME_JOB = f"start ours, {'advance 0 request, ' * 3}start ours, {'advance 1 request, ' * 8}start_doomed grouped 1"
 
 
 @pytest.fixture(scope="module")
 def played() -> RecordedRun:
     """One run that is as it should be."""
-    run = in_session(JobSpace(), lambda session: session.check(SOME_JOB) or session.runs[0])
-    assert run.failure is None
-    return run
+    [result] = play_all({"": schedule((2, 3), SOME_JOB, last_call=1)}).values()
+    assert outcome(result) == HOLDS
+    return result.runs[0]
 
 
-@pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in backends()])
+def run_machine(target: HandlerTarget, chosen: settings) -> Result:
+    """Let hypothesis draw the jobs. The session may be another process, whose statistics pytest would not see."""
+
+    phases = set(chosen.phases) - {Phase.explain}
+    patient = settings(chosen, deadline=None, phases=phases, suppress_health_check=list(HealthCheck))
+
+    def run(generator):
+        results, statistics = [], []
+
+        class Machine(JobMachine, generator):
+            def teardown(self):
+                super().teardown()
+                if hasattr(self, "run"):
+                    results.append(self.run.result())
+
+        Machine.__name__ = f"{target.backend}-{len(target.kinds)}"  # It names the entry in the example database.
+        with collector.with_value(statistics.append):
+            run_state_machine_as_test(Machine, settings=patient)
+        return sum(results, Result()), statistics
+
+    result, statistics = target.in_session(run)
+    for entry in statistics:
+        note_statistics(entry)
+    validate_requests([result])
+    return result
+
+
+@pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in PROTOCOLS])
 @pytest.mark.timeout(0)
 def test_random_jobs_hold(backend: str) -> None:
-    chosen = real_settings(examples=16 if backend == JobSpace().backend else 10, steps=20)
-    result = run_property(JobSpace(backend), chosen)
-    print(f"{result.size()}; {result.seconds:.0f} s")
-    assert (result.verdict, result.failure) == (HOLDS, None)
+    chosen = real_settings(examples=6, steps=20)  # `rallypoint check` plays 20 more.
+    result = run_machine(HandlerTarget(backend), chosen)
+    print(result.size)
+    assert outcome(result) == HOLDS
     assert result.counts["examples"] >= chosen.max_examples
     assert result.counts["events validated"] >= 5 * (chosen.max_examples - 1)
 
 
-@pytest.mark.parametrize("backend", ["rallypoint-etcd", pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", [ETCD, pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
 @pytest.mark.timeout(0)
 def test_random_jobs_with_upstream_among_them_hold(backend: str) -> None:
     chosen = real_settings(examples=8, steps=20)
-    result = run_property(JobSpace(backend, KINDS), chosen)
-    assert (result.verdict, result.failure) == (HOLDS, None)
+    result = run_machine(HandlerTarget(backend, kinds=OURS + PYTORCH), chosen)
+    assert outcome(result) == HOLDS
     assert result.counts["groups"] >= min(2, chosen.max_examples // 4)
 
 
-def test_a_failure_on_the_users_etcd_goes_to_the_example_database_and_leaves_no_key(own_etcd, pytestconfig) -> None:
+def test_a_failure_on_the_users_etcd_is_saved_and_leaves_no_key(own_etcd, pytestconfig, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(JobMachine, "schedule_folder", tmp_path / "schedules")
     database = InMemoryExampleDatabase()
-    chosen = settings(max_examples=50, derandomize=False, database=database, phases=[Phase.generate])
-    result = run_property(JobSpace(fault="rank_always_zero", endpoint=own_etcd.get_endpoint()), chosen)
-    assert result.verdict == "violated"
+    chosen = settings(stateful_step_count=1, derandomize=False, database=database, phases=[Phase.generate])
+    with pytest.raises(Violation, match="WorldBounds"):
+        run_machine(HandlerTarget(ETCD, own_etcd.get_endpoint(), bug="world_too_large", max_nodes=1), chosen)
+    assert list(JobMachine.schedule_folder.glob("*-WorldBounds.json"))
     assert any(database.data.values()) == (pytestconfig.option.hypothesis_seed is None)  # A seed switches it off.
     assert [leaf.key for leaf in own_etcd.get_client().read("/", recursive=True).leaves if leaf.key] == []
-
-
-def test_no_job_on_the_users_etcd_harms_it() -> None:
-    scripts: list[Script] = []
-    explore(JobSpace(endpoint="host"), scripts.append, 1, 60, 20)
-    assert not {step.do for script in scripts for step in script.steps} & set(HARMS_SERVER)
 
 
 # --- mutants of a recorded run ------------------------------------------------------------------------------------
@@ -174,13 +201,13 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
 # --- the harness itself -------------------------------------------------------------------------------------------
 
 
-def test_the_nursery_has_one_thread_and_leaves_no_process() -> None:
-    job = {"kind": OURS, "fault": None, "environment": {}}  # it waits for its first order
-    with closing(ForkServer()) as nursery:
-        assert nursery.threads == 1
-        (pid, sock), (other, others) = (nursery.start(worker.main, job) for _ in range(2))
+def test_the_fork_server_has_one_thread_and_leaves_no_process() -> None:
+    job = HandlerConfig(True, {}, {})  # The process waits for its first call.
+    with closing(ForkServer()) as fork_server:
+        assert fork_server.threads == 1
+        (pid, sock), (other, others) = (fork_server.start(serve_calls, job) for _ in range(2))
         assert os.getsid(pid) != os.getsid(0)  # or a shell that ends would hang up on stopped workers
-        assert nursery.end(other) == -signal.SIGKILL
+        assert fork_server.end(other) == -signal.SIGKILL
     sock.close()
     others.close()
     for one in (pid, other):

@@ -1,404 +1,417 @@
-"""The machine without processes: its scripts, its judges (each can fail), the names of defects, its floors."""
-
-from __future__ import annotations
+"""Jobs of bare handlers without processes: what is drawn, that each invariant can fail, and the floors."""
 
 import json
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from unittest import mock
 
 import pytest
+from handler_jobs import C10D, ETCD, schedule
 
-from rallypoint.live.machine import script as scripts
-from rallypoint.live.machine.draw import WORKERS, JobSpace, explore
-from rallypoint.live.machine.etcd import Etcd, EtcdJudge, concerns
-from rallypoint.live.machine.find import BREAKING
-from rallypoint.live.machine.judge import ABSENT, Judge, RunSnapshot
-from rallypoint.live.machine.registry import backends
-from rallypoint.live.machine.run import COUNTED, PROFILES, MachineResult, apply_floors
-from rallypoint.live.machine.script import KINDS, OURS, UPSTREAM, Script, Step
-from rallypoint.live.machine.seat import AppliedWrite, NodeController
+from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.live.proxies.proxy import Exchange
 from rallypoint.live.traces.record import MEET, Met, Record
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
+from rallypoint.testing.campaign import search
+from rallypoint.testing.choices import RandomChoices
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind
+from rallypoint.testing.handlers.etcd import Etcd, EtcdMonitor, ends_long_poll
+from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
+from rallypoint.testing.handlers.monitor import CallError
+from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
+from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.run import COUNTED
+from rallypoint.testing.handlers.servers import OwnEtcd, RunningEtcd
+from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget
+from rallypoint.testing.results import Result
+from rallypoint.testing.run import Violation
+from rallypoint.testing.schedule import Method, Schedule, load_schedule
 
-ACTIVE = "/p/run_x/rdzv/active_version"
-
-# --- scripts ----------------------------------------------------------------------------------------------------------
-
-
-def drawn(seed: int, jobs: JobSpace) -> list[Script]:
-    seen: list[Script] = []
-    explore(jobs, seen.append, seed, 8, 15)
-    return seen
-
-
-def test_the_same_seed_draws_the_same_scripts() -> None:
-    assert drawn(7, JobSpace()) == drawn(7, JobSpace()) != drawn(4, JobSpace())
-
-
-@pytest.mark.ci
-def test_every_step_is_drawn_and_survives_its_file() -> None:
-    many = [
-        one
-        for seed in range(15)
-        for jobs in (JobSpace(), JobSpace(kinds=KINDS, members=3))
-        for one in drawn(seed, jobs)
-    ]
-    assert {step.do for script in many for step in script.steps} == {*scripts.ON_WORKERS, *scripts.ON_ALL}
-    assert max(sum(step.do.startswith("start") for step in script.steps) for script in many) == WORKERS
-    assert {kind for script in many for kind in script.kinds} == set(KINDS)
-    assert [scripts.loads(scripts.dumps(script)) for script in many] == many
+OURS, PYTORCH = NodeKind.HANDLER, NodeKind.PYTORCH_HANDLER
+JOB = JobSpec(ETCD, 1, 3, kind=OURS)
+STATE_KEY = "/p/run_x/rdzv/active_version"
+SERVER_FAULTS = (*OwnEtcd.faults, FaultKind.STORE_KILL_LEADER)
 
 
-GOOD = '{"min_workers": 1, "max_workers": 2, "members": 1, "fault": null, "steps": ["start ours", "advance 0 end"]}'
+def draw(seed, server_faults=SERVER_FAULTS, kinds=(OURS,)):
+    server = SimpleNamespace(prefix="/p", run_name="x", faults=server_faults)
+    generator, steps = HandlerTarget(ETCD, kinds=kinds).generator_on(server, None)(RandomChoices(seed)), []
+    generator.create_run = lambda: mock.Mock(perform=steps.append)
+    generator.play(20)
+    return Schedule(generator.cluster.job, tuple(steps), is_simulated=False)
+
+
+def kinds_of_steps(schedules):
+    steps = [step for each in schedules for step in each.steps]
+    return {
+        (type(it), *(getattr(it, name, None) for name in ("kind", "method", "until", "spec", "within"))) for it in steps
+    }
+
+
+def test_the_same_seed_draws_the_same_steps():
+    assert draw(7) == draw(7) != draw(4)
+
+
+def test_every_step_of_earlier_releases_is_drawn_and_survives_its_file():
+    drawn = [draw(seed, kinds=kinds) for seed in range(50) for kinds in ((OURS,), (OURS, PYTORCH))]
+    cases = json.loads(Path(__file__).with_name("old_schedules.json").read_text())
+    assert len(cases) == 25
+    assert kinds_of_steps(load_schedule(json.dumps(case["schedule"])) for case in cases.values()) <= kinds_of_steps(
+        drawn
+    )
+    assert [load_schedule(each.dumps()) for each in drawn[:20]] == drawn[:20]
+
+
+def test_no_job_on_the_users_etcd_harms_it():
+    steps = [step for seed in range(50) for step in draw(seed, RunningEtcd.faults).steps]
+    assert {step.kind for step in steps if isinstance(step, Fault)}.isdisjoint(SERVER_FAULTS)
+
+
+OLD = '{"min_workers": 1, "max_workers": 2, "members": 1, "fault": null, "steps": ["start ours", "advance 0 end"]}'
+NEW = schedule((1, 2), "start_doomed member 1, stop 0").dumps()
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("text", "field"),
     [
-        ("advance 0 end", "advance 0"),
-        ("advance 0 end", "advance end"),
-        ("advance 0 end", "advance 0 end now"),
-        ("advance 0 end", "fly 0"),
-        ("advance 0 end", ""),
-        ("start ours", "start theirs"),
-        ("start ours", "start 0 ours"),
-        ('"advance 0 end"', "7"),
-        ('"members": 1', '"members": 2'),
-        ('"members": 1', '"members": 3.0'),
-        ('"min_workers": 1', '"min_workers": 3'),
-        ('1, "max_workers": 2', '65, "max_workers": 65'),
-        ('"min_workers": 1', '"min_workers": true'),
-        ('"fault": null', '"fault": 1'),
-        ('"members"', '"memberz"'),
+        *(
+            (OLD.replace("advance 0 end", it), "steps[1]")
+            for it in ("advance 0", "advance end", "kill 0 now", "fly 0", "")
+        ),
+        (OLD.replace("start ours", "start theirs"), "steps[0]"),
+        (OLD.replace("start ours", "start 0 ours"), "steps[0]"),
+        (OLD.replace('"advance 0 end"', "7"), "steps[1]"),
+        (OLD.replace('"members": 1', '"members": 2'), "members"),
+        (OLD.replace('"members": 1', '"members": 3.0'), "members"),
+        (OLD.replace('"min_workers": 1', '"min_workers": 3'), "min_"),
+        (OLD.replace('1, "max_workers": 2', '65, "max_workers": 65'), "min_"),
+        (OLD.replace('"min_workers": 1', '"min_workers": true'), "min_workers"),
+        (OLD.replace("null", "1"), "fault"),
+        (OLD.replace("members", "memberz"), "memberz"),
+        (NEW.replace('"version": 2', '"version": 3'), "version"),
+        (NEW.replace("real", "simulated"), "cluster"),
+        (NEW.replace("handler", "agent", 1), "steps[0].start.spec.kind"),
+        (NEW.replace("handler", "agent"), "steps[2]"),
+        (NEW.replace("joined", "sometime"), "steps[1].fault.within"),
+        (NEW.replace("next_rendezvous", "serve"), "steps[2].call.method"),
+        (NEW.replace('"pause"', '"pause", "seconds": 3'), "steps[3].fault.seconds"),
+        (NEW.replace('"pause"', '"pause", "at_request": 3'), "steps[3].fault.at_request"),
     ],
+    ids=lambda text: text if len(text) < 40 else "",
 )
-def test_what_is_no_script_is_refused(old: str, new: str) -> None:
-    assert scripts.loads(GOOD).steps == (Step("start", None, OURS), Step("advance", 0, "end"))
-    with pytest.raises(ValueError, match="not a s"):
-        scripts.loads(GOOD.replace(old, new, 1))
-
-
-# --- judges -----------------------------------------------------------------------------------------------------------
-
-
-def seat(number: int, kind: str = OURS) -> NodeController:
-    one = NodeController(number, kind)
-    one.calls = 1
-    return one
-
-
-def exchange(before: dict[str, Any] | None, after: dict[str, Any], key: str = ACTIVE) -> Exchange:
-    form = {"value": json.dumps(after), **({} if before is None else {"prevValue": json.dumps(before)})}
-    return Exchange(0, "PUT", f"/v2/keys{key}", key, form)
+def test_an_error_in_a_schedule_names_its_field(text, field):
+    with pytest.raises(ValueError, match=field.replace("[", r"\[")):
+        load_schedule(text)
 
 
 SETUP = {"status": "setup"}
 OPEN = {"status": "joinable", "version": "4", "participants": []}
 ONE_IN = {**OPEN, "participants": [0]}
 FROZEN = {"status": "frozen", "version": "4", "participants": [0, 1], "keep_alives": ["/a"]}
+UNCONFIRMED = {**FROZEN, "keep_alives": []}
 FINAL = {**FROZEN, "status": "final", "keep_alives": ["/a", "/b"], "num_workers_waiting": 0}
+CLOSED = {**FINAL, "status": "closed"}
+RANK_0 = Met(0, 4, 0, 2, "h:1")
 
 
-def judge() -> Judge:
-    return EtcdJudge(1, 3, closed_ttl=3)
+def new_monitor(kind=OURS):
+    return EtcdMonitor(replace(JOB, kind=kind), closed_ttl_s=3)
 
 
-def sight(document: dict[str, Any] | None, leases=("/a", "/b")) -> RunSnapshot:
-    """Of an etcd that holds these."""
-    children = [SimpleNamespace(key=key) for key in leases]
-    node = document and SimpleNamespace(value=json.dumps(document), children=children)
-    return Etcd(SimpleNamespace(node=lambda _: node), "x", Script(1, 3)).sight()
+def new_node(kind=OURS, **fields):
+    return HandlerNode("A", kind, **{"call": "next_rendezvous", **fields})
 
 
-def found(one: Judge) -> list[tuple[str, str, str]]:
-    return [(finding.judge, finding.defect, finding.blame) for finding in one.findings]
+def protocol(state=None, leases=("/a", "/b")):
+    entry = state and SimpleNamespace(value=json.dumps(state), children=[SimpleNamespace(key=key) for key in leases])
+    return Etcd(SimpleNamespace(prefix="/p", get=lambda key: entry), "x", JOB)
 
 
-def write(
-    one: Judge, by: NodeController, before: dict[str, Any] | None, after: dict[str, Any], *, lost: bool = False
-) -> None:
-    one.wrote(by, exchange(before, after), lost=lost)
-    one.saw(sight(after), 0.0)
+def snapshot(*contents):
+    return protocol(*contents).read_snapshot()
 
 
-def test_a_run_as_it_should_be_is_no_finding() -> None:
-    one, first, second = judge(), seat(0), seat(1)
-    write(one, first, SETUP, OPEN)
-    write(one, first, OPEN, ONE_IN)
-    write(one, second, ONE_IN, {**FROZEN, "keep_alives": []})
-    write(one, first, {**FROZEN, "keep_alives": []}, FROZEN)
-    write(one, second, FROZEN, FINAL)
-    for number, each in enumerate((first, second)):
-        one.met(each, Met(0, 4, number, 2, "h:1"))
-    rows = [[4, 0, 2], [4, 1, 2]]
-    first.value = second.value = {"rows": rows, "sum": 3}
-    assert one.proved([first, second], 4)
-    assert one.findings == []
-
-
-@pytest.mark.parametrize(
-    ("met", "name"),
-    [
-        (Met(0, 4, 0, 2, "h:1"), "RankUnique"),
-        (Met(0, 4, 1, 3, "h:1"), "WorldAgree"),
-        (Met(0, 4, 1, 2, "h:2"), "OneAddress"),
-        (Met(0, 5, 2, 2, "h:1"), "RanksDense"),
-        (Met(0, 5, 0, 4, "h:1"), "WorldBounds"),
-    ],
-)
-def test_what_next_rendezvous_must_not_return(met: Met, name: str) -> None:
-    one = judge()
-    one.met(seat(0), Met(0, 4, 0, 2, "h:1"))
-    one.met(seat(1), met)
-    assert name in [finding.judge for finding in one.findings]
-
-
-def test_upstream_spoils_a_version_and_ours_is_not_to_blame() -> None:
-    one, theirs, ours = judge(), seat(0, UPSTREAM), seat(1)
-    write(one, theirs, FROZEN, {**FINAL, "keep_alives": ["/a", "/a"]})
-    one.met(theirs, Met(0, 4, 0, 2, "h:1"))
-    one.met(ours, Met(0, 4, 0, 2, "h:1"))
-    assert [finding.blame for finding in one.findings if finding.blame == OURS] == []
-    assert one.spoilt == {4}
-
-
-def test_in_a_version_that_nobody_spoilt_ours_is_to_blame() -> None:
-    one = judge()
-    one.met(seat(1), Met(0, 4, 0, 2, "h:1"))
-    one.met(seat(0, UPSTREAM), Met(0, 4, 0, 2, "h:1"))
-    assert found(one) == [("RankUnique", "", OURS)]
-
-
-def test_final_without_all_is_l_k_if_a_confirmation_was_lost() -> None:
-    for lost, defect in ((True, "L-K"), (False, "")):
-        one, by = judge(), seat(0, UPSTREAM)
-        write(one, by, {**FROZEN, "keep_alives": []}, FROZEN, lost=lost)
-        write(one, by, FROZEN, {**FINAL, "keep_alives": ["/a", "/a"]})
-        assert found(one) == [("FinalAllConfirmed", defect, UPSTREAM)]
-
-
-def test_joining_twice_in_one_call_is_l_j_if_a_join_was_lost() -> None:
-    for lost, defect in ((True, "L-J"), (False, "")):
-        one, by = judge(), seat(0, UPSTREAM)
-        write(one, by, OPEN, ONE_IN, lost=lost)
-        write(one, by, ONE_IN, {**FROZEN, "keep_alives": []})
-        assert found(one) == [("JoinOnce", defect, UPSTREAM)]
-
-
-def test_ours_may_let_others_in_again_and_again_but_nobody_twice() -> None:
-    one, leader = judge(), seat(0)
-    joined = [{**ONE_IN, "participants": [*range(size)], "owners": dict(enumerate("abc"[:size]))} for size in (1, 2, 3)]
-    write(one, leader, joined[0], joined[1])
-    write(one, leader, joined[1], joined[2])
-    assert one.findings == []
-    write(one, leader, joined[1], {**joined[2], "owners": dict(enumerate("abb"))})
-    assert found(one) == [("JoinOnce", "", OURS)]
-
-
-def test_a_waiter_counted_twice_is_l_m_if_an_announcement_was_lost_and_l_c_after_cuts() -> None:
-    for lost, cuts, defect in ((True, 0, "L-M"), (False, 1, "L-C"), (False, 0, "")):
-        one, by = judge(), seat(2, UPSTREAM)
-        by.cuts = cuts
-        waiting = {**FINAL, "num_workers_waiting": 1}
-        write(one, by, FINAL, waiting, lost=lost)
-        write(one, by, waiting, {**FINAL, "num_workers_waiting": 2})
-        assert found(one) == [("CountMatchesWaiters", defect, UPSTREAM)]
-
-
-def test_a_dead_waiter_that_still_counts_is_l_b() -> None:
-    one, by = judge(), seat(2, UPSTREAM)
-    write(one, by, FINAL, {**FINAL, "num_workers_waiting": 1})
-    one.waited([by], bool)
-    assert one.findings == []
-    by.alive = False
-    one.waited([by], bool)
-    assert found(one) == [("CountMatchesWaiters", "L-B", UPSTREAM)]
-
-
-def test_who_is_overtaken_and_dies_of_it_is_l_o() -> None:
-    for by, defect in ((0, ""), (1, "L-O")):
-        one, first = judge(), seat(0, UPSTREAM)
-        for each in (first, seat(by, UPSTREAM)):
-            one.wrote(each, asked(ACTIVE, value=json.dumps(SETUP), prevExist="false"), lost=False)
-        first.call = "meet"
-        one.raised(first, {"kind": "RendezvousError", "documented": True, "text": "worker needs to die"}, sight(FINAL))
-        assert found(one) == [("NoFatalRace", defect, UPSTREAM)]
-
-
-def test_a_number_published_twice() -> None:
-    one = judge()
-    write(one, seat(0, UPSTREAM), SETUP, OPEN)
-    one.forget()
-    write(one, seat(1, UPSTREAM), SETUP, OPEN)
-    assert found(one) == [("VersionNeverReused", "L-A", UPSTREAM)]
-
-
-def test_closed_is_final_until_its_life_time_is_over() -> None:
-    for later, with_directory, judges in ((1.0, False, ["ClosedIsFinal"]), (1.0, True, []), (3.0, False, [])):
-        one = judge()
-        write(one, seat(0), FINAL, {**FINAL, "status": "closed"})
-        one.closing = 0.0
-        if with_directory:  # which PyTorch's class gives a TTL (L-A)
-            one.forget()
-        one.saw(sight(None), later)
-        one.raised(
-            seat(1), {"kind": "RendezvousClosedError", "documented": True, "text": "told before"}, RunSnapshot(ABSENT)
-        )
-        assert [finding.judge for finding in one.findings] == judges
-
-
-def test_who_closed_a_run_for_ever_is_to_blame() -> None:
-    one = judge()
-    write(one, seat(0), FROZEN, FINAL)
-    write(one, seat(1, UPSTREAM), FINAL, {**FINAL, "status": "closed"})
-    one.reused()
-    assert found(one) == [("ClosedExpires", "L-E", UPSTREAM)]
-
-
-@pytest.mark.parametrize(
-    ("kind", "documented", "name"),
-    [
-        ("EtcdKeyNotFound", False, "OnlyDocumented"),
-        ("RendezvousStateError", True, "NoFatalRace"),
-        ("RendezvousClosedError", True, "ClosedIsFinal"),
-        ("RendezvousTimeoutError", True, "BoundedCalls"),
-        ("RendezvousConnectionError", True, None),
-    ],
-)
-def test_errors(kind: str, documented: bool, name: str | None) -> None:
-    one, by = judge(), seat(0)
-    by.call = "meet"
-    one.raised(by, {"kind": kind, "documented": documented, "text": ""}, sight(FINAL))
-    assert [finding.judge for finding in one.findings] == ([] if name is None else [name])
-
-
-def objection(one: Judge, value: int, seen: RunSnapshot, *, isolated: bool = False) -> str:
-    by = NodeController(0, OURS, member=Met(0, 4, 0, 2, "h:1"), value=value, isolated=isolated)
-    return (one.objection(by, "look", seen) or [""])[0]
-
-
-@pytest.mark.parametrize(
-    ("seen", "untold", "told"),
-    [
-        (sight(FINAL), "", "ToldForNothing"),
-        (sight(FINAL, ["/a"]), "Told", ""),
-        (sight({**FINAL, "version": "5"}), "Told", ""),
-        (sight(None), "Told", ""),
-        (sight(SETUP), "Told", ""),
-        (sight({**FINAL, "num_workers_waiting": 1}), "", ""),
-        (sight({**FINAL, "version": "5", "status": "closed"}), "", ""),
-    ],
-)
-def test_a_member_is_told_when_it_must_be_and_only_then(seen: RunSnapshot, untold: str, told: str) -> None:
-    assert [objection(judge(), value, seen) for value in (0, 1)] == [untold, told]
-    assert [objection(judge(), value, seen, isolated=True) for value in (0, 1)] == ["", "ToldForNothing"]
-
-
-def test_members_of_a_closed_version_finish_their_work_whatever_comes_later() -> None:
-    one = judge()
-    write(one, seat(0), FINAL, {**FINAL, "status": "closed"})
-    assert objection(one, 0, sight(SETUP)) == ""
-
-
-@pytest.mark.parametrize("value", [{"rows": [[4, 0, 2]], "sum": 1}, "Connection closed by peer"])
-def test_a_group_that_gathers_something_else(value: Any) -> None:
-    one = judge()
-    assert not one.proved([NodeController(0, OURS, value=value)], 4)
-    assert found(one) == [("Group", "", OURS)]
-
-
-def test_every_rule_names_a_defect_of_the_register() -> None:
-    from rallypoint.defects.scenarios import DEFECTS
-
-    names = {defect for backend in backends().values() for _, defect, _ in backend.judge_type.rules}
-    assert set(BREAKING) <= names <= set(DEFECTS)
-
-
-@pytest.mark.parametrize(
-    ("name", "losses", "forgotten", "dead", "defect"),
-    [
-        ("NoFatalRace", ["PUT version_counter"], True, False, "L-L"),
-        ("NoFatalRace", [], True, False, "L-A"),
-        ("NoFatalRace", [], False, False, ""),
-        ("RankUnique", ["PUT version_counter"], True, False, "L-A"),
-        ("Group", ["PUT version_counter"], True, False, ""),
-        ("Told", [], False, True, "R13"),
-        ("Told", [], False, False, "L-W"),
-    ],
-)
-def test_a_rule_looks_at_judge_and_facts(name: str, losses: list, forgotten: bool, dead: bool, defect: str) -> None:
-    one = EtcdJudge(1, 3, 3, forgotten=forgotten)
-    one.find(name, "", NodeController(0, UPSTREAM, losses=losses), dead=dead)
-    assert found(one) == [(name, defect, UPSTREAM)]
-
-
-# --- what matters at a door -------------------------------------------------------------------------------------------
-
-
-def asked(key: str, method: str = "PUT", **form: str) -> Exchange:
+def request(key, method="PUT", **form):
     return Exchange(0, method, f"/v2/keys{key}", key, form)
 
 
-def test_what_is_held() -> None:
-    def matters(exchange: Exchange, kind: str) -> bool:
-        return Etcd(None, "x", Script(1, 1)).matters(seat(0, kind), exchange)
-
-    assert matters(asked(ACTIVE, prevExist="false"), UPSTREAM)
-    assert matters(asked("/p/run_x/rdzv/v_1", prevExist="false", dir="true"), UPSTREAM)
-    assert not matters(asked("/p/run_x/rdzv/version_counter", prevExist="false"), UPSTREAM)
-    assert matters(asked("/p/run_x/rdzv/version_counter", prevExist="false"), OURS)
-    assert not matters(asked("/p/run_x/rdzv/v_1/kv/MASTER_ADDR"), OURS)
-    assert not matters(asked("/p/run_x/rdzv/v_1/alive_a", refresh="true"), OURS)
+def write(monitor, node, before, after, lost=False):
+    exchange = request(STATE_KEY, value=json.dumps(after), prevValue=json.dumps(before))
+    monitor.check_write(node, exchange, is_reply_lost=lost)
+    monitor.check_snapshot(snapshot(after), 0.0)
 
 
-def test_what_ends_a_long_poll() -> None:
-    directory = asked("/p/rdzv", "GET", wait="true", recursive="true", waitIndex="7")
-    assert concerns(directory, "/p/rdzv/v_1/alive_a", 7)
-    assert not concerns(directory, "/p/rdzv/v_1/alive_a", 6)
-    key = asked(ACTIVE, "GET", wait="true", waitIndex="7")
-    assert concerns(key, "/p/run_x", 9)  # it went with its directory
-    assert not concerns(key, "/p/run_x/rdzv/v_1", 9)
+def violated(monitor):
+    names = [name for name, invariant in HANDLER_INVARIANTS.items() if list(invariant(monitor.observations))]
+    return " ".join([*names, monitor.violation.defect if monitor.violation else ""]).strip()
 
 
-def test_leases_are_known_by_their_names() -> None:
-    def lease_of(exchange: Exchange) -> str | None:
-        Etcd(None, "x", Script(1, 1)).wrote(by := seat(0), AppliedWrite(exchange, b'"modifiedIndex":7'))
-        return by.lease or None
-
-    assert lease_of(asked("/p/v_1/rank_0")) == "/p/v_1/rank_0"
-    assert lease_of(asked("/p/v_1/waiter_a")) == "/p/v_1/waiter_a"
-    assert lease_of(asked(ACTIVE)) is None
-
-
-# --- floors -----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("name", PROFILES)
-def test_a_run_that_did_too_little_fails(name: str) -> None:
-    floors = PROFILES[name].floors
-    assert set(floors) <= set(COUNTED)
-    enough = MachineResult(HOLDS, Counter(dict(floors)))
-    assert apply_floors(enough, floors).verdict == HOLDS
-    for each in floors:
-        short = MachineResult(HOLDS, Counter({**floors, each: floors[each] - 1}))
-        assert apply_floors(short, floors).verdict == HARNESS_FAILED
-        assert short.failure == f"too little happened: {floors[each] - 1} {each}, not {floors[each]}"
+def test_a_correct_run_violates_nothing():
+    monitor = new_monitor()
+    first, second = nodes = [new_node(result={"rows": [[4, 0, 2], [4, 1, 2]], "sum": 3}) for _ in range(2)]
+    write(monitor, first, SETUP, OPEN)
+    write(monitor, first, OPEN, ONE_IN)
+    write(monitor, second, ONE_IN, UNCONFIRMED)
+    write(monitor, first, UNCONFIRMED, FROZEN)
+    write(monitor, second, FROZEN, FINAL)
+    for rank, node in enumerate(nodes):
+        monitor.check_join(node, replace(RANK_0, rank=rank))
+    assert monitor.check_group(nodes, 4)
+    assert violated(monitor) == ""
+    assert monitor.observations.ledger.tally.checked("JoinOnce") == 2
 
 
-def test_a_violation_stays_one() -> None:
-    assert apply_floors(MachineResult(VIOLATED), {"kills": 1}).verdict == VIOLATED
+@pytest.mark.parametrize("kind", [OURS, PYTORCH])
+@pytest.mark.parametrize(
+    ("join", "invariant"),
+    [
+        (RANK_0, "RankUnique"),
+        (Met(0, 4, 1, 3, "h:1"), "WorldAgree"),
+        (Met(0, 4, 1, 2, "h:2"), "OneAddress"),
+        (Met(0, 4, 2, 2, "h:1"), "RanksDense"),
+        (Met(0, 4, 1, 4, "h:1"), "WorldBounds"),
+    ],
+)
+def test_what_next_rendezvous_must_not_return_in_a_round_with_a_node_of_ours(join, invariant, kind):
+    monitor = new_monitor()
+    monitor.check_join(new_node(), RANK_0)
+    monitor.check_join(new_node(kind), join)
+    assert violated(monitor) == invariant
 
 
-def test_a_write_without_a_reply_is_placed_by_what_it_wrote() -> None:
-    backend, counter, file = Etcd(None, "x", Script(1, 1)), "/p/run_x/rdzv/version_counter", Path("trace")
-    backend.wrote(
-        seat(0), AppliedWrite(asked(counter, value="350", prevValue="348"), b'"modifiedIndex":350', {file: 4})
-    )
+def test_a_round_that_pytorch_has_corrupted_is_not_held_against_ours():
+    monitor, theirs = new_monitor(), new_node(PYTORCH)
+    write(monitor, theirs, FROZEN, {**FINAL, "keep_alives": ["/a", "/a"]})
+    monitor.check_join(theirs, RANK_0)
+    monitor.check_join(new_node(), RANK_0)
+    assert violated(monitor) == ""
+    assert monitor.observations.ledger.tally.excused("RankUnique")["pytorch_node_corrupted_the_round"] == 1
+
+
+@pytest.mark.parametrize(
+    ("states", "invariant", "after_lost_reply", "after_cut"),
+    [
+        ((UNCONFIRMED, FROZEN, {**FINAL, "keep_alives": ["/a", "/a"]}), "FinalAllConfirmed", " L-K", ""),
+        ((OPEN, ONE_IN, UNCONFIRMED), "JoinOnce", " L-J", " L-X"),
+        ([{**FINAL, "num_workers_waiting": count} for count in range(3)], "CountMatchesWaiters", " L-M", " L-C"),
+    ],
+)
+def test_a_repeated_write_is_named_by_its_cause(states, invariant, after_lost_reply, after_cut):
+    for lost, cuts, defect in (True, 0, after_lost_reply), (False, 1, after_cut), (False, 0, ""):
+        monitor, node = new_monitor(PYTORCH), new_node(PYTORCH, cuts=cuts)
+        write(monitor, node, *states[:2], lost)
+        write(monitor, node, *states[1:])
+        assert violated(monitor) == invariant + defect
+
+
+def test_our_leader_may_admit_many_nodes_but_none_twice():
+    monitor, leader = new_monitor(), new_node()
+    joined = [{**ONE_IN, "participants": [*range(size)], "owners": dict(enumerate("abc"[:size]))} for size in (1, 2, 3)]
+    write(monitor, leader, joined[0], joined[1])
+    write(monitor, leader, joined[1], joined[2])
+    assert violated(monitor) == ""
+    write(monitor, leader, joined[1], {**joined[2], "owners": dict(enumerate("abb"))})
+    assert violated(monitor) == "JoinOnce"
+
+
+@pytest.mark.parametrize(("exit_code", "expected"), [(None, ""), (-9, "CountMatchesWaiters L-B")])
+def test_a_dead_node_does_not_count_as_waiting(exit_code, expected):
+    monitor, node = new_monitor(PYTORCH), new_node(PYTORCH, exit_code=exit_code)
+    write(monitor, node, FINAL, {**FINAL, "num_workers_waiting": 1})
+    monitor.check_leases([node], bool)
+    assert violated(monitor) == expected
+
+
+@pytest.mark.parametrize(("has_lease", "expected"), [(True, ""), (False, "LeaseKept L-V")])
+def test_a_member_keeps_its_lease_through_a_restart(has_lease, expected):
+    monitor, node = new_monitor(PYTORCH), new_node(PYTORCH, member=RANK_0)
+    write(monitor, node, FROZEN, FINAL)
+    monitor.check_join(node, RANK_0)
+    monitor.store_restarted = True
+    monitor.check_leases([node], lambda lease: has_lease)
+    assert violated(monitor) == expected
+
+
+@pytest.mark.parametrize(("is_overtaken", "expected"), [(False, "NoFatalRace"), (True, "NoFatalRace L-O")])
+def test_a_node_that_fails_while_it_creates_a_round(is_overtaken, expected):
+    monitor, first = new_monitor(PYTORCH), new_node(PYTORCH)
+    for node in first, new_node(PYTORCH) if is_overtaken else first:
+        monitor.check_write(node, request(STATE_KEY, value=json.dumps(SETUP), prevExist="false"), is_reply_lost=False)
+    monitor.check_outcome(first, CallError("RendezvousError", "worker needs to die"))
+    assert violated(monitor) == expected
+
+
+def test_a_number_published_twice():
+    monitor = new_monitor(PYTORCH)
+    write(monitor, new_node(PYTORCH), SETUP, OPEN)
+    monitor.note_lost_state()
+    write(monitor, new_node(PYTORCH), SETUP, OPEN)
+    assert violated(monitor) == "VersionNeverReused L-A"
+
+
+@pytest.mark.parametrize(("now", "is_lost", "expected"), [(1, False, "ClosedIsFinal"), (1, True, ""), (3, False, "")])
+def test_a_run_stays_closed_until_its_ttl_is_over(now, is_lost, expected):
+    monitor = new_monitor()
+    write(monitor, new_node(), FINAL, CLOSED)
+    monitor.closing_since = 0.0
+    if is_lost:
+        monitor.note_lost_state()
+    monitor.check_snapshot(snapshot(None), now)
+    monitor.check_outcome(new_node(), CallError("RendezvousClosedError", "it has read the mark earlier"))
+    assert violated(monitor) == expected
+
+
+@pytest.mark.parametrize(("closer", "expected"), [(OURS, "ClosedExpires"), (PYTORCH, "")])
+def test_the_node_that_has_closed_a_run_for_ever_is_responsible(closer, expected):
+    monitor = new_monitor()
+    write(monitor, new_node(), FROZEN, FINAL)
+    write(monitor, new_node(closer), FINAL, CLOSED)
+    monitor.check_run_id_is_free()
+    assert violated(monitor).removesuffix(" L-E") == expected
+
+
+@pytest.mark.parametrize(
+    ("node", "outcome", "expected"),
+    [
+        (new_node(), CallError("EtcdKeyNotFound", "", is_documented=False), "OnlyDocumented"),
+        (new_node(), CallError("RendezvousStateError", ""), "NoFatalRace"),
+        (new_node(), CallError("RendezvousClosedError", ""), "ClosedIsFinal"),
+        (new_node(), CallError("RendezvousTimeoutError", ""), "BoundedCalls"),
+        (new_node(), CallError("RendezvousConnectionError", ""), ""),
+        (new_node(runs_freely=True), CallError("RendezvousConnectionError", ""), "NoFatalRace"),
+        (new_node(call="set_closed"), CallError("RendezvousConnectionError", ""), "ClosingCloses L-D"),
+        (new_node(call="shutdown"), False, "ClosingCloses L-D"),
+        (new_node(call="shutdown"), True, ""),
+    ],
+)
+def test_how_a_call_must_not_end(node, outcome, expected):
+    monitor = new_monitor()
+    monitor.check_outcome(node, outcome)
+    assert violated(monitor) == expected
+
+
+def answer(monitor, seen, waiting, **fields):
+    node = new_node(member=RANK_0, result=waiting, **fields)
+    if (expected := monitor.expected_answer(node, Method.COUNT_WAITING, seen)) is not None:
+        monitor.check_answer(node, Method.COUNT_WAITING, seen, expected)
+    return violated(monitor)
+
+
+@pytest.mark.parametrize(
+    ("seen", "if_zero", "if_one"),
+    [
+        (snapshot(FINAL), "", "ToldForNothing"),
+        (snapshot(FINAL, ["/a"]), "Told R13", ""),
+        (snapshot({**FINAL, "version": "5"}), "Told L-W", ""),
+        (snapshot(None), "Told L-W", ""),
+        (snapshot(SETUP), "Told L-W", ""),
+        (snapshot({**FINAL, "num_workers_waiting": 1}), "", ""),
+        (snapshot({**CLOSED, "version": "5"}), "", ""),
+    ],
+)
+def test_a_member_is_told_when_it_must_be_and_only_then(seen, if_zero, if_one):
+    assert [answer(new_monitor(), seen, waiting) for waiting in (0, 1)] == [if_zero, if_one]
+    assert [answer(new_monitor(), seen, waiting, is_cut_off=True) for waiting in (0, 1)] == ["", "ToldForNothing"]
+
+
+def test_members_of_a_closed_round_finish_their_work_whatever_comes_later():
+    monitor = new_monitor()
+    write(monitor, new_node(), FINAL, CLOSED)
+    assert answer(monitor, snapshot(SETUP), 0) == ""
+
+
+@pytest.mark.parametrize("result", [{"rows": [[4, 0, 2]], "sum": 1}, CallError("RuntimeError", "closed by peer")])
+def test_a_group_that_gathers_something_else(result):
+    monitor = new_monitor()
+    assert not monitor.check_group([new_node(result=result)], 4)
+    assert violated(monitor) == "Group"
+
+
+def test_every_named_defect_is_in_the_register():
+    rules = [rule for each in PROTOCOLS.values() for rule in each.monitor_type.known_defects]
+    assert set(BREAKING_DEFECTS) <= {defect for _, defect, _ in rules} <= set(DEFECTS)
+    assert {invariant for invariant, _, _ in rules} <= HANDLER_INVARIANTS.keys()
+
+
+@pytest.mark.parametrize("expected", ["NoFatalRace L-L", "RankUnique L-A", "Group"])
+def test_the_first_matching_defect_is_named(expected):
+    monitor = new_monitor(PYTORCH)
+    monitor.note_lost_state()
+    monitor.expect(expected.split()[0], False, "wrong", new_node(PYTORCH, lost_replies=["PUT version_counter"]))
+    assert violated(monitor) == expected
+
+
+def test_which_requests_are_held():
+    is_ordered, ours, theirs = protocol().is_ordered, new_node(), new_node(PYTORCH)
+    assert is_ordered(theirs, request(STATE_KEY, prevExist="false"))
+    assert is_ordered(theirs, request("/p/run_x/rdzv/v_1", prevExist="false", dir="true"))
+    assert not is_ordered(theirs, request("/p/run_x/rdzv/version_counter", prevExist="false"))
+    assert is_ordered(ours, request("/p/run_x/rdzv/version_counter", prevExist="false"))
+    assert not is_ordered(ours, request("/p/run_x/rdzv/v_1/kv/MASTER_ADDR"))
+    assert not is_ordered(ours, request("/p/run_x/rdzv/v_1/alive_a", refresh="true"))
+
+
+def test_what_ends_a_long_poll():
+    directory = request("/p/rdzv", "GET", wait="true", recursive="true", waitIndex="7")
+    assert ends_long_poll(directory, "/p/rdzv/v_1/alive_a", 7)
+    assert not ends_long_poll(directory, "/p/rdzv/v_1/alive_a", 6)
+    key = request(STATE_KEY, "GET", wait="true", waitIndex="7")
+    assert ends_long_poll(key, "/p/run_x", 9)  # The key is removed with its directory.
+    assert not ends_long_poll(key, "/p/run_x/rdzv/v_1", 9)
+
+
+@pytest.mark.parametrize("key", ["/p/v_1/rank_0", "/p/v_1/waiter_a", STATE_KEY])
+def test_leases_are_known_by_their_names(key):
+    protocol().note_write(node := new_node(), AppliedWrite(request(key), b'"modifiedIndex":7'))
+    assert node.lease == ("" if key == STATE_KEY else key)
+
+
+def test_a_write_without_a_reply_is_placed_by_what_it_wrote():
+    run, counter, file = protocol(), "/p/run_x/rdzv/version_counter", Path("trace")
+    exchange = request(counter, value="350", prevValue="348")
+    run.note_write(new_node(), AppliedWrite(exchange, b'"modifiedIndex":350', {file: 4}))
     requests = [etcd.Cas(counter, "348", "350"), etcd.Create(counter, "348"), *[etcd.Cas(counter, "348", "350")] * 2]
-    history = [Record(number, MEET, request, None, 0) for number, request in enumerate(requests)]
+    history = [Record(number, MEET, each, None, 0) for number, each in enumerate(requests)]
     source = SimpleNamespace(path=file, history=history, lines=[3, 5, 7, 9])
-    assert [item.index for item in backend.history(source)] == [0, 0, 350, 0]
+    assert [item.index for item in run.complete_trace(source)] == [0, 0, 350, 0]
+
+
+def campaign_of(result, floors):
+    """Return the result of a campaign of two jobs, each of which has this result."""
+
+    class Scripted(HandlerTarget):
+        def in_session(self, work):
+            return work(None)
+
+        def play(self, generator, job):
+            return result
+
+    return search([Scripted(ETCD, floors=floors)], 2, 0)[ETCD]
+
+
+@pytest.mark.parametrize(
+    ("floor", "verdict", "jobs", "failure"),
+    [(2, "holds", 2, ""), (3, "holds", 10, ""), (51, "harness failed", 50, "too little happened: 50 kills, not 51")],
+)
+def test_a_campaign_below_its_floors_is_extended_and_then_fails(floor, verdict, jobs, failure):
+    result = campaign_of(Result(Counter(processes=1, kills=1)), {"kills": floor})
+    assert (result.verdict, result.counts["processes"], result.failure) == (verdict, jobs, failure)
+
+
+def test_a_violation_below_the_floors_stays_one():
+    result = campaign_of(Result(violations=[Violation("Told", "", Schedule(JOB))]), {"kills": 1})
+    assert (result.verdict, result.errors) == ("violated", [])
+
+
+def test_a_profile_has_the_floors_that_its_jobs_can_reach():
+    assert FLOORS.keys() - COUNTED == {"events validated", "kinds of steps"}
+    assert {len(row) for row in FLOORS.values()} == {len(PROFILES)}
+    assert HandlerTarget(ETCD).with_profile("deep").floors.keys() == FLOORS.keys()
+    assert FLOORS.keys() - HandlerTarget(C10D).with_profile("deep").floors.keys() == {
+        "cleared",
+        "reuses",
+        "kinds of steps",
+    }

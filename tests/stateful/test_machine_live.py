@@ -1,179 +1,155 @@
-"""The machine for real: PyTorch's defects shown and named, step by step, every time; ours without any of them."""
-
-from __future__ import annotations
+"""Bare handlers on etcd v2, step by step: PyTorch's show their defects, ours do not, and planted bugs are found."""
 
 import json
 import math
 import re
 import socket
-from collections import Counter
-from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
+from handler_jobs import ETCD, ETCD3, ETCD_V2, outcome, play_all, schedule, with_ttl
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
-from rallypoint.live.machine import player
-from rallypoint.live.machine import script as scripts
-from rallypoint.live.machine.draw import JobSpace
-from rallypoint.live.machine.etcd import Etcd
-from rallypoint.live.machine.find import BREAKING, LEAST, find_pytorch_defects
-from rallypoint.live.machine.judge import Finding
-from rallypoint.live.machine.run import in_session
-from rallypoint.live.machine.script import OURS, UPSTREAM, Script
-from rallypoint.live.machine.servers import LiveEtcd
-from rallypoint.live.machine.session import Session
 from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.traces.record import Record
 from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.live.traces.timeline import timeline
+from rallypoint.testing import Fault, FaultKind, validation
+from rallypoint.testing.campaign import search
+from rallypoint.testing.handlers import run
+from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
+from rallypoint.testing.handlers.servers import OwnEtcd
+from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.results import Result
+from rallypoint.testing.schedule import load_schedule
 
 pytestmark = pytest.mark.ci
 
-Play = Callable[[Script], "tuple[Finding | None, Counter[str]]"]
-
-
-def script(size: tuple[int, int], steps: str, **more) -> Script:
-    text = {"min_workers": size[0], "max_workers": size[1], **more}
-    return scripts.loads(json.dumps({**text, "steps": [step.strip() for step in steps.split(",")]}))
-
-
-def played(session: Session, one: Script) -> tuple[Finding | None, Counter[str]]:
-    """What was found, and what has happened."""
-    session.jobs, before = session.jobs._replace(kinds=tuple(one.kinds)), +session.counts
-    return session.play(one)[0], session.counts - before
+OLD_SCHEDULES = json.loads(Path(__file__).with_name("old_schedules.json").read_text())
+"""One case for each kind of step, with the verdict and the faults that release ee20036 has reported."""
 
 
 @pytest.fixture(scope="module")
-def session() -> Iterator[Session]:
-    with closing(ForkServer()) as nursery, closing(LiveEtcd(1, nursery)) as etcd:
-        yield Session(etcd, nursery, JobSpace())
-
-
-@pytest.fixture
-def play(session: Session) -> Play:
-    return lambda one: played(session, one)
+def play():
+    target = HandlerTarget(ETCD)
+    with closing(ForkServer()) as fork_server, closing(OwnEtcd(1, fork_server)) as etcd:
+        yield partial(target.play, target.generator_on(etcd, fork_server))
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step of these scripts is carried out to its end, however long a request takes."""
-    monkeypatch.setattr(player, "PAUSE", math.inf)
+def patient(monkeypatch):
+    """Each step is performed to its end, however long a request takes."""
+    monkeypatch.setattr(run, "SLOW_REQUEST_S", math.inf)
 
 
-@pytest.fixture
-def steady(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Our nodes keep their leases if they stall for a second."""
-    monkeypatch.setitem(Etcd.options, "keep_alive_ttl", 3)
-    monkeypatch.setattr(Etcd, "ttl", 3)
+@pytest.mark.parametrize("kind", OLD_SCHEDULES)
+def test_an_old_schedule_has_its_old_verdict(play, kind):
+    case = OLD_SCHEDULES[kind]
+    converted = load_schedule(json.dumps(case["schedule"]))
+    assert load_schedule(converted.dumps()) == converted
+    result = play(converted) if converted.job.store_members == 1 else play_all({kind: converted})[kind]
+    assert outcome(result) == case["verdict"]
+    assert {name: result.counts[name] for name in case["faults"]} == case["faults"]
+    if case["verdict"] == "holds":  # Only the steps that had an effect are recorded.
+        assert converted.steps[-1] in load_schedule(result.runs[0].schedule).steps
 
 
-MEET = "start K, advance 0 end"
-BOTH = f"{MEET}, start K, advance 1 end, advance 0 end, advance 1 end, advance 0 end, advance 1 end"
+JOIN = "start K, advance 0 end"
+BOTH = f"{JOIN}, start K, advance 1 end, advance 0 end, advance 1 end, advance 0 end, advance 1 end"
 DEFECTS = {
     "L-L": ((1, 1), "start K, lose_reply 0 2, advance 0 end"),
-    "L-J": ((2, 2), "start K, advance 0 write, advance 0 write, advance 0 write, advance 0 write, lose_reply 0 1, "
-            "advance 0 end"),
-    "L-K": ((2, 2), f"{MEET}, start K, advance 1 write, advance 1 write, lose_reply 0 2, advance 0 end"),
-    "L-M": ((1, 2), f"{MEET}, start K, lose_reply 1 2, advance 1 end"),
-    "L-W": ((1, 2), f"{MEET}, start K, expire_lease 0, advance 1 end, look 0"),
-    "L-A": ((1, 2), f"{MEET}, expire directory, start K, advance 1 end"),
-    "L-B": ((1, 2), f"{MEET}, start K, advance 1 end, kill 1, wait"),
-    "L-E": ((1, 1), f"{MEET}, close 0, reuse"),
-}  # fmt: skip
+    "L-J": ((2, 2), f"start K, {'advance 0 write, ' * 4}lose_reply 0 1, advance 0 end"),
+    "L-K": ((2, 2), f"{JOIN}, start K, advance 1 write, advance 1 write, lose_reply 0 2, advance 0 end"),
+    "L-M": ((1, 2), f"{JOIN}, start K, lose_reply 1 2, advance 1 end"),
+    "L-W": ((1, 2), f"{JOIN}, start K, expire_lease 0, advance 1 end, look 0"),
+    "L-A": ((1, 2), f"{JOIN}, expire directory, start K, advance 1 end"),
+    "L-B": ((1, 2), f"{JOIN}, start K, advance 1 end, kill 1, wait"),
+    "L-E": ((1, 1), f"{JOIN}, close 0, reuse"),
+}
 QUICK = ("L-L", "L-J", "L-K", "L-M", "L-W", "L-A")
 
 
 @pytest.mark.parametrize("defect", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("L-B", "L-E"))])
-def test_upstream_shows_it_and_ours_does_not(play: Play, defect: str) -> None:
-    size, steps = DEFECTS[defect]
-    finding, _ = play(script(size, steps.replace("K", UPSTREAM)))
-    assert finding is not None
-    assert finding.defect == defect
-    finding, counts = play(script(size, steps.replace("K", OURS)))
-    assert finding is None, finding
-    assert counts["groups"] >= 1  # it has healed
+def test_upstream_shows_it_and_ours_does_not(play, defect):
+    assert outcome(play(schedule(*DEFECTS[defect], "upstream"))).split()[-1] == defect
+    result = play(schedule(*DEFECTS[defect]))
+    assert outcome(result) == "holds"
+    assert result.counts["groups"] >= 1
 
 
-def test_a_run_is_drawn_with_what_was_done_to_it(session: Session, play: Play) -> None:
-    play(script((1, 2), f"{MEET}, lose_reply 0 1, start K, kill 0".replace("K", OURS)))
-    run = session.runs[-1]
-    assert scripts.loads(run.schedule).steps[-1] == scripts.Step("kill", 0)
-    told = [(event.worker, event.action) for event in run_events(run) if event.worker == "node 0"]
-    assert told[:3] == [("node 0", "Look"), ("node 0", "Read"), ("node 0", "Create")]
-    assert told.index(("node 0", "returns")) < told.index(("node 0", "kill")) == len(told) - 1
-    assert not [event for event in run_events(run) if socket.gethostname() + "-" in "".join(map(str, event))]
+def test_the_diagram_of_a_run_shows_its_faults(play):
+    [recorded] = play(schedule((1, 2), f"{JOIN}, lose_reply 0 1, start K, kill 0, kill 0, stop 7")).runs
+    assert load_schedule(recorded.schedule).steps[-1] == Fault(FaultKind.KILL, "0")
+    actions = [event.action for event in run_events(recorded) if event.worker == "node 0"]
+    assert actions[:3] == ["Look", "Read", "Create"]
+    assert actions.index("returns") < actions.index("kill") == len(actions) - 1
+    assert not [event for event in run_events(recorded) if socket.gethostname() + "-" in "".join(map(str, event))]
 
 
-def test_the_same_script_is_the_same_failure_each_time(play: Play) -> None:
-    size, steps = DEFECTS["L-K"]
-    found = [play(script(size, steps.replace("K", UPSTREAM)))[0] for _ in range(3)]
-    assert found[0] is not None
-    assert found[0].defect == "L-K"
-    assert found[0] == found[1] == found[2]
+def test_the_same_schedule_is_the_same_failure_each_time(play):
+    [summary] = {play(schedule(*DEFECTS["L-K"], "upstream")).violations[0].summary for _ in range(3)}
+    assert summary.endswith("[L-K]")
 
 
-def test_a_script_is_played_again_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    size, steps = DEFECTS["L-L"]
-    file, report = tmp_path / "script.json", tmp_path / "report.json"
-    file.write_text(scripts.dumps(script(size, steps.replace("K", UPSTREAM))))
+def test_a_schedule_is_played_again_from_its_file(tmp_path, capsys):
+    file, report = tmp_path / "schedule.json", tmp_path / "report.json"
+    file.write_text(schedule(*DEFECTS["L-L"], "upstream").dumps())
     assert main(["replay", str(file), "--json", str(report)]) == 1
     assert "worker needs to die. [L-L]" in capsys.readouterr().out
-    assert json.loads(report.read_text())["finding"]["defect"] == "L-L"
+    finding = json.loads(report.read_text())["finding"]
+    assert finding.pop("text").endswith("worker needs to die.")
+    assert finding == {"judge": "NoFatalRace", "blame": "upstream", "defect": "L-L"}
 
 
-FAULTY = {
-    "rank_always_zero": ("RankUnique", (2, 2), BOTH),
-    "ranks_rotated": ("Model", (2, 2), BOTH),
-    "never_told": ("Told", (1, 2), f"{MEET}, start K, expire_lease 0, advance 1 end, look 0"),
-    "compare_dropped": ("Model", (2, 2), "start K, advance 0 write, advance 0 write, expire document, start K, "
-                        "advance 1 end, advance 0 end, advance 1 end"),
-    "never_left": ("LeavingLeaves", (1, 1), f"{MEET}, leave 0, wait"),
-    "always_closed": ("ClosedIsTold", (1, 1), MEET),
-    "never_closed": ("ClosedIsTold", (1, 1), f"{MEET}, close 0"),
-}  # fmt: skip
+RACE = "start K, start K, run"
+OVERTAKEN = "start K, advance 0 write, advance 0 write, expire document, start K, advance 1 end, advance 0 end"
+PLANTED = {
+    "ranks_rotated": ("Model", schedule((2, 2), BOTH)),
+    "compare_dropped": ("Model", schedule((2, 2), f"{OVERTAKEN}, advance 1 end")),
+    "never_left": ("LeavingLeaves", with_ttl(schedule((1, 1), f"{JOIN}, leave 0, wait"), 3)),
+    "always_closed": ("ClosedIsTold", schedule((1, 1), JOIN)),
+    "never_told": (
+        "EventuallyTold",
+        replace(schedule((1, 2), f"{RACE}, kill 1", last_call=9), only=("EventuallyTold",)),
+    ),
+}
 
 
-@pytest.mark.parametrize("fault", FAULTY)
-def test_a_fault_planted_in_ours_is_found(play: Play, fault: str, request: pytest.FixtureRequest) -> None:
-    if fault == "never_left":  # It shows only in a lease that stays.
-        request.getfixturevalue("steady")
-    name, size, steps = FAULTY[fault]
-    finding, _ = play(script(size, steps.replace("K", OURS), fault=fault))
-    assert finding is not None
-    assert finding.blame == OURS
-    assert name in ("", finding.judge)
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_bug_planted_in_ours_is_found(play, bug):
+    invariant, given = PLANTED[bug]
+    assert outcome(play(replace(given, job=replace(given.job, bug=bug)))) == invariant
 
 
-def test_who_leaves_and_who_asks_whether_the_run_is_closed_without_a_fault(play: Play) -> None:
-    steps = f"{MEET}, leave 0, wait, meet 0, advance 0 end, close 0"
-    finding, counts = play(script((1, 1), steps.replace("K", OURS)))
-    assert finding is None, finding
-    assert counts["groups"] == 2
+def test_a_node_leaves_joins_again_and_closes(play):
+    result = play(schedule((1, 1), f"{JOIN}, leave 0, wait, meet 0, advance 0 end, close 0"))
+    assert (outcome(result), result.counts["groups"]) == ("holds", 2)
+    assert {"LeavingLeaves", "ClosingCloses", "ClosedIsTold", "Model"}.isdisjoint(result.tally.not_checked)
+    assert "ClosedExpires" in result.tally.not_checked
 
 
-def test_a_job_that_does_not_heal_is_found(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(player, "HEALING", 5.0)
-    finding, _ = play(script((1, 1), MEET.replace("K", OURS), fault="confirm_skipped"))
-    assert finding is not None
-    assert finding.judge == "EventuallyFinal"
+def test_a_job_that_does_not_recover_is_found(play, monkeypatch):
+    monkeypatch.setattr(run, "RECOVERY_TIMEOUT_S", 5.0)
+    assert outcome(play(schedule((1, 1), JOIN, fault="confirm_skipped"))) == "EventuallyFinal"
 
 
-def test_tlc_judges_what_was_played(session: Session, play: Play) -> None:
-    one = script((2, 2), BOTH.replace("K", OURS))
-    assert play(one)[0] is None
-    recorded, line = session.unjudged[-1]
-    assert recorded.steps[:4] == one.steps[:4]
-    items = [replace(item, met=(item.met[0], 0, 2)) if item.kind == "met" else item for item in line.trace.items]
-    judged = Session(None, session.nursery, JobSpace(), unjudged=[(one, line)])
-    judged.validate()
-    assert judged.counts["events validated"] == len(items) >= 20
-    judged.unjudged = [(one, line), (one, replace(line, trace=replace(line.trace, items=items)))]
-    assert not judged.failures
-    judged.validate()
-    assert re.match(r"TLC: .* refuses the returned rank", str(judged.smallest()[0]))
+def test_tlc_accepts_what_was_played_and_rejects_a_forged_rank(play, monkeypatch):
+    honest = play(schedule((2, 2), BOTH))
+    rejoined = play(schedule((1, 1), f"{JOIN}, close 0, meet 0, advance 0 end"))
+    forged = Result(replayed_runs=honest.replayed_runs)
+    timelines = [timeline(it.runs[0].rules, it.runs[0].histories) for it in (honest, rejoined)]
+    trace = timelines[0].trace
+    items = [replace(item, met=(item.met[0], 0, 2)) if item.kind == "met" else item for item in trace.items]
+    timelines.append(replace(timelines[0], trace=replace(trace, items=items)))
+    monkeypatch.setattr(validation, "timeline", lambda *_: timelines.pop(0))
+    validation.validate_requests([honest, rejoined, forged])
+    assert outcome(honest) == outcome(rejoined) == "holds"
+    assert honest.counts["events validated"] == len(items) >= 20
+    assert re.match(r"TLC: .* refuses the returned rank", forged.failure)
 
 
 EVERYTHING = (
@@ -185,89 +161,68 @@ EVERYTHING = (
 )
 
 
-def test_every_kind_of_fault_in_one_mixed_run(play: Play) -> None:
-    finding, counts = play(script((1, 3), EVERYTHING))
-    assert finding is None, finding
-    for name in ("stops", "cuts", "replies lost", "requests lost", "expiries", "restarts", "cleared", "delays"):
-        assert counts[name] >= 1, (name, counts)
-    assert counts["kills"] == 1
-    assert counts["groups"] >= 2
+def test_every_kind_of_fault_in_one_mixed_run(play):
+    result = play(schedule((1, 3), EVERYTHING))
+    assert (outcome(result), result.counts["kills"]) == ("holds", 1)
+    faults = ("stops", "cuts", "replies lost", "requests lost", "expiries", "restarts", "cleared", "delays")
+    assert result.shortfall({**dict.fromkeys(faults, 1), "groups": 2}) == ""
 
 
-@pytest.mark.usefixtures("steady")
-def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play: Play) -> None:
-    steps = f"{MEET}, start K, advance 1 end, shutdown 0, advance 1 end, reuse, start K, advance 2 end"
-    finding, counts = play(script((1, 1), steps.replace("K", OURS)))
-    assert finding is None, finding
-    assert counts["reuses"] == 1
-    assert counts["groups"] == 2
+def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play):
+    steps = f"{JOIN}, start K, advance 1 end, shutdown 0, advance 1 end, reuse, start K, advance 2 end"
+    result = play(with_ttl(schedule((1, 1), steps), 3))
+    assert (outcome(result), result.counts["reuses"], result.counts["groups"]) == ("holds", 1, 2)
 
 
-def test_L_E_what_upstream_has_closed_is_closed_for_ours_too_and_that_is_no_finding(play: Play) -> None:
+def test_L_E_what_upstream_has_closed_is_closed_for_ours_too_and_that_is_no_finding(play):
     steps = "start ours, start upstream, kill 0, advance 1 end, close 1, reuse, start ours, advance 2 end"
-    finding, counts = play(script((1, 1), steps))
-    assert finding is None, finding
-    assert counts["reuses"] == 1
+    result = play(schedule((1, 1), steps))
+    assert outcome(result) == "holds"
+    assert result.tally.excused("ClosedExpires") == {"pytorch_node_is_responsible": 1}
 
 
-def test_L_A_who_has_closed_a_run_need_not_heal_it_when_the_mark_goes_with_the_directory(play: Play) -> None:
-    finding, _ = play(script((1, 1), "start upstream, start ours, advance 1 end, close 1, expire directory"))
-    assert finding is None, finding
+def test_L_A_who_has_closed_a_run_need_not_heal_it_when_the_mark_goes_with_the_directory(play):
+    steps = "start upstream, start ours, advance 1 end, close 1, expire directory"
+    assert outcome(play(schedule((1, 1), steps))) == "holds"
 
 
-def test_L_A_ours_uses_no_number_again_after_upstream_has_set_the_counter_back(play: Play) -> None:
+def test_L_A_ours_uses_no_number_again_after_upstream_has_set_the_counter_back(play):
     steps = "start upstream, advance 0 end, expire directory, start upstream, stop 1, start ours, advance 2 end"
-    finding, _ = play(script((1, 1), steps))
-    assert finding is None, finding
+    assert outcome(play(schedule((1, 1), steps))) == "holds"
 
 
-def test_who_closes_a_run_and_meets_again_is_the_same_worker_to_the_judges(session: Session, play: Play) -> None:
-    finding, _ = play(script((1, 1), f"{MEET}, close 0, meet 0, advance 0 end".replace("K", OURS)))
-    assert finding is None, finding
-    assert session.validate() is None
-    assert not session.failures
-
-
-def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_carried_it_out(session: Session, play: Play) -> None:
-    _, counts = play(script((1, 1), "start ours, lose_reply 0 2, advance 0 end"))
-    assert counts["replies lost"] == 1
-    run = session.runs[-1]
-    [history] = run.histories
-    replay(run.rules, [history])
-    later = [
-        replace(one, index=one.index + 100) if isinstance(one, Record) and one.reply is None else one for one in history
-    ]
+def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_performed_it(play):
+    result = play(schedule((1, 1), "start ours, lose_reply 0 2, advance 0 end"))
+    assert result.counts["replies lost"] == 1
+    [recorded] = result.replayed_runs
+    [history] = recorded.histories
+    later = [replace(it, index=it.index + 100) if isinstance(it, Record) and it.reply is None else it for it in history]
     with pytest.raises(RejectedError):
-        replay(run.rules, [later])
+        replay(recorded.rules, [later])
 
 
 @pytest.mark.slow
-def test_a_failure_is_made_smaller_and_can_be_played_again(session: Session, play: Play) -> None:
-    one = Session(session.server, session.nursery, JobSpace(fault="rank_always_zero"), shrinking=40.0)
-    one.counts["examples"] = 1000  # run ids of its own
-    one.explore(2, 20, lambda: one.counts["examples"] > 1060)
-    finding, smallest = one.smallest()
-    assert finding.judge == "RankUnique"
+def test_a_failure_is_shrunk_and_can_be_played_again(play):
+    smallest = search([HandlerTarget(ETCD, bug="rank_always_zero")], 30, 2)[ETCD].findings["RankUnique"].schedule
     assert len(smallest.steps) <= 12
-    again, _ = play(smallest)
-    assert again is not None
-    assert (again.judge, again.blame) == (finding.judge, finding.blame)
+    assert outcome(play(smallest)) == "RankUnique"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3", "rallypoint-etcd-v2"])
-def test_a_cluster_that_loses_its_leader(backend: str) -> None:
+def test_the_random_jobs_of_check_find_a_compare_and_set_without_its_comparison(monkeypatch):
+    monkeypatch.setattr(HandlerTarget, "shrinking_s", 0)
+    assert search([HandlerTarget(ETCD, bug="compare_dropped")], 20, 0, print)[ETCD].verdict == "violated"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", [ETCD, ETCD3, ETCD_V2])
+def test_a_cluster_that_loses_its_leader(backend):
     steps = "start K, start K, run, kill_leader, look 0, look 1, restart, kill 0, start K, kill_leader"
-    one = script((2, 2), steps.replace("K", OURS), members=3, backend=backend)
-    finding, counts = in_session(JobSpace(backend, members=3), lambda session: played(session, one))
-    assert finding is None, finding
-    assert (counts["restarts"], counts["groups"]) == (3, 2)
+    result = play_all({backend: schedule((2, 2), steps, members=3, backend=backend)})[backend]
+    assert (outcome(result), result.counts["restarts"], result.counts["groups"]) == ("holds", 3, 2)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd-v2"])
-def test_the_machine_finds_what_breaks_jobs_upstream(backend: str) -> None:
-    breaking, account = find_pytorch_defects(backend, 600.0, seed=0, enough=LEAST[backend])
-    print(*account, sep="\n")
-    assert len(breaking) >= LEAST[backend]
-    assert set(breaking) <= set(BREAKING)
+@pytest.mark.parametrize("backend", MIN_DEFECTS)
+def test_the_machine_finds_what_breaks_jobs_upstream(backend):
+    assert len(find_pytorch_defects(backend, 600.0, 0, print, MIN_DEFECTS[backend])) >= MIN_DEFECTS[backend]

@@ -12,7 +12,7 @@ from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 
 from rallypoint.cli.main import main
-from rallypoint.testing import Fault, FaultKind, JobMachine, Settle, Violation, comparison, real_campaign
+from rallypoint.testing import Fault, FaultKind, JobMachine, Settle, Violation, comparison
 from rallypoint.testing.schedule import load_schedule
 
 ROOT = Path(__file__).parents[2]
@@ -90,8 +90,11 @@ def test_compare_writes_a_table_and_a_shrunk_schedule(monkeypatch):
     def one_scenario(target):
         return [next(with_a_standby(target))]
 
+    def only_the_starts(schedule):
+        return [dataclasses.replace(schedule, steps=schedule.steps[:2])] if schedule.steps[2:] else []
+
     monkeypatch.setattr(comparison, "scenarios", one_scenario)
-    monkeypatch.setattr(real_campaign, "simplifications", lambda it: [dataclasses.replace(it, steps=it.steps[:2])])
+    monkeypatch.setattr("rallypoint.testing.run.simplifications", only_the_starts)
     assert main(["compare", "rank-zero", "rallypoint-c10d", "absent", "--examples", "0"]) == 0
     row = "| WorkerRanksUnique | [**violated**](rank-zero-WorkerRanksUnique.json) | holds | not checked |"
     assert row in Path("comparison/README.md").read_text()

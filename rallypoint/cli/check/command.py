@@ -20,11 +20,11 @@ from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
 from rallypoint.cli.check.summary import headline, summary_table
 from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
-from rallypoint.live.machine.run import LONGEST
 from rallypoint.live.processes.parallel import NoResultError, run_as_completed
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
 
+BASE_TIMEOUT_S = 3600.0
 BOUNDARY = (
     (
         "proved",
@@ -90,7 +90,7 @@ def command(
     console.print(devices.text)
     started = time.monotonic()
     planned = [step for part in parts.values() for step in part.plan(Options(examples, seed, devices))]
-    timeout_s = (LONGEST + 120 * examples) * devices.slowdown
+    timeout_s = (BASE_TIMEOUT_S + 120 * examples) * devices.slowdown
     results = _run_tasks([step for step in planned if isinstance(step, Task)], timeout_s, console)
     checked = join([*results, Checked([step for step in planned if isinstance(step, Row)])])
     rows = checked.rows

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import click
 
-from rallypoint.live.machine.draw import WORKERS
 from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, start_timeout
+from rallypoint.testing.handlers.generator import MAX_HANDLERS
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ def find_devices(kind: str, nproc: int | None) -> Devices:
     if kind == "cpu":
         if nproc is not None:
             raise click.UsageError("--nproc is the number of NPUs: add --device npu, or leave it out")
-        return Devices(kind, "gloo", WORKERS, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
+        return Devices(kind, "gloo", MAX_HANDLERS, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
     from rallypoint.npu.cann import find_cann
 
     cann = find_cann(nproc)

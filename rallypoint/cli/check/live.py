@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -10,14 +11,15 @@ from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.rows import Checked, Row, Seen, checking
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.jobs.idle import run_job
-from rallypoint.live.machine.draw import JobSpace
-from rallypoint.live.machine.run import run_machine, sample_profile
 from rallypoint.live.processes import network
 from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
-from rallypoint.testing.real_campaign import Target, search
+from rallypoint.testing.campaign import search
+from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.results import Result
+from rallypoint.testing.target import Target
+from rallypoint.testing.validation import model_coverage
 
-WHOLE_JOBS_AT_ONCE = 2  # on each backend
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
 
 
@@ -58,22 +60,32 @@ def _run_torchrun_jobs(devices: Devices, no_network: str) -> Checked:
     return Checked(rows)
 
 
-def check_live(name: str, examples: int, whole_jobs: int, seed: int, devices: Devices) -> Checked:
-    """Play whole torchrun jobs and random jobs on one backend. Both need torch, which one process imports once."""
-    rows = []
+def check_live(backends: Sequence[str], examples: int, whole_jobs: int, seed: int, devices: Devices) -> Checked:
+    """Play random jobs of bare handlers and of whole agents. They run in forks of this process, which has torch."""
+    device, environment = ("npu", devices.environment) if devices.kind == "npu" else ("", None)
+    handlers = [HandlerTarget(name, "", device, environment, max_nodes=devices.members) for name in backends]
+    results = search([target.with_profile("sample") for target in handlers], examples, seed, at_once=len(backends))
+    rows = [_handler_row(name, result, devices) for name, result in results.items()]
     if whole_jobs:
-        target = Target(name, device="npu", environment=devices.environment) if devices.kind == "npu" else Target(name)
-        jobs = search([target], whole_jobs, seed, at_once=WHOLE_JOBS_AT_ONCE)[name]
-        what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
-        rows.append(Row("live", what, jobs.size, jobs.verdict, jobs.seconds, jobs.failure, JOB.title))
-    space = JobSpace(name, most=devices.members)
-    result = run_machine(sample_profile(examples), space, seed, devices.kind, devices.environment)
+        agents = [Target(name, "", device, environment) for name in backends]
+        for name, jobs in search(agents, whole_jobs, seed).items():
+            what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
+            rows.append(
+                Row(
+                    "live", what, f"{jobs.size}, {jobs.tally.size}", jobs.verdict, jobs.seconds, jobs.failure, JOB.title
+                )
+            )
+    total = sum(results.values(), Result())
+    return Checked(rows, Seen(runs=total.runs, kinds=Counter(model_coverage(total).kinds)))
+
+
+def _handler_row(backend: str, result: Result, devices: Devices) -> Row:
     counts = result.counts
     size = (
         f"{counts['examples']} jobs, {counts['processes']} processes, {counts['kills']} killed, "
         f"{', '.join(f'{counts[fault]} {fault}' for fault in ('replies lost', 'cuts', 'stops', 'restarts'))}, "
-        f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests"
+        f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests, "
+        f"{result.tally.size}"
     )
-    what = f"{name}: ranks unique, worlds consistent, jobs heal, each request as the model and TLC say"
-    row = Row("live", what, size, result.verdict, result.seconds, result.failure or "", subject_of_backend(name))
-    return Checked([row, *rows], Seen(runs=result.runs, kinds=Counter(result.coverage.kinds)))
+    what = f"{backend}: ranks unique, worlds consistent, jobs heal, each request as the model and TLC say"
+    return Row("live", what, size, result.verdict, result.seconds, result.failure, subject_of_backend(backend))

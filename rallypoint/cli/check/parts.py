@@ -20,10 +20,10 @@ from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.check.simulation import check_simulation
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
-from rallypoint.live.machine.registry import backends
 from rallypoint.live.processes import network
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.spec.protocols import JOB
+from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
@@ -76,13 +76,14 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
     if no_network:
         yield not_checked("live", "whole torchrun jobs", no_network, JOB.title)
     whole_jobs = 0 if no_network else max(2, options.examples // 5)
-    for name, backend in backends().items():
-        what, subject = f"live jobs on {name}", subject_of_backend(name)
-        if backend.listens and no_network:
-            yield not_checked("live", what, no_network, subject)
+    backends = []
+    for name, protocol in PROTOCOLS.items():
+        if protocol.needs_own_network and no_network:
+            yield not_checked("live", f"live jobs on {name}", no_network, subject_of_backend(name))
         else:
-            run = partial(check_live, name, options.examples, whole_jobs, options.seed, options.devices)
-            yield Task(what, run, "live", subject, mostly_waits=True)
+            backends.append(name)
+    run = partial(check_live, backends, options.examples, whole_jobs, options.seed, options.devices)
+    yield Task("live jobs", run, "live", mostly_waits=True)
 
 
 def _plan_simulation(options: Options) -> Iterator[Task]:

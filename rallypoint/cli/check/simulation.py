@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.spec.protocols import JOB
-from rallypoint.testing.campaign import Batch, Result, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.campaign import Batch, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.results import Result
 from rallypoint.tla.tools.trace_job import validate_jobs
 
 JOBS_PER_EXAMPLE = {"rallypoint-c10d": 30, "rallypoint-etcd3": 16, "rallypoint-etcd": 2, "rallypoint-etcd-v2": 2}

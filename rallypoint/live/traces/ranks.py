@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def find_rank_violations(
-    sizes: tuple[int, int], number: int, one: Met, before: Iterable[tuple[int, Met]]
+    sizes: tuple[int, int], number: int | str, one: Met, before: Iterable[tuple[int | str, Met]]
 ) -> Iterator[tuple[str, str]]:
     """Yield each invariant that the result ``one`` of node ``number`` violates, with a description.
 

@@ -1,0 +1,80 @@
+"""What the keys and requests of the protocol on etcd's v3 API mean."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from rallypoint.impl.etcd3.client import prefix_range, view_of
+from rallypoint.live.proxies.proxy import Exchange, is_write
+from rallypoint.model.etcd3 import worker as model
+from rallypoint.model.etcd3.store import Await, View
+from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, Monitor, Snapshot
+from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
+from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.servers import OwnEtcd3
+from rallypoint.testing.schedule import Method
+
+TTLS_S = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 s.
+
+
+class Etcd3Monitor(Monitor):
+    def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
+        """Only rank 0 has to see that a member is lost. The others learn it when the round ends."""
+        expected = super().expected_answer(node, method, snapshot)
+        is_follower = node.member is not None and node.member.rank > 0 and node.member.version == snapshot.round
+        return None if expected and is_follower and method is Method.COUNT_WAITING else expected
+
+
+class Etcd3(Protocol):
+    default_conf = TTLS_S
+    answer_lag_s = 2.0  # A handler answers from what its watch has delivered.
+    expiries = (FaultKind.EXPIRE_LEASE,)
+    has_pytorch_handler = False
+    server_type = OwnEtcd3
+    monitor_type = Etcd3Monitor
+
+    def __init__(self, server: Any, run_id: str, job: JobSpec) -> None:
+        super().__init__(server, run_id, job)
+        self.conf["etcd_prefix"] = server.prefix
+        self._rules = model.Rules(1, 1, root=f"{server.prefix}/run_{run_id}/rdzv3")
+
+    def read_snapshot(self) -> Snapshot:
+        view = self._read(model.root_prefix(self._rules))
+        if (closed := model.closed_marker(self._rules, view)) is not None:
+            return Snapshot(CLOSED, int(closed.version), text=str(closed))
+        if (found := model.find_document(self._rules, view)) is None:
+            return Snapshot(ABSENT)
+        entry, state = found
+        live = {model.worker_key(self._rules, name) for name in state.members} & {each.key for each in view}
+        return Snapshot(state.status, entry.created, len(live), state.waiting, entry.value)
+
+    def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
+        """Writes are, except those to a round's store. A node reads through a watch."""
+        if exchange.path.endswith("/grant"):
+            return _requested_ttl_s(exchange) in (self.ttl_s, self.closed_ttl_s)
+        return is_write(exchange) and not node.call.startswith("gather") and not exchange.path.endswith("/put")
+
+    def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
+        self.monitor.last_writer = node
+        if _requested_ttl_s(write.exchange) == self.ttl_s:
+            node.lease = str(json.loads(write.exchange.body)["ID"])
+
+    def is_waiting(self, node: HandlerNode) -> bool:
+        return isinstance(node.request, Await) and node.request.seen == self._read(node.request.prefix)
+
+    def has_lease(self, lease: str) -> bool:
+        return lease.isdecimal() and self.server.call("/lease/timetolive", {"ID": lease}).granted > 0
+
+    def expire(self, kind: FaultKind, lease: str) -> bool:
+        if exists := self.has_lease(lease):
+            self.server.call("/lease/revoke", {"ID": lease})
+        return exists
+
+    def _read(self, prefix: str) -> View:
+        return view_of(self.server.call("/kv/range", prefix_range(prefix)).found)
+
+
+def _requested_ttl_s(exchange: Exchange) -> int:
+    return int(json.loads(exchange.body).get("TTL", 0))

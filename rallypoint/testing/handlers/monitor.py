@@ -1,0 +1,188 @@
+"""Compares what handlers return with what the store holds, without the model, and records the observations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, ClassVar, NamedTuple
+
+from rallypoint.live.traces.ranks import find_rank_violations
+from rallypoint.live.traces.record import Met
+from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.handlers.invariants import DEFINITIONS, EXCUSES, Observation, Observations
+from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.schedule import Method
+
+ABSENT, FINAL, CLOSED = "absent", "final", "closed"
+EARLY_EXPIRY_S = 0.5
+
+
+class Snapshot(NamedTuple):
+    """What the store holds of a run."""
+
+    status: str
+    """One of the three above, or a protocol's word for a round that is forming."""
+    round: int | None = None
+    live_members: int = 0
+    waiting: int = 0
+    text: str = ""
+
+
+class CallError(NamedTuple):
+    name: str
+    text: str
+    is_documented: bool = True
+
+
+class Circumstances(NamedTuple):
+    """What has led to a violation. It tells the known defects of PyTorch apart."""
+
+    lost_replies: Sequence[str]
+    was_cut: bool
+    store_restarted: bool
+    state_was_lost: bool
+    state_is_absent: bool = False
+    concerns_dead_node: bool = False
+    was_overtaken: bool = False
+    """Other nodes have begun to create the same round."""
+    address_is_stale: bool = False
+    """Rank 0 has kept the address of an earlier round, and not all members have returned."""
+
+
+class Monitor:
+    """The node that is responsible is the one whose write, call or answer is in question."""
+
+    known_defects: ClassVar[Sequence[tuple[str, str, Callable[[Circumstances], bool]]]] = ()
+    """An invariant, the id of a defect, and when it explains a violation. The first match counts."""
+
+    def __init__(self, job: JobSpec, closed_ttl_s: float) -> None:
+        self.job = job
+        self.observations = Observations(job.kind)
+        self.invariants: Collection[str] = DEFINITIONS
+        self.violation: Observation | None = None
+        self.snapshot = Snapshot(ABSENT)
+        self.joins: list[tuple[HandlerNode, Met]] = []
+        self.last_writer: HandlerNode | None = None
+        self.corrupted_rounds: set[int] = set()
+        self.closed_rounds: set[int] = set()
+        self.closing_since: float | None = None
+        self.store_restarted = False
+        self.has_only_kills = True
+        self._state_was_lost = False
+        self._closed_ttl_s = closed_ttl_s
+
+    def expect(self, invariant: str, holds: object, problem: str, node: HandlerNode | None, **facts: Any) -> None:
+        """Record one observation. After the first violation nothing is recorded, because it may be a consequence.
+
+        ``facts`` are further ``Circumstances``, and ``round`` if a corruption of that round is an excuse.
+        """
+        if self.violation is not None or invariant not in self.invariants:
+            return
+        is_corrupted, defect = facts.pop("round", None) in self.corrupted_rounds, ""
+        if node is not None and not holds:
+            known = self.circumstances(node)._replace(**facts)
+            defect = next(
+                (name for broken, name, fits in self.known_defects if broken == invariant and fits(known)), ""
+            )
+        blames_pytorch = node is not None and not node.is_ours
+        observation = Observation(invariant, "" if holds else problem, blames_pytorch, is_corrupted, defect)
+        self.observations.by_invariant[invariant].append(observation)
+        if not holds and not any(excuse.applies(self.observations, observation) for excuse in EXCUSES):
+            self.violation = observation
+
+    def circumstances(self, node: HandlerNode) -> Circumstances:
+        return Circumstances(node.lost_replies, node.cuts > 0, self.store_restarted, self._state_was_lost)
+
+    def joiners_of(self, round_number: int | None) -> list[HandlerNode]:
+        return [node for node, join in self.joins if join.version == round_number]
+
+    def note_lost_state(self) -> None:
+        self._state_was_lost, self.snapshot = True, Snapshot(ABSENT)
+
+    def check_snapshot(self, snapshot: Snapshot, now: float) -> None:
+        was_closed, self.snapshot = self.snapshot.status == CLOSED, snapshot
+        if snapshot.status == CLOSED:
+            self.closed_rounds.add(snapshot.round or 0)
+        since = self.closing_since
+        if was_closed and since is not None and now - since < self._closed_ttl_s - EARLY_EXPIRY_S:
+            problem = f"the run was closed, and is {snapshot.status} again"
+            self.expect("ClosedIsFinal", snapshot.status == CLOSED, problem, self.last_writer)
+
+    def check_run_id_is_free(self) -> None:
+        is_free = self.snapshot.status != CLOSED
+        self.expect("ClosedExpires", is_free, "the run id is still closed after closed_ttl", self.last_writer)
+        if is_free:
+            self.closing_since = None
+
+    def check_leases(self, nodes: Sequence[HandlerNode], has_lease: Callable[[str], bool]) -> None:
+        """Call this when more than the TTL of a lease has passed."""
+        for node in nodes:
+            if node.is_ours and node.abandoned_lease:
+                problem = f"node {node.name} has left, and keeps {node.abandoned_lease} alive"
+                self.expect("LeavingLeaves", not has_lease(node.abandoned_lease), problem, node)
+
+    def check_join(self, node: HandlerNode, join: Met) -> None:
+        """If members disagree, one of ours is responsible, unless a PyTorch node has corrupted the round."""
+        earlier = [(other.name, result) for other, result in self.joins]
+        problems = dict(find_rank_violations((self.job.min_nodes, self.job.max_nodes), node.name, join, earlier))
+        responsible = next((other for other in self.joiners_of(join.version) if other.is_ours), node)
+        for name in ("WorldBounds", "RanksDense", "RankUnique", "WorldAgree", "OneAddress"):
+            self.expect(name, name not in problems, problems.get(name, ""), responsible, round=join.version)
+        self.joins.append((node, join))
+
+    def check_outcome(self, node: HandlerNode, outcome: object) -> None:
+        """Check the end of the node's call: a ``CallError``, or what it has returned."""
+        error = outcome if isinstance(outcome, CallError) else CallError("", "")
+        ending = f"raised {error.name}: {error.text}" if error.name else f"returned {outcome}"
+        problem = f"node {node.name}: {node.call} {ending}"
+        if node.call in (Method.CLOSE, Method.SHUTDOWN):
+            is_absent = self.snapshot.status == ABSENT
+            self.expect("ClosingCloses", outcome in (None, True), problem, node, state_is_absent=is_absent)
+            return
+        fatal_errors = ["RendezvousStateError", "RendezvousError"]
+        if node.runs_freely and node.is_ours and self.has_only_kills:
+            fatal_errors.append("RendezvousConnectionError")
+        self.expect("OnlyDocumented", error.is_documented, problem, node)
+        self.expect("NoFatalRace", error.name not in fatal_errors, problem, node)
+        self.expect("BoundedCalls", error.name != "RendezvousTimeoutError", problem, node)
+        if error.name == "RendezvousClosedError":
+            self.expect("ClosedIsFinal", self.closing_since is not None, f"{problem}, but nobody has closed it", node)
+
+    def check_group(self, members: Sequence[HandlerNode], round_number: int) -> bool:
+        """Return whether all members have gathered what they should."""
+        size = len(members)
+        expected = {"rows": [[round_number, rank, size] for rank in range(size)], "sum": size * (size + 1) // 2}
+        wrong = "; ".join(f"node {node.name} has {node.result}" for node in members if node.result != expected)
+        responsible = next((node for node in members if node.is_ours), members[0])
+        self.expect("Group", not wrong, f"round {round_number} should gather {expected}, but {wrong}", responsible)
+        return not wrong
+
+    def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
+        """Return whether ``is_closed`` or ``num_nodes_waiting`` must be true, or None if either answer is right."""
+        if method is Method.IS_CLOSED:
+            return snapshot.status == CLOSED
+        assert node.member is not None
+        if node.is_cut_off:
+            return False
+        if snapshot.status == CLOSED or node.member.version in self.closed_rounds:
+            return None
+        if snapshot.round != node.member.version:
+            return True
+        if snapshot.status != FINAL:
+            return None
+        if snapshot.live_members < node.member.world:
+            return True
+        return False if snapshot.live_members == node.member.world and not snapshot.waiting else None
+
+    def check_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot, expected: bool) -> None:
+        holds = bool(node.result) == expected
+        state = f"{snapshot.status} (round {snapshot.round}, {snapshot.live_members} members live)"
+        problem = f"{node}, and {method.value} returns {node.result} while the run is {state}"
+        if method is Method.IS_CLOSED:
+            self.expect("ClosedIsTold", holds, problem, node)
+        elif expected:
+            is_current = node.member is not None and node.member.version == snapshot.round
+            self.expect("Told", holds, problem, node, concerns_dead_node=is_current)
+        elif node.is_cut_off:
+            self.expect("ToldForNothing", holds, f"{problem}, and the node is cut off", node)
+        else:
+            self.expect("ToldForNothing", holds, problem, node, round=snapshot.round)

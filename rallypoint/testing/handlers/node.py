@@ -1,0 +1,171 @@
+"""What the cluster knows of one handler's process, and the gate through which that process reaches the store."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
+from rallypoint.live.proxies.proxy import Exchange, Fault, is_write
+from rallypoint.live.traces.record import Met
+from rallypoint.testing.cluster import NodeKind
+from rallypoint.testing.schedule import Method
+
+TraceLengths: TypeAlias = dict[Path, int]
+"""The number of lines of each trace file. It places an event among the requests of a node."""
+
+
+class AppliedWrite(NamedTuple):
+    """A write that the store has performed."""
+
+    exchange: Exchange
+    reply: bytes
+    lost_at: TraceLengths | None = None
+    """If the reply was lost, the lengths of the node's traces at that moment."""
+
+
+GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange
+"""A request that is held, a write that has taken effect, or a long poll that has begun."""
+
+
+class NodeGate(Gate):
+    """Holds those requests of ``next_rendezvous`` whose order matters, and reports what passes."""
+
+    def __init__(
+        self,
+        store: tuple[str, int],
+        node: HandlerNode,
+        report: Callable[[HandlerNode, GateEvent], None],
+        is_ordered: Callable[[Exchange], bool],
+    ) -> None:
+        self._node = node
+        self._report = report
+        self.is_ordered = is_ordered
+        super().__init__(store, self._on_request)
+
+    def redirect(self, store: tuple[str, int]) -> None:
+        self._upstream = store
+        self.cut()
+
+    def _on_request(self, held: HeldRequest) -> None:
+        if held.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
+            held.answer("200 OK", f"http://{self.endpoint}")
+        elif is_watch(held.exchange):
+            self._report(self._node, held.exchange)
+        elif self._node.call == Method.JOIN and self.is_ordered(held.exchange):
+            self._report(self._node, held)
+            if not self._node.runs_freely:
+                return
+        held.release()
+
+    def _update(self, exchange: Exchange, status: int, reply: bytes) -> None:
+        super()._update(exchange, status, reply)
+        if is_write(exchange) and status < 300 and not is_renewal(exchange):
+            lost_at = self._node.trace_lengths() if exchange.fault is Fault.DROP_REPLY else None
+            self._report(self._node, AppliedWrite(exchange, reply, lost_at))
+
+
+@dataclass(eq=False, slots=True)
+class HandlerNode:
+    name: str
+    kind: NodeKind
+    trace_folder: Path = Path()
+    gate: NodeGate = field(init=False)
+    pid: int = field(init=False)
+    pipe: Connection = field(init=False)
+    exit_code: int | None = None
+    was_killed: bool = False
+    kill_point: str = ""  # ``Fault.within`` of a kill that waits for a join or a gather
+    kill_countdown: int = 0
+    is_paused: bool = False
+    is_cut_off: bool = False
+    cuts: int = 0
+
+    call: str = ""  # the method that is running
+    calls: int = 0
+    result: Any = None  # what the last call has returned
+    lost_replies: list[str] = field(default_factory=list)  # the purposes of those writes in this call
+
+    runs_freely: bool = False  # whether the gate holds nothing
+    held: HeldRequest | None = None
+    loses_held_reply: bool = False
+    long_poll: Exchange | None = None
+    request: Any = None  # the model's request that has no reply yet
+    released_at: float = 0.0
+
+    member: Met | None = None  # until it joins again or leaves
+    lease: str = ""  # its latest keep-alive, or its place in the queue
+    has_renewed: bool = False  # since it became a member
+    abandoned_lease: str = ""  # from when it leaves until it joins again
+    departures: list[TraceLengths] = field(default_factory=list)  # each time that it has left or died
+
+    @property
+    def is_ours(self) -> bool:
+        return self.kind is NodeKind.HANDLER
+
+    @property
+    def is_alive(self) -> bool:
+        return self.exit_code is None
+
+    @property
+    def can_reach_store(self) -> bool:
+        return self.is_alive and not self.is_paused and not self.is_cut_off
+
+    @property
+    def is_ready(self) -> bool:
+        return self.can_reach_store and not self.call
+
+    def trace_lengths(self) -> TraceLengths:
+        return {path: path.read_bytes().count(b"\n") for path in self.trace_folder.glob("*.jsonl")}
+
+    def forget_request(self) -> None:
+        self.held = self.long_poll = None
+        self.loses_held_reply = False
+
+    def release_request(self) -> None:
+        held, loses_reply = self.held, self.loses_held_reply
+        if held is not None:
+            self.forget_request()
+            held.release(drop_reply=loses_reply)
+
+    def begin_call(self, method: str) -> None:
+        assert not self.call
+        self.call = method.value if isinstance(method, Method) else method
+        self.calls += 1
+        self.result = None
+        self.lost_replies = []
+        if method in (Method.JOIN, Method.LEAVE, Method.SHUTDOWN):
+            self.member = None
+            self.abandoned_lease = "" if method == Method.JOIN else self.lease
+        self.send(self.call)
+
+    def count_down_to_kill(self, point: str) -> bool:
+        """Note that the node has passed this point, and return whether it is to be killed now."""
+        if point != self.kill_point:
+            return False
+        self.kill_countdown -= 1
+        return self.kill_countdown == 0
+
+    def send(self, message: object) -> None:
+        with suppress(OSError):  # The cluster notices the end of the process when it reads.
+            self.pipe.send(message)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, number)
+
+    def __str__(self) -> str:
+        if not self.is_alive:
+            state = "was killed" if self.was_killed else "has exited"
+        elif self.member is not None:
+            state = f"is rank {self.member.rank} of {self.member.world} in round {self.member.version}"
+        else:
+            request = self.request or self.held or (self.long_poll and f"a watch of {self.long_poll.key}")
+            state = f"is in {self.call}, at {request or 'no request'!s:.60}" if self.call else "is idle"
+        return f"node {self.name} ({self.kind.value}) {state}"

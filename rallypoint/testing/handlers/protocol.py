@@ -1,0 +1,93 @@
+"""What the harness needs to know of a backend: how to create its handlers, and what its keys and requests mean."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
+
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+from rallypoint.impl import torchrun
+from rallypoint.live.proxies.proxy import Exchange
+from rallypoint.live.traces.files import Source
+from rallypoint.live.traces.record import History
+from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.monitor import Monitor, Snapshot
+from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
+
+
+class Protocol(ABC):
+    """One run, as it looks from outside its nodes."""
+
+    default_conf: ClassVar[Mapping[str, Any]]
+    answer_lag_s: ClassVar[float] = 0.0
+    """How far the answer of a handler may be behind the store."""
+    expiries: ClassVar[tuple[FaultKind, ...]] = ()
+    """The faults that ``expire`` accepts."""
+    has_pytorch_handler: ClassVar[bool] = True
+    pytorch_fails_on_rejoin: ClassVar[bool] = False
+    """Whether PyTorch's defects show only in a later round, and not in the order of requests."""
+    needs_own_network: ClassVar[bool] = False
+    """Whether something listens on every address."""
+    server_type: ClassVar[Any]
+    gate_type: ClassVar[type[NodeGate]] = NodeGate
+    monitor_type: ClassVar[type[Monitor]] = Monitor
+
+    def __init__(self, server: Any, run_id: str, job: JobSpec) -> None:
+        self.server = server
+        self.run_id = run_id
+        self.conf = {"last_call_timeout": 0, **self.default_conf, **job.conf}
+        self.closed_ttl_s = float(self.conf.get("closed_ttl", math.inf))
+        self.monitor = self.monitor_type(job, self.closed_ttl_s)
+
+    @property
+    def ttl_s(self) -> float:
+        """After this time, a silent node is lost."""
+        return float(self.conf["keep_alive_ttl"])
+
+    @classmethod
+    def create_handler(cls, parameters: RendezvousParameters) -> Any:
+        return getattr(torchrun, parameters.backend.replace("-", "_"))()(parameters)
+
+    @classmethod
+    def create_pytorch_handler(cls, parameters: RendezvousParameters, on_round: Callable[[Any], Any]) -> Any:
+        """The handler calls ``on_round`` with the number of each round that it joins."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def read_snapshot(self) -> Snapshot: ...
+
+    @abstractmethod
+    def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
+        """Does the place of this request among those of other nodes matter? The threads of the gates call this."""
+
+    @abstractmethod
+    def note_write(self, node: HandlerNode, write: AppliedWrite) -> None: ...
+
+    @abstractmethod
+    def is_waiting(self, node: HandlerNode) -> bool:
+        """Does the node wait for something that has not happened yet?"""
+
+    @abstractmethod
+    def has_lease(self, lease: str) -> bool: ...
+
+    def expire(self, kind: FaultKind, lease: str) -> bool:
+        """Remove something before its TTL is over, and return whether it was there."""
+        return False
+
+    def unique_round(self, node: HandlerNode, number: int) -> int:
+        """Return a number that no other round has, even if the store has begun to count anew."""
+        return number
+
+    def can_gather(self, node: HandlerNode) -> bool:
+        """Is the store that this member has got still of use?"""
+        return True
+
+    def note_restart(self) -> None:
+        self.monitor.store_restarted = True
+
+    def complete_trace(self, source: Source) -> History:
+        """Return what a node has recorded, together with what only its gate has seen."""
+        return list(source.history)

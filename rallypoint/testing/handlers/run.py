@@ -1,0 +1,323 @@
+"""What a ``JobRun`` does differently for bare handlers: it makes the calls that their agents would make."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+
+from rallypoint.live.proxies.proxy import is_write
+from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
+from rallypoint.testing.handlers.cluster import HandlerCluster
+from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
+from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
+from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.history import History, Incident, Node
+from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.results import Result
+from rallypoint.testing.run import JobRun
+from rallypoint.testing.schedule import (
+    MAX_NODES,
+    Advance,
+    Call,
+    Method,
+    Race,
+    Recover,
+    Reuse,
+    Settle,
+    Start,
+    Step,
+    Until,
+    Wait,
+    describe_step,
+)
+
+LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
+SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.
+MAX_REQUESTS_PER_STEP = 40
+RACE_TIMEOUT_S = 10.0
+RECOVERY_TIMEOUT_S = 30.0
+NOTIFICATION_TIMEOUT_S = 5.0  # from the end of a dead member's lease
+MONITOR_INTERVAL_S = 0.1
+NOT_RENEWED = "a lease is not renewed"
+COUNTED = (
+    *("examples", "steps", "processes", "kills", "stops", "cuts", "replies lost", "requests lost", "expiries"),
+    *("restarts", "cleared", "reuses", "groups", "requests replayed"),
+)
+
+
+class HandlerRun(JobRun):
+    cluster: HandlerCluster
+
+    def __init__(self, cluster: HandlerCluster, *, only: Collection[str] = ()) -> None:
+        self.monitor = cluster.monitor
+        super().__init__(cluster, policies=False, only=only)
+        self.monitor.invariants = only or HANDLER_INVARIANTS
+        self.history.ledger = self.monitor.observations.ledger
+
+    @property
+    def invariants(self) -> Mapping[str, Invariant]:
+        def find_violations(name: str, history: History) -> Iterator[str]:
+            return HANDLER_INVARIANTS[name](self.monitor.observations)
+
+        return {name: partial(find_violations, name) for name in HANDLER_INVARIANTS}
+
+    @property
+    def counts(self) -> Counter[str]:
+        return Counter({**dict.fromkeys(COUNTED, 0), **+self.cluster.counts, "examples": 1})
+
+    def result(self) -> Result:
+        result = super().result()
+        if (recorded := self.cluster.recording.run) is not None:
+            failure = next((violation.summary for violation in result.violations), None)
+            result.runs.append(recorded._replace(schedule=self.schedule.dumps(), failure=failure))
+            if result.counts["requests replayed"]:
+                result.replayed_runs += result.runs
+        return result
+
+    def perform(self, step: Step) -> None:
+        """A step that changes nothing is left out of the schedule, which saves most of the shrinking."""
+        if self.monitor.violation:
+            return
+        before, position = self._fingerprint(), self.cluster.recording.trace_lengths()
+        self.monitor.has_only_kills &= not self._is_disturbance(step)
+        self.cluster.log("", describe_step(step))
+        super().perform(step)
+        if self._fingerprint() == before and not isinstance(step, Wait):
+            self._steps.pop()
+        elif label := _event_label(step):
+            self.cluster.recording.add_event(label, getattr(step, "node", ""), position)
+        self.cluster.counts["steps"] += 1
+
+    def play_to_end(self) -> None:
+        self._perform(Settle())
+        self.cluster.close()
+        recorded = self.cluster.recording.run
+        if recorded and not self.monitor.violation and all(node.is_ours for node in self.cluster.nodes.values()):
+            problem = ""
+            try:
+                size = replay(recorded.rules, recorded.histories)
+                self.cluster.counts.update({"requests replayed": size.requests, "expiries replayed": size.expiries})
+            except RejectedError as error:
+                problem = str(error)
+            self.monitor.expect("Model", not problem, problem, None)
+        self.check_all()
+
+    def _fingerprint(self) -> object:
+        nodes = [
+            (node.calls, node.call, node.held, node.long_poll, node.is_paused, node.is_cut_off)
+            for node in self.cluster.living
+        ]
+        return nodes, +self.cluster.counts, self.monitor.violation, self.monitor.snapshot
+
+    def _is_disturbance(self, step: Step) -> bool:
+        match step:
+            case Call(name, Method.JOIN):
+                return name in self.cluster.nodes and self.cluster.nodes[name].calls > 0
+            case Start() | Advance() | Race() | Fault(FaultKind.KILL):
+                return False
+        return True
+
+    def _control(self, step: Step) -> None:
+        nodes = {node.name: node for node in self.cluster.living}
+        match step:
+            case Call(name, method) if name in nodes:
+                self._call(nodes[name], method)
+            case Advance(name, until) if name in nodes and nodes[name].can_reach_store:
+                self._advance(nodes[name], until)
+            case Recover(name, kind) if name in nodes:
+                self.cluster.recover(nodes[name], kind)
+            case Race():
+                self._race()
+            case Reuse():
+                self._reuse_run_id()
+
+    def _observe(self) -> None:
+        self.cluster.catch_up()
+        self.cluster.gather_in_new_rounds()
+
+    def _start(self, name: str, spec: NodeSpec) -> None:
+        if name not in self.history.nodes and len(self.cluster.living) < MAX_NODES:
+            self.history.nodes[name] = Node(spec, self.cluster.now, name)
+            self.cluster.start_node(name, spec)
+
+    def _inject(self, fault: Fault) -> None:
+        has_target = fault.kind.is_of_store or any(node.name == fault.node for node in self.cluster.living)
+        if has_target and fault.kind in self.cluster.supported_faults:
+            self.history.incidents.append(Incident(self.cluster.now, fault))
+            self.cluster.inject(fault)
+
+    def _wait(self, seconds: float) -> None:
+        cluster = self.cluster
+        cluster.advance(seconds)
+        cluster.hold_all()
+        cluster.check_store()
+        if seconds >= cluster.protocol.ttl_s + LATE_EXPIRY_S:
+            self.monitor.check_leases(list(cluster.nodes.values()), cluster.protocol.has_lease)
+
+    def _reuse_run_id(self) -> None:
+        cluster = self.cluster
+        if cluster.check_store().status == CLOSED and cluster.protocol.closed_ttl_s < math.inf:
+            for node in cluster.living:
+                cluster.kill(node)
+            cluster.advance(cluster.protocol.closed_ttl_s + LATE_EXPIRY_S)
+            cluster.counts["reuses"] += 1
+            cluster.check_store()
+            self.monitor.check_run_id_is_free()
+
+    def _advance(self, node: HandlerNode, until: Until) -> None:
+        self.cluster.wait_until_blocked(node)
+        for released in range(1 if until is Until.REQUEST else MAX_REQUESTS_PER_STEP):
+            if node.held is None or (until is Until.WRITE and released and is_write(node.held.exchange)):
+                return
+            began_at = self.cluster.now
+            node.release_request()
+            self.cluster.wait_until_blocked(node)
+            self.cluster.catch_up()
+            if self.cluster.now - began_at > SLOW_REQUEST_S or self.monitor.violation:
+                return
+
+    def _call(self, node: HandlerNode, method: Method) -> None:
+        if method is Method.COUNT_WAITING:  # Our handlers have to answer this even without their store.
+            if node.member and not node.call and not node.is_paused and (node.is_ours or not node.is_cut_off):
+                self._query(node, method)
+        elif not node.is_ready:
+            return
+        elif method is Method.IS_CLOSED:
+            self._query(node, method)
+        elif method is Method.JOIN:
+            node.begin_call(method)
+            self.cluster.wait_until_blocked(node)
+        else:
+            if method is not Method.LEAVE and self.cluster.check_store().status != CLOSED:
+                self.monitor.closing_since = self.cluster.now
+            self.cluster.call([node], method)
+            if method is Method.CLOSE and not node.call:
+                self._ask_whether_closed()
+
+    def _ask_whether_closed(self) -> None:
+        for node in self.cluster.living:
+            if node.is_ours:
+                self._call(node, Method.IS_CLOSED)
+
+    def _query(self, node: HandlerNode, method: Method) -> None:
+        """An answer is wrong only if the store has not changed for as long as answers may lag."""
+        cluster = self.cluster
+        snapshot = cluster.check_store()
+        deadline = cluster.now + cluster.protocol.answer_lag_s
+        while True:
+            is_last_try = cluster.now >= deadline
+            cluster.call([node], method)
+            if node.result is None or (expected := self.monitor.expected_answer(node, method, snapshot)) is None:
+                return
+            is_right = bool(node.result) == expected
+            if not is_right and cluster.check_store() != snapshot:
+                return
+            if is_right or is_last_try:
+                self.monitor.check_answer(node, method, snapshot, expected)
+                return
+            cluster.advance(MONITOR_INTERVAL_S)
+
+    def _race(self) -> None:
+        cluster = self.cluster
+        deadline = cluster.now + RACE_TIMEOUT_S
+        while cluster.now < deadline and not self.monitor.violation:
+            has_enough_nodes = sum(node.can_reach_store for node in cluster.living) >= cluster.job.min_nodes
+            if not has_enough_nodes or not self._act_as_agents():
+                break
+        cluster.hold_all()
+
+    def _settle(self) -> None:
+        """PyTorch's nodes are killed first, because nobody promises that a job recovers with them."""
+        cluster, monitor = self.cluster, self.monitor
+        if cluster.job.kind is NodeKind.PYTORCH_HANDLER:
+            return
+        self._ask_whether_closed()
+        for node in cluster.living:
+            if not node.is_ours:
+                cluster.kill(node)
+                continue
+            node.runs_freely = True
+            cluster.recover(node, FaultKind.PAUSE)
+            cluster.recover(node, FaultKind.CUT_STORE)
+        deadline = cluster.now + RECOVERY_TIMEOUT_S + float(cluster.protocol.conf["last_call_timeout"])
+        broken_since: dict[tuple[HandlerNode, int], float] = {}
+        while not monitor.violation:
+            self._replace_lost_nodes()
+            asked_at = cluster.now
+            if problem := self._act_as_agents():
+                self._check_members_learn_of_deaths(broken_since, asked_at)
+            if not problem or asked_at > deadline:
+                state = "; ".join([problem, monitor.snapshot.text, *map(str, cluster.nodes.values())])
+                monitor.expect("EventuallyFinal", not problem, f"after {RECOVERY_TIMEOUT_S:g} s, {state}", None)
+                break
+        cluster.hold_all()
+
+    def _replace_lost_nodes(self) -> None:
+        """The members of a closed round finish their work, and never join again."""
+        cluster = self.cluster
+        if cluster.check_store().status != CLOSED:
+            for node in cluster.living:
+                if node.member and node.member.version in self.monitor.closed_rounds:
+                    cluster.kill(node)
+            for _ in range(cluster.job.min_nodes - len(cluster.living)):
+                self._start(self.unused_name("R"), NodeSpec(kind=NodeKind.HANDLER))
+
+    def _check_members_learn_of_deaths(self, since: dict[tuple[HandlerNode, int], float], asked_at: float) -> None:
+        limit_s = self.cluster.protocol.ttl_s + NOTIFICATION_TIMEOUT_S
+        for node in self.cluster.living:
+            if node.member is None or node.result != 0:
+                continue
+            if not all(other.is_alive for other in self.monitor.joiners_of(node.member.version)):
+                waited_s = asked_at - since.setdefault((node, node.member.version), self.cluster.now)
+                problem = f"{node}, and has not learned of a dead member within {limit_s:g} s"
+                self.monitor.expect("EventuallyTold", waited_s <= limit_s, problem, node)
+
+    def _act_as_agents(self) -> str:
+        """Let all nodes run, and join if they are no members or are told to. Return why the job has not recovered."""
+        cluster = self.cluster
+        nodes = [node for node in cluster.living if node.can_reach_store]
+        for node in nodes:
+            node.runs_freely = True
+            node.release_request()
+        cluster.advance(MONITOR_INTERVAL_S)
+        self._observe()
+        idle = [node for node in nodes if not node.call and self.monitor.snapshot.status != CLOSED]
+        for node in idle:
+            self._call(node, Method.COUNT_WAITING)
+        problem = self._why_not_recovered(cluster.check_store(), [node for node in nodes if node.is_alive])
+        if problem not in ("", NOT_RENEWED):
+            for node in idle:
+                if node.is_ready and (node.member is None or node.result):
+                    node.begin_call(Method.JOIN)
+        return problem
+
+    def _why_not_recovered(self, snapshot: Snapshot, nodes: list[HandlerNode]) -> str:
+        cluster = self.cluster
+        if snapshot.status == CLOSED:
+            return "a call has not ended" if any(node.call for node in nodes) else ""
+        members = cluster.members_of(snapshot.round)
+        if snapshot.status != FINAL or not members:
+            return "no round is final"
+        if snapshot.round not in cluster.gathered_rounds:
+            return "the members have not formed a group"
+        if not len(members) == snapshot.live_members == len(self.monitor.joiners_of(snapshot.round)):
+            return f"{len(members)} members live, and {snapshot.live_members} have their leases"
+        # Without a last call, MIN nodes at a time complete a round, and can leave the others out for ever.
+        if float(cluster.protocol.conf["last_call_timeout"]) and len(members) < min(len(nodes), cluster.job.max_nodes):
+            return f"only {len(members)} of {len(nodes)} nodes are members"
+        return "" if all(node.has_renewed for node in members if node.is_ours) else NOT_RENEWED
+
+
+def _event_label(step: Step) -> str:
+    """Name a step for the diagram of a run, unless the traces show it already."""
+    match step:
+        case Fault(kind, at_request=0):
+            return kind.value
+        case Call(_, Method.LEAVE | Method.CLOSE | Method.SHUTDOWN):
+            return step.method.value
+        case Wait() | Recover() | Reuse():
+            return type(step).__name__.lower()
+    return ""

@@ -1,0 +1,136 @@
+"""Bare handlers as the target of a campaign: what their jobs share, and how much has to happen in them."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, TypeVar
+
+from rallypoint.live.processes.fork_server import ForkServer
+from rallypoint.live.processes.network import isolated
+from rallypoint.npu.pool import lease_for
+from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
+from rallypoint.testing.generator import JobGenerator
+from rallypoint.testing.handlers.cluster import HandlerCluster
+from rallypoint.testing.handlers.generator import MAX_HANDLERS, HandlerGenerator
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.servers import RunningEtcd
+from rallypoint.testing.results import Result
+from rallypoint.testing.schedule import Schedule
+from rallypoint.testing.target import Target
+from rallypoint.testing.validation import count_kinds_of_steps, validate_requests
+
+_T = TypeVar("_T")
+OURS, PYTORCH = (NodeKind.HANDLER,), (NodeKind.PYTORCH_HANDLER,)
+JOBS_PER_SESSION = 32
+SESSION_TIMEOUT_S = 24 * 3600.0
+
+
+class Profile(NamedTuple):
+    jobs: int
+    moves: int
+
+
+PROFILES = {"sample": Profile(20, 20), "ci": Profile(16, 20), "nightly": Profile(300, 30), "deep": Profile(1500, 40)}
+FLOORS = {
+    "processes": (1, 40, 800, 4000),
+    "kills": (1, 3, 80, 400),
+    "stops": (0, 3, 60, 300),
+    "cuts": (1, 5, 100, 500),
+    "replies lost": (1, 4, 100, 500),
+    "restarts": (0, 1, 20, 100),
+    "cleared": (0, 0, 3, 15),
+    "reuses": (0, 0, 3, 15),
+    "groups": (5, 12, 250, 1250),
+    "requests replayed": (200, 400, 8000, 40_000),
+    "events validated": (1, 400, 8000, 40_000),
+    "kinds of steps": (0, 45, 62, 65),
+}
+"""The minimum of each count in each of the profiles."""
+
+
+@dataclass(frozen=True)
+class HandlerTarget(Target):
+    """The further fields are the attributes of ``HandlerGenerator``."""
+
+    moves: int = 20
+    kinds: tuple[NodeKind, ...] = OURS
+    store_members: int = 1
+    bug: str = ""
+    max_nodes: int = MAX_HANDLERS
+
+    shrinking_s = 60.0
+    attempts = 1
+
+    @property
+    def jobs_per_session(self) -> int:
+        """The user's store and the NPUs serve one session."""
+        return sys.maxsize if self.endpoint or self.npus else JOBS_PER_SESSION
+
+    @property
+    def workers_import_torch(self) -> bool:
+        return False
+
+    def with_profile(self, name: str) -> HandlerTarget:
+        """Return this target with a profile's length of jobs, and those of its floors that apply."""
+        protocol, column = PROTOCOLS[self.backend], list(PROFILES).index(name)
+        applies = {
+            "cleared": FaultKind.STORE_CLEAR_HISTORY in protocol.server_type.faults,
+            "reuses": "closed_ttl" in protocol.default_conf,
+            "requests replayed": self.kinds == OURS,
+            "events validated": self.kinds == OURS,
+            "kinds of steps": self.kinds == OURS and self.backend == "rallypoint-etcd",
+        }
+        floors = {count: row[column] for count, row in FLOORS.items() if row[column] and applies.get(count, True)}
+        return replace(self, moves=PROFILES[name].moves, floors=floors)
+
+    def first_jobs(self) -> list[Schedule]:
+        return []
+
+    def in_session(self, work: Callable[[type[JobGenerator]], _T]) -> _T:
+        """The jobs share a store, a process that has imported torch, and the NPUs."""
+        protocol, device = PROTOCOLS[self.backend], self.device or "cpu"
+
+        def start_and_work(environment: Mapping[str, str]) -> _T:
+            with closing(ForkServer(device, environment)) as fork_server:
+                if self.endpoint:
+                    server = RunningEtcd(self.endpoint, protocol.server_type.client_type)
+                else:
+                    server = protocol.server_type(self.store_members, fork_server)
+                with closing(server):
+                    return work(self.generator_on(server, fork_server))
+
+        with lease_for(device, self.environment or os.environ, self.max_nodes) as environment:
+            if protocol.needs_own_network and not self.endpoint:
+                return isolated(SESSION_TIMEOUT_S)(start_and_work)(environment)
+            return start_and_work(environment)
+
+    def generator_on(self, server: Any, fork_server: ForkServer) -> type[HandlerGenerator]:
+        numbers = itertools.count(1)
+
+        class Generator(HandlerGenerator):
+            backend = self.backend
+            kinds = self.kinds
+            store_members = self.store_members
+            bug = self.bug
+            max_nodes = self.max_nodes
+
+            def create_cluster(self, job: JobSpec) -> HandlerCluster:
+                return HandlerCluster(job, server, fork_server, f"{server.run_name}-{next(numbers)}")
+
+        return Generator
+
+
+def replay_handlers(schedule: Schedule) -> Result:
+    """Play one schedule on a new store, and validate its requests. Raises UnusableError."""
+    started_at = time.monotonic()
+    target = HandlerTarget(schedule.job.backend, store_members=schedule.job.store_members)
+    result = target.in_session(lambda generator: target.play(generator, schedule))
+    validate_requests([result])
+    count_kinds_of_steps(result)
+    return replace(result, seconds=time.monotonic() - started_at)

@@ -1,0 +1,95 @@
+"""What one job or a whole campaign has shown, on any kind of cluster."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.coverage import Coverage
+from rallypoint.testing.promises import Tally
+
+if TYPE_CHECKING:
+    from rallypoint.live.traces.recorded import RecordedRun
+    from rallypoint.testing.run import Violation
+    from rallypoint.tla.tools.trace_job import AgentTrace
+
+SHOWN_LOG_LINES = 40
+
+
+@dataclass
+class Result:
+    counts: Counter[str] = field(default_factory=Counter)
+    violations: list[Violation] = field(default_factory=list)
+    seconds: float = 0.0
+    """For simulated jobs, those of the processor."""
+    tally: Tally = field(default_factory=Tally)
+    coverage: Coverage = field(default_factory=Coverage)
+    errors: list[str] = field(default_factory=list)
+    """Why jobs have given no verdict."""
+    unusable: str = ""
+    """Why the jobs cannot be run or validated here."""
+    largest_world: int = 0
+    traces: list[list[AgentTrace]] = field(default_factory=list)
+    """The steps of the agents of each traced job."""
+    runs: list[RecordedRun] = field(default_factory=list)
+    """The requests of each job of bare handlers."""
+    replayed_runs: list[RecordedRun] = field(default_factory=list)
+    """Those of ``runs`` that the model has accepted."""
+
+    def __add__(self, other: Result) -> Result:
+        return Result(
+            counts=Counter({name: self.counts[name] + other.counts[name] for name in (*self.counts, *other.counts)}),
+            violations=self.violations + other.violations,
+            seconds=self.seconds + other.seconds,
+            tally=self.tally + other.tally,
+            coverage=self.coverage + other.coverage,
+            errors=self.errors + other.errors,
+            unusable=self.unusable or other.unusable,
+            largest_world=max(self.largest_world, other.largest_world),
+            traces=self.traces + other.traces,
+            runs=self.runs + other.runs,
+            replayed_runs=self.replayed_runs + other.replayed_runs,
+        )
+
+    @property
+    def findings(self) -> dict[str, Violation]:
+        """The smallest violation of each invariant, beginning with the smallest of all."""
+        found: dict[str, Violation] = {}
+        for violation in sorted(self.violations, key=lambda it: (len(it.schedule.steps), len(it.schedule.dumps()))):
+            found.setdefault(violation.invariant, violation)
+        return found
+
+    def verdict_of(self, invariant: str) -> str:
+        if invariant in self.findings:
+            return VIOLATED
+        if self.errors:
+            return HARNESS_FAILED
+        has_run = self.counts["rounds"] or self.counts["processes"]
+        return HOLDS if has_run and not self.unusable and invariant not in self.tally.not_checked else NOT_CHECKED
+
+    @property
+    def verdict(self) -> str:
+        return VIOLATED if self.violations else self.verdict_of("")
+
+    @property
+    def size(self) -> str:
+        parts = [f"{count:,} {name}" for name, count in self.counts.items()]
+        if self.largest_world:
+            parts.append(f"world size up to {self.largest_world}")
+        return ", ".join(parts) or "no jobs"
+
+    @property
+    def failure(self) -> str:
+        """What is wrong. After a violation, the last line is its schedule."""
+        if not self.violations:
+            return next(iter(self.errors), self.unusable)
+        smallest = next(iter(self.findings.values()))
+        return "\n".join([*smallest.timeline.splitlines()[-SHOWN_LOG_LINES:], str(smallest)])
+
+    def shortfall(self, floors: Mapping[str, int]) -> str:
+        """Name the counts that are below their floors."""
+        low = [name for name, floor in floors.items() if self.counts[name] < floor]
+        return "; ".join(f"{self.counts[name]} {name}, not {floors[name]}" for name in low)

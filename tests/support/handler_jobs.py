@@ -1,0 +1,37 @@
+"""Schedules of bare handlers for tests. They are written in the short commands that earlier releases have saved."""
+
+import json
+from dataclasses import replace
+
+from rallypoint.testing.handlers.pytorch_defects import defect_of
+from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.schedule import Wait, load_schedule
+
+ETCD, ETCD3, C10D, ETCD_V2 = "rallypoint-etcd", "rallypoint-etcd3", "rallypoint-c10d", "rallypoint-etcd-v2"
+
+
+def schedule(size, commands, kind="ours", **fields):
+    """In the commands, K stands for the kind of node."""
+    steps = commands.replace("K", kind).split(", ")
+    return load_schedule(json.dumps({"min_workers": size[0], "max_workers": size[1], **fields, "steps": steps}))
+
+
+def with_ttl(given, ttl_s):
+    """With a longer lease on etcd, a node that stalls for a second stays a member."""
+    job = replace(given.job, conf={**given.job.conf, "keep_alive_ttl": str(ttl_s)})
+    steps = tuple(Wait(ttl_s + 1) if isinstance(step, Wait) else step for step in given.steps)
+    return replace(given, job=job, steps=steps)
+
+
+def play_all(schedules):
+    """Play the values of a dictionary on one store, and return their results under the same keys."""
+    job = next(iter(schedules.values())).job
+    target = HandlerTarget(job.backend, store_members=job.store_members)
+    return target.in_session(lambda generator: {name: target.play(generator, it) for name, it in schedules.items()})
+
+
+def outcome(result):
+    """Return the verdict, or the violated invariant together with PyTorch's defect."""
+    print(result.failure)
+    assert not result.errors
+    return next((f"{it.invariant} {defect_of(it)}".strip() for it in result.violations), result.verdict)
