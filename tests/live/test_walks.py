@@ -121,7 +121,7 @@ PLANTS = {
 @pytest.mark.parametrize("plant", PLANTS)
 @pytest.mark.ci
 def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.BOUND", 2.0)
+    monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.ARRIVAL_TIMEOUT_S", 2.0)
     fault: Callable[[], AbstractContextManager[Any]]
     fault, where = PLANTS[plant]
     with fault():

@@ -26,7 +26,7 @@ import click
 
 from rallypoint.cli.protocols.registry import model_text, run_text
 from rallypoint.cli.shared.spaces import CHOICES, Model
-from rallypoint.live.model_walks.paths import MOST, ModelPath, dumps, why_unplayable
+from rallypoint.live.model_walks.paths import MAX_STEPS, ModelPath, dumps, why_unplayable
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.participant import MEMBER
 from rallypoint.model.relation import paid, relation, slot_of
@@ -73,8 +73,8 @@ class Walker(Model):
 
     def look(self, path: Sequence[str]) -> dict[str, Any]:
         """The state at the end of a path, as the page shows it. Raises ValueError for a path that there is not."""
-        if len(path) > MOST:
-            raise ValueError(f"a path has at most {MOST} steps")
+        if len(path) > MAX_STEPS:
+            raise ValueError(f"a path has at most {MAX_STEPS} steps")
         run: list[Any] = []
         state = self.system.initial(self.space)
         for name in path:

@@ -17,7 +17,7 @@ from rallypoint.model.walks import follow
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
 from rallypoint.tla.tools.twin_etcd import MODULE, MODULES, model_config
 
-MOST = 500  # The most steps that a path may have.
+MAX_STEPS = 500
 
 UNPLAYABLE = {
     "WakeEarly": "our client answers a wake without cause itself: it looks again and waits on",
@@ -51,8 +51,8 @@ def loads(text: str) -> ModelPath:
     for name in ("set", "path"):
         if not isinstance(data[name], list) or any(type(item) is not str for item in data[name]):
             raise ValueError(f"not a schedule: {name!r} is a list of texts")
-    if len(data["path"]) > MOST:
-        raise ValueError(f"not a schedule: more than {MOST} steps")
+    if len(data["path"]) > MAX_STEPS:
+        raise ValueError(f"not a schedule: more than {MAX_STEPS} steps")
     chosen = ModelPath(**data)
     try:
         follow(configuration(chosen), chosen.path)

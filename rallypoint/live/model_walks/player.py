@@ -142,7 +142,7 @@ class Player:
     def _start(self, node: SteppedNode, action: str, was: Worker, now: Worker) -> None:
         """Start the call that begins an attempt to join or to close. Only a member keeps its handler for that."""
         if was.pc != machine.MEMBER:
-            node.sit_down(system.rules_of(self._config, now), self._run_id)
+            node.restart(system.rules_of(self._config, now), self._run_id)
         node.closing = action in CLOSING
         node.call(
             now.id, lambda: node.run.set_closed(CLOSING[action]) if node.closing else node.run.rendezvous_barrier()

@@ -32,11 +32,11 @@ TTLS = {"setup_ttl": 601, "joinable_ttl": 602, "frozen_ttl": 603, "keep_alive_tt
 """The TTLs in seconds. They differ so that a mix-up is noticed, and outlast a walk so that none runs out."""
 IMPL = "rallypoint.impl."
 PREFIX = "/walks"
-LAST_CALL = 10_000.0  # This and the next two are in seconds on the controlled clock.
-TIMEOUT = 1_000_000.0
-START = 1_000.0
-BOUND = 10.0  # For how many real seconds a node is waited for.
-NOTICING = 20  # How many more reads a node may try before it checks its clock.
+LAST_CALL_S = 10_000.0  # This and the next two are in seconds on the controlled clock.
+TIMEOUT_S = 1_000_000.0
+START_S = 1_000.0
+ARRIVAL_TIMEOUT_S = 10.0  # For how many real seconds a node is waited for.
+MAX_READS_BEFORE_TIMER = 20  # How many more reads a node may try before it checks its clock.
 
 
 class DifferenceError(Exception):
@@ -52,7 +52,7 @@ class _Call(threading.Thread):
     """The thread of one call of a node. It carries the node's id, and its controlled time in seconds."""
 
     identity = ""
-    now = START
+    now = START_S
 
 
 def _now() -> float:
@@ -109,12 +109,12 @@ class SteppedNode:
             raise DifferenceError(f"the node: expected a request, seen {self.at!r}")
         return self.at
 
-    def sit_down(self, rules: Rules, run_id: str) -> None:
+    def restart(self, rules: Rules, run_id: str) -> None:
         """Replace the node by a new one for this run, which has sent nothing yet."""
         self.abandon()
         self.gate.hand_to(HeldRequest.release)
         sizes = rules.min_workers, rules.max_workers
-        self.run = EtcdRendezvous(self._http, PREFIX, run_id, *sizes, TIMEOUT, LAST_CALL, ttls=TTLS)
+        self.run = EtcdRendezvous(self._http, PREFIX, run_id, *sizes, TIMEOUT_S, LAST_CALL_S, ttls=TTLS)
         self.handler = EtcdRendezvousHandler(self.run, "127.0.0.1")
 
     def call(self, identity: str, call: Callable[[], object], *, held: bool = True) -> None:
@@ -135,10 +135,10 @@ class SteppedNode:
     def arrive(self) -> None:
         """Wait for the node's next request, or for the end of its call."""
         try:
-            self.at = self.arrivals.get(timeout=BOUND)
+            self.at = self.arrivals.get(timeout=ARRIVAL_TIMEOUT_S)
             self.parked = False
         except queue.Empty:
-            expect(f"node {self.slot}", "a request or the end of its call", f"nothing within {BOUND:g} s")
+            expect(f"node {self.slot}", "a request or the end of its call", f"nothing within {ARRIVAL_TIMEOUT_S:g} s")
 
     def go_on(self, *, drop_reply: bool = False) -> None:
         """Release the held request, and wait for the next one."""
@@ -148,18 +148,18 @@ class SteppedNode:
     def let_time_pass(self, action: str) -> None:
         """Fire a timer: advance the clock, and fail the node's reads until it has noticed. Then set the clock back."""
         self._call.now = {
-            "LastCallOver": START + LAST_CALL,
-            "OthersStay": START + TTLS["keep_alive_ttl"] + 2,
+            "LastCallOver": START_S + LAST_CALL_S,
+            "OthersStay": START_S + TTLS["keep_alive_ttl"] + 2,
             "Deadline": self.run._deadline,
         }[action]
-        for _ in range(NOTICING):
+        for _ in range(MAX_READS_BEFORE_TIMER):
             if self.parked:
                 self.gate.cut()
             else:
                 self.held.refuse()
             self.arrive()
             if not isinstance(self.at, HeldRequest) or self.at.exchange.method != "GET":
-                self._call.now = START
+                self._call.now = START_S
                 return
         expect("the node", f"to notice that time has passed ({action})", self.at)
 
@@ -168,7 +168,7 @@ class SteppedNode:
         self.gate.hand_to(HeldRequest.deny)
         self.gate.cut()
         if self._call.is_alive():
-            self._call.join(BOUND)
+            self._call.join(ARRIVAL_TIMEOUT_S)
         if self._call.is_alive():
             raise RuntimeError(f"{self._call.name} still runs")
         if self.run is not None:

@@ -31,7 +31,7 @@ from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.twin_etcd import MODULES, model_config
 
 WORKERS = 2
-LARGE = 20_000  # A configuration with more transitions than this is only in the deep profile.
+LARGE_TRANSITIONS = 20_000  # A configuration with more transitions than this is only in the deep profile.
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +150,7 @@ def configurations(large: bool = True) -> dict[str, Config]:
             continue
         config = _timed(config)
         size = entry.counts.edges or 0
-        if config not in found.values() and (large or size <= LARGE):
+        if config not in found.values() and (large or size <= LARGE_TRANSITIONS):
             found[entry.name] = config
     return found
 

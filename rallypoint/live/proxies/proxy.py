@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 V3_WATCH = "/v3/watch"  # Its reply is a stream that lasts until one side closes.
 V3_READS = {V3_WATCH, "/v3/kv/range", "/v3/lease/keepalive", "/v3/auth/authenticate"}
-ENDING = 10.0  # For how many seconds ``close`` waits for the threads.
+CLOSE_TIMEOUT_S = 10.0
 
 
 class Fault(Enum):
@@ -187,7 +187,7 @@ class FaultProxy:
             for rule in self._rules:
                 rule.gate.set()
         self.refuse()
-        deadline = time.monotonic() + ENDING
+        deadline = time.monotonic() + CLOSE_TIMEOUT_S
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
         alive = [thread.name for thread in self._threads if thread.is_alive()]

@@ -40,7 +40,7 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
 }
 """The fields that each kind of event has in addition to those of ``HEAD``, with their types."""
 LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
-MOST = 256 << 20  # The largest file, in bytes.
+MAX_FILE_BYTES = 256 << 20
 LATER = frozenset({"closed_named", "members_decide", "outcome"})
 """The fields of ``Rules`` and ``Worker`` that some releases did not write. Their defaults describe those releases."""
 
@@ -138,11 +138,11 @@ def read(path: Path) -> Source:
     todo = "name files that RALLYPOINT_TRACE made (spec/TRACE_FORMAT.md)"
     try:
         with path.open("rb") as stream:
-            data = stream.read(MOST + 1)
+            data = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise UnusableError("cannot read the trace", f"{path}: {error.strerror}", todo) from error
-    if len(data) > MOST:
-        raise UnusableError("cannot read the trace", f"{path}: more than {MOST >> 20} MiB", todo)
+    if len(data) > MAX_FILE_BYTES:
+        raise UnusableError("cannot read the trace", f"{path}: more than {MAX_FILE_BYTES >> 20} MiB", todo)
     lines, is_cut = _complete_lines(data)
     line_number = 1
     try:
