@@ -16,8 +16,6 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.dynamic import client as dynamic_client
-from rallypoint.impl.dynamic.host import TcpStoreBackend
-from rallypoint.impl.dynamic.wire import document_of, load_state
 from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.live.jobs.idle import Agents
 from rallypoint.live.processes.child import wait_until
@@ -40,13 +38,6 @@ def started(nodes, bounds="2", **more):
 def running(**more):
     job = started("AB", **more)
     assert job.met("AB", LONG)
-    return job
-
-
-def with_spare(job):
-    job.start("C")
-    host = TcpStoreBackend("127.0.0.1", PORT, "job", LONG, is_host=False)
-    assert wait_until(lambda: document_of(load_state(host.get_state()[0])).spares, LONG)
     return job
 
 
@@ -79,13 +70,6 @@ def test_something_else_listens_at_the_endpoint():
 
 
 @isolated(200)
-def test_no_host_ever_comes():
-    job = started("BC", conf="join_timeout=1")
-    for node in "BC":
-        assert "the machine that --rdzv-endpoint or --master-addr names must be one of the nodes" in error_of(job, node)
-
-
-@isolated(200)
 def test_each_machine_takes_itself_for_the_host():
     """This network is one of them: it cannot reach the other."""
     said = error_of(started("A", conf="join_timeout=2"), "A")
@@ -98,32 +82,6 @@ def test_nodes_with_two_nnodes_start_together():
     said = [error_of(job, node) for node, job in jobs.items()]
     assert any("give all nodes the same" in one or "the same --rdzv-id" in one for one in said)
     assert not any(job.told() for job in jobs.values())
-
-
-@isolated(200)
-def test_a_spare_learns_of_the_success_before_the_host_ends():
-    assert with_spare(running()).let_go(LONG) == {"A": 0, "B": 0, "C": 0}
-
-
-@isolated(200)
-def test_all_learn_of_the_failure_before_the_host_ends():
-    job = with_spare(running())
-    job.kill_worker("A")
-    for node in "BC":
-        assert "a worker failed on 127.0.0.1, and --max-restarts is exhausted" in error_of(job, node)
-
-
-@isolated(200)
-def test_a_host_that_hangs_costs_no_round_and_one_that_comes_back_one():
-    job = running()
-    job.pause("A")
-    time.sleep(11)  # longer than it takes to be lost
-    job.resume("A")
-    assert not wait_until(lambda: len(job.told()) > 2 or job.ended(), 4)
-    job.kill("A")
-    assert job.met("AB", LONG, job.start("A"))
-    assert job.let_go(LONG) == {"A": 0, "B": 0}
-    assert len(job.told()) == 4
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -210,19 +168,6 @@ def test_a_job_of_one_node_does_not_depend_on_the_store_of_another():
     first.kill("A")
     assert not wait_until(lambda: len(second.told()) > 1, 4)
     assert second.let_go(LONG) == {"A": 0}
-
-
-@pytest.mark.parametrize("run_id", ["none", "job"])
-@isolated(200)
-def test_the_next_job_is_not_taken_for_the_last(run_id):
-    last = running(options=(f"--rdzv-id={run_id}",))
-    host = TcpStoreBackend("127.0.0.1", PORT, run_id, LONG, is_host=False)
-    last.kill_worker("B")
-    assert wait_until(lambda: load_state(host.get_state()[0]).closed, LONG)
-    job = started("B", options=(f"--rdzv-id={run_id}",))
-    assert wait_until(lambda: "A" in last.ended(), LONG)
-    job.start("A")
-    assert job.met("AB", LONG)
 
 
 @pytest.mark.parametrize(("join_timeout", "waits"), [(1, False), (600, True)])

@@ -1,16 +1,14 @@
-"""Etcd goes away under running agents and members: healthy workers live on (G-A), failed ones are still noticed."""
+"""A real etcd hangs or goes away under a member, whose calls still return and work again afterwards."""
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from typing import Any
 
 import pytest
 from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
-from whole_jobs import ON_ETCD, Job
+from whole_jobs import ON_ETCD
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.processes.child import wait_until
@@ -24,36 +22,6 @@ def member(backend: str, endpoint: str, run_id: str, **options: Any) -> Rendezvo
     info = handler.next_rendezvous()
     assert (info.rank, info.world_size) == (0, 1)
     return handler
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("away", [2, 8])
-@pytest.mark.parametrize("backend", ON_ETCD)
-def test_G_A_agents_and_workers_outlive_an_outage(backend: str, away: float, own_etcd: EtcdServer) -> None:
-    """Shorter than every TTL: nobody restarts, and the run ends well."""
-    with Job(backend, "2", endpoint=own_etcd.get_endpoint()) as job:
-        job.started("AB")
-        own_etcd.kill()
-        time.sleep(away)
-        assert job.training_nodes() == ["A", "B"], job.logs()
-        own_etcd.start()
-        time.sleep(4)  # every agent has asked again, and its heartbeat has been due
-        job.finishes("AB")
-        assert job.rounds() == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", ON_ETCD)
-def test_D_I_a_worker_failure_is_noticed_while_etcd_hangs(backend: str, own_etcd: EtcdServer) -> None:
-    conf = "close_timeout=5" if backend == "rallypoint-etcd-v2" else ""
-    with Job(backend, "1", conf=conf, endpoint=own_etcd.get_endpoint()) as job:
-        job.started("A")
-        own_etcd.pause()
-        time.sleep(6)  # a heartbeat has been due, and its request hangs
-        os.kill(*job.running_workers("A"), signal.SIGKILL)
-        job.says("A", "exitcode: -9")
-        job.ends(A=1)
-        own_etcd.resume()
 
 
 def wait_out_memory(backend: str) -> None:

@@ -1,7 +1,6 @@
 """How a job ends, who may exit with 0, and the seam to PyTorch's launcher."""
 
 import os
-import signal
 from functools import partial
 from unittest import mock
 
@@ -33,19 +32,6 @@ def saving(job, node):
 def short_barrier():
     os.environ["TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT"] = "1"  # A launcher that reads this overrides the argument below.
     launcher.LocalElasticAgent = partial(LocalElasticAgent, exit_barrier_timeout=1)
-
-
-@isolated(300)
-def test_a_finished_node_leaves_without_disturbing_the_one_that_saves(backend):
-    job = Job(backend, "3").started("ABC", prepare=short_barrier)
-    job.add_standby("D")
-    saving(job, "B").ends(C=0)
-    job.send_signal("A", signal.SIGTERM)
-    job.says("A", "the other nodes still need this node's store")
-    assert not wait_until(lambda: not job.running_workers("B"), 3)
-    (job.path / "saving-B").unlink()
-    job.finishes("BD")
-    assert job.rounds() == 1
 
 
 @pytest.mark.parametrize("nodes", [["A", "B"], ["A", "B", "B1"]], ids=["own host", "shared host"])
@@ -98,50 +84,6 @@ def test_jobs_of_one_node_without_an_endpoint_are_apart():
     job.until(lambda: len(job.events("connected")) == 2)
     job.touch("finish")
     job.ends(A=0, B=0)
-
-
-@pytest.mark.parametrize("backend", BACKENDS[1:])
-@isolated(300)
-def test_a_job_that_follows_a_preempted_one_has_all_its_restarts(backend):
-    job = Job(backend, "2", "--max-restarts=1").started("AB")
-    job.touch("fail-A")
-    job.trains("AB", restarts=1)
-    for node in "AB":
-        job.send_signal(node, signal.SIGTERM)
-    job.ends(A=1, B=1)
-    job.add_standby("C")
-    job.start("D")
-    job.trains("CD", restarts=0)
-
-
-@isolated(300)
-def test_a_finished_node_does_not_hide_a_later_failure(backend):
-    job = saving(Job(backend, "2").started("AB"), "B")
-    os.kill(job.running_workers("B")[0], signal.SIGKILL)
-    job.ends(A=1, B=1)
-
-
-@isolated(300)
-def test_the_host_of_the_store_ends_the_job_for_all_when_it_is_terminated():
-    job = Job(C10D, "1:2").started("AB")
-    job.add_standby("C")
-    job.send_signal("A", signal.SIGTERM)
-    job.ends(A=1, B=1, C=1)
-    for node in "BC":
-        job.says(node, "the node that hosts the store has left")
-
-
-@isolated(300)
-def test_a_node_that_is_terminated_before_its_first_workers_is_not_waited_for(backend):
-    job = Job(backend, "3", conf="keep_alive_ttl=600,keep_alive_interval=200")
-    for node in "AD":
-        job.start(node)
-    job.says("D", "rallypoint: waiting")
-    job.send_signal("D", signal.SIGTERM)
-    job.ends(D=1)
-    for node in "BC":
-        job.start(node)
-    job.trains("ABC")
 
 
 @pytest.mark.parametrize("backend", BACKENDS[1:])

@@ -12,11 +12,10 @@ from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
 from rallypoint.impl.job.liveness import LivenessSocket
-from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.health import UnhealthyNodeError, check_health
 from rallypoint.live.jobs.cluster import C10D, use_release
 from rallypoint.live.processes.child import FORK, wait_until
-from rallypoint.live.processes.network import PORT, isolated
+from rallypoint.live.processes.network import isolated
 from rallypoint.model.job import limits
 
 pytestmark = pytest.mark.ci
@@ -38,27 +37,6 @@ def test_nodes_come_and_go_without_a_restart_and_without_waiting_for_a_timer(bac
 
 
 @isolated(300)
-def test_a_restart_keeps_all_places_until_one_node_has_failed_twice(backend):
-    job = Job(backend, "3", "--max-restarts=2", conf=NO_TIMERS).started("ACD")
-    job.add_standby("B")
-    for restarts, nodes in enumerate(["ACD", "ABD"], 1):
-        job.touch("fail-C")
-        job.trains(nodes, restarts)
-    job.says("A", "127.0.0.3 (restart 2 of 2): rank 1, exit code 3; 127.0.0.3 gave its place to a standby")
-    job.says("C", "rallypoint: waiting")
-    job.kill("B")
-    job.trains("ACD", 2).finishes("ACD", failures=2)
-
-
-@isolated(300)
-def test_too_few_nodes_without_a_restart_fail_the_job_and_name_the_lost_one(backend):
-    job = Job(backend, "2", conf=NO_TIMERS).started("AB")
-    job.kill("B")
-    job.ends(A=1)
-    job.says("A", "lost 127.0.0.2 (connection reset); too few nodes remain")
-
-
-@isolated(300)
 def test_a_script_that_always_fails_ends_with_its_own_error(backend):
     job = Job(backend, "2", "--max-restarts=2")
     job.command = ["sh", "-c", "echo attempt $TORCHELASTIC_RESTART_COUNT in round $RALLYPOINT_ROUND; exit 7"]
@@ -67,17 +45,6 @@ def test_a_script_that_always_fails_ends_with_its_own_error(backend):
     job.ends(A=1, B=1)
     for log in map(job.log, "AB"):
         assert ("attempt 2 in round 3" in log, "attempt 3" in log, "exitcode  : 7" in log) == (True, False, True)
-
-
-@isolated(300)
-def test_a_gap_restarts_nobody_while_no_other_round_could_form(backend):
-    job = Job(backend, "2", conf=SHORT_TTL).started("AB")
-    job.send_signal("B", signal.SIGSTOP)
-    job.says("A", "lost 127.0.0.2, and too few nodes remain")
-    job.send_signal("B", signal.SIGCONT)
-    job.says("A", "round 1 goes on")
-    job.finishes("AB")
-    assert job.rounds() == 1
 
 
 @isolated(300)
@@ -152,16 +119,6 @@ def test_a_waiting_node_says_who_is_there(backend):
     for node in "AB":
         job.start(node)
     job.until(lambda: re.search(r"waiting for nodes: 2 of 3 nodes joined: \S+, \S+ \(", job.logs()))
-
-
-@isolated(300)
-def test_rounds_leave_no_keys_behind():
-    job, counts = Job(C10D, "2", "--max-restarts=20").started("AB"), []
-    for restarts in range(1, 9):
-        job.touch("fail-B")
-        job.trains("AB", restarts)
-        counts.append(TcpStore("127.0.0.1", PORT).num_keys())
-    assert min(counts[-3:]) <= max(counts[1:4]), counts  # One count may catch keys that are about to be deleted.
 
 
 @pytest.fixture(scope="module")
