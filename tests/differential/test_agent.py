@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
+import torch
 from scripts import ScriptJob
 from torch.distributed.elastic import events, metrics
 
@@ -55,7 +56,9 @@ def observe_as_pytorch_allows():
 
 
 def run_case(backend, case):
-    options = "--nproc-per-node=2 --max-restarts=1 --log-dir=logs --redirects=1 --signals-to-handle=SIGTERM,SIGUSR1"
+    options = "--nproc-per-node=2 --max-restarts=1 --log-dir=logs --redirects=1"
+    if "SIGUSR1" in case:  # An older torchrun lacks this option, and `make matrix` runs the other cases there.
+        options += " --signals-to-handle=SIGTERM,SIGUSR1"
     job = ScriptJob(backend, "1", *options.split()).runs(SCRIPT, "A", prepare=observe_as_pytorch_allows)
     for attempt, step in enumerate(case.split()):
         job.hears("started", 2, attempt=attempt)
@@ -96,6 +99,8 @@ def without_log_prefixes(blocks):
 def test_workers_and_observers_see_what_they_see_under_c10d(case):
     theirs, ours = run_case("c10d", case), run_case(C10D, case)
     assert all(theirs[aspect] for aspect in ("files", "events", "metrics", "log blocks"))
+    if case == "fail fail" and torch.__version__ < "2.10":  # versions.md names this difference.
+        theirs["events"] = [[name.replace("TERMINATED", "FAILED"), *rest] for name, *rest in theirs["events"]]
     for result in theirs, ours:
         result["log blocks"] = without_log_prefixes(result["log blocks"])
     for aspect, expected in theirs.items():

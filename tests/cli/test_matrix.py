@@ -1,0 +1,36 @@
+"""CI does not run the matrix, so these tests keep it from going stale."""
+
+import re
+import subprocess
+from unittest import mock
+
+import pytest
+
+from rallypoint.cli import matrix
+from rallypoint.cli.main import main
+
+
+def test_the_tests_that_it_names_exist():
+    for test in (*matrix.TESTS, *matrix.NPU_TESTS):
+        file, _, name = test.partition("[")[0].partition("::")
+        assert re.search(rf"def {name or 'test_.*'}\(", (matrix.ROOT / file).read_text()), test
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "verdict"),
+    [
+        (0, "2 passed", "holds"),
+        (0, "SKIPPED [1] a.py", "not checked"),
+        (1, "FAILED a.py", "violated"),
+        (4, "", "harness failed"),
+    ],
+)
+def test_only_tests_that_have_all_passed_hold(code, output, verdict, tmp_path):
+    with mock.patch.object(matrix.Column, "run", return_value=subprocess.CompletedProcess([], code, output, "")):
+        assert matrix._pytest(matrix.Column("2.9.0", tmp_path, {}), ["a.py"], with_npu=False).verdict == verdict
+
+
+def test_a_missing_python_is_named(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(matrix, "DISK_GB", 0)
+    assert main([f"--place={tmp_path}", "--versions=2.9.0@3.999"], command=matrix.command) == 2
+    assert "no python3.999 (PATH)" in capsys.readouterr().err
