@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from rallypoint.cli.check import formal
+from rallypoint.cli.check import formal, proof_cache
+from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.model.errors import UnusableError
 
 pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
@@ -50,3 +51,22 @@ def test_a_z3_that_cannot_load_its_library_is_reported(arguments, tmp_path):
     assert ran.returncode != 0
     assert "glibc 2.34" in said
     assert "Traceback" not in said
+
+
+def test_a_proof_is_reused_only_while_it_holds_and_nothing_has_changed(monkeypatch, tmp_path):
+    def is_reused(verdict="holds"):
+        monkeypatch.setattr(formal, "check_proof", lambda name: Checked([Row("proof", name, "any size", verdict)]))
+        [row] = proof_cache.prove_unless_unchanged("job").rows
+        assert (row.what, row.verdict) == ("job", verdict)
+        return proof_cache.REUSED in row.size
+
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setattr(proof_cache, "SPEC_DIR", tmp_path)
+    (tmp_path / "tools").mkdir()
+    assert [is_reused("not checked"), is_reused("violated"), is_reused(), is_reused()] == [False, False, False, True]
+    for text in ("new", "changed"):
+        for file in ("Job.tla", "tools/proof.py", "rallypoint-proof-job.json"):
+            (tmp_path / file).write_text(text)
+            assert [is_reused(), is_reused()] == [False, True], file
+    monkeypatch.setattr("rallypoint.tla.tools.prover.solver.VERSION", "another")
+    assert not is_reused()

@@ -15,6 +15,7 @@ from rich.text import Text
 
 from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.check.parts import PARTS, Options, Task
+from rallypoint.cli.check.proof_cache import REUSED
 from rallypoint.cli.check.report import page
 from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
 from rallypoint.cli.check.summary import headline, summary_table
@@ -121,6 +122,8 @@ def _boundary(rows: Sequence[Row], devices: Devices, left_out: Sequence[str]) ->
     """Return the scope of the results. It claims nothing for a kind of check that has not run."""
     ran = {KINDS[row.part].scope for row in rows if row.verdict not in (NOT_CHECKED, HARNESS_FAILED)}
     boundary = {word: meaning if word in (*ran, "assumed") else NOT_CHECKED for word, meaning in BOUNDARY}
+    if reused := sum(REUSED in row.size for row in rows):
+        boundary["proved"] += f". {reused} of these claims were {REUSED}; `rallypoint prove` always proves anew"
     unchecked = [f"the parts that --only leaves out ({', '.join(left_out)})"] if left_out else []
     unchecked += [row.what for row in rows if row.verdict == NOT_CHECKED]
     return {**boundary, "not checked": "; ".join([*unchecked, devices.not_checked, NOT_CHECKED_EVER])}

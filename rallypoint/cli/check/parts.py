@@ -14,8 +14,9 @@ from functools import partial
 
 from rallypoint.cli.check.contracts import check_contracts
 from rallypoint.cli.check.devices import Devices
-from rallypoint.cli.check.formal import check_model, check_proof, check_tla
+from rallypoint.cli.check.formal import check_model, check_tla
 from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
+from rallypoint.cli.check.proof_cache import prove_unless_unchanged
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.check.simulation import check_simulation
 from rallypoint.cli.shared import spaces
@@ -108,7 +109,7 @@ def _plan_proofs(options: Options) -> Iterator[Task | Row]:
         yield not_checked("proof", "the proofs", str(error))
         return
     for name, module in PROOFS.items():
-        yield Task(f"proof of {module}", partial(check_proof, name), "proof")
+        yield Task(f"proof of {module}", partial(prove_unless_unchanged, name), "proof")
 
 
 def _plan_torchrun(options: Options) -> Iterator[Task | Row]:
