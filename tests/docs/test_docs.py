@@ -216,7 +216,7 @@ def endpoint() -> Iterator[str]:
 
 
 LOOKS = ("status", "gc", "explore", "review")
-LONG = ["explore"]  # minutes: `make check` does it
+LONG = ["explore"]  # It takes a minute, and CI ends with it.
 
 
 def looking() -> list[list[str]]:

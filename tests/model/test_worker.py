@@ -88,12 +88,13 @@ ALL = tuple(
 )
 
 
-def long(states: int) -> list[pytest.MarkDecorator]:
-    return [pytest.mark.slow] if states > 50_000 else [pytest.mark.ci] if states > 1_000 else []
+def marks_of(config: manifest.Config) -> list[pytest.MarkDecorator]:
+    """CI ends with ``rallypoint explore``, which makes the same comparison for all but the long configurations."""
+    return [] if config.time == "long" and (config.counts.states or 0) <= 50_000 else [pytest.mark.slow]
 
 
 SPACES = tuple(
-    pytest.param(config, id=config.name, marks=long(config.counts.states or 0))
+    pytest.param(config, id=config.name, marks=marks_of(config))
     for config in ALL
     if config.specification == "Spec" and (config.counts.states or 0) < 1_000_000
 )

@@ -80,11 +80,12 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 ALL = tuple(config for config in manifest.load_manifest() if config.module in twin3.MODULES)
 
 
-def long(states: int) -> list[pytest.MarkDecorator]:
-    return [pytest.mark.slow] if states > 5_000 else [pytest.mark.ci] if states > 200 else []
+def marks_of(config: manifest.Config) -> list[pytest.MarkDecorator]:
+    """CI ends with ``rallypoint explore``, which makes the same comparison for all but the long configurations."""
+    return [] if config.time == "long" and (config.counts.states or 0) <= 5_000 else [pytest.mark.slow]
 
 
-SPACES = tuple(pytest.param(config, id=config.name, marks=long(config.counts.states or 0)) for config in ALL)
+SPACES = tuple(pytest.param(config, id=config.name, marks=marks_of(config)) for config in ALL)
 
 
 @pytest.mark.ci

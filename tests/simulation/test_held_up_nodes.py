@@ -3,9 +3,10 @@
 import pytest
 from scripted_jobs import C10D, ETCD3, ETCD_V2, log_of, punctual_cluster, start
 
-from rallypoint.testing.campaign import simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
+from rallypoint.testing.simulation import SimulatedCluster
 
 pytestmark = pytest.mark.ci
 REQUESTS = range(1, 64)
@@ -13,8 +14,15 @@ REQUESTS = range(1, 64)
 
 
 def violations(job, steps_for):
-    found = {number: simulate(Schedule(job, steps_for(number))) for number in REQUESTS}
-    return {number: f"{violation.invariant}: {violation.evidence}" for number, violation in found.items() if violation}
+    found = {}
+    for number in REQUESTS:
+        cluster = SimulatedCluster(job)
+        if violation := replay(Schedule(job, steps_for(number)), cluster)[1]:
+            found[number] = f"{violation.invariant}: {violation.evidence}"
+        if not any(fault.at_request for _, fault in cluster.struck):
+            assert number > 1, "the node was never held up"
+            break  # The node has sent fewer requests, so every higher number gives this same run.
+    return found
 
 
 @pytest.mark.parametrize(("backend", "node"), [(C10D, "A"), (ETCD_V2, "A"), (ETCD_V2, "H")])
