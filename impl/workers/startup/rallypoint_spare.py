@@ -27,6 +27,7 @@ PROBLEM_VARIABLE = "RALLYPOINT_SPARE_PROBLEM"
 MAX_MESSAGE_BYTES = 1 << 20
 OUTPUTS = (1, 2)
 LEARN = b"learn"
+GENERATED_MODULE = "_remote_module_non_scriptable"  # An older torch writes this file anew in each process.
 
 
 class Preload:
@@ -136,8 +137,8 @@ class Preload:
         finally:
             sys.path.remove(self._folder)
             _redirect_outputs(originals)
-        for module in list(sys.modules.values()):
-            path = _find_file(module)
+        for name, module in list(sys.modules.items()):
+            path = None if name == GENERATED_MODULE else _find_file(module)
             if isinstance(path, str) and os.path.isabs(path) and path not in self._files:
                 identity = _identify_file(path)
                 is_version_unknown = began <= identity[0] <= time.time_ns()

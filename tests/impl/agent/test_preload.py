@@ -186,3 +186,17 @@ def test_a_default_timeout_of_sockets_does_not_start_the_script_outside_a_round(
     job.says("A", "waiting for nodes")
     job.start("B")
     job.hears("started", 2, is_warm=True)
+
+
+@pytest.mark.parametrize(("name", "is_warm"), [("_remote_module_non_scriptable", True), ("another", False)])
+@isolated(120)
+def test_only_the_module_that_an_older_torch_generates_may_be_written_during_the_imports(name, is_warm):
+    generate = f"""
+import pathlib, sys, tempfile, time
+time.sleep(0.1)  # The clock of files is coarse.
+sys.path.append(tempfile.mkdtemp())
+pathlib.Path(sys.path[-1], "{name}.py").touch()
+import {name}
+"""
+    (worker,) = job_with(torch=TORCH + generate).runs(SCRIPT, "A").hears("started")
+    assert worker["is_warm"] == is_warm
