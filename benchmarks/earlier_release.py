@@ -18,14 +18,20 @@ from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.logs import LOG_POLICIES
 from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.requests import REQUESTS
+from rallypoint.testing.restarts import RESTART_POLICIES
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS, Program, workers
+from rallypoint.testing.timeouts import TIMEOUTS
 
 RELEASE = "cf02cc5"
 NEWER_PROMISES = {
     *("CutOffWorkersStop", "HungWorkerIsKilled", "RepeatedLossUsesARestart"),
     *COST_POLICIES,
     *LOG_POLICIES,
+    *REQUESTS,
+    *RESTART_POLICIES,
+    *TIMEOUTS,
 }
 """That release does not make these promises, and the first violation of a job would hide all others."""
 

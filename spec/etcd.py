@@ -152,7 +152,7 @@ def failure_is_told(config: Config, state: State) -> bool:
     document = system.document(config.rules, state.store)
     if document is None or document.outcome != FAILED:
         return True
-    ours = [worker for worker in members_of(state) if slot_of(worker) not in config.theirs]
+    ours = [worker for worker in members_of(state) if not config.theirs or slot_of(worker) not in config.theirs]
     return all(system.told(config, state, worker) for worker in ours)
 
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from importlib.metadata import PackageNotFoundError, version
 
-from rallypoint.model.verdicts import VIOLATED
+from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.testing.campaign import search
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.invariants import INVARIANTS
@@ -75,29 +74,32 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
     lines = [
         "# Backends compared",
         "",
-        f"`{command}` makes this page. These results are from {_versions()}.",
-        "Each backend ran seven fixed jobs and some random ones on real agents, with a last call of 1 s.",
-        "The workers talk over plain sockets, and fail when a peer dies.",
-        "A job that fails or hangs tests the other properties only up to that point.",
-        '"holds" means that none of these jobs violated the property, which is no proof. Each "violated" links to the',
-        "smallest schedule that was found. `rallypoint replay FILE` runs it again; real timing may need several tries.",
-        "The other backends do not make the promises of the second table, so there a violation is only a difference.",
+        f"`{command}` makes this page, here with {_versions()}.",
+        "Real agents ran fixed and random jobs with a last call of 1 s, and workers that fail when a peer dies.",
+        '"holds" means that no job violated the [invariant](../invariants.md), which is no proof.',
+        "The other backends do not make rallypoint's promises, so there a violation is only a difference.",
     ]
     for title, properties in SECTIONS.items():
-        lines += ["", f"## {title}", "", _row("property", *(f"`{name}`" for name in results))]
-        lines.append("|---" * (len(results) + 1) + "|")
-        lines += [_row(name, *(_cell(backend, results[backend], name) for backend in results)) for name in properties]
-        lines.append("")
-        lines += [f"* **{name}**: {_summary(check)}" for name, check in properties.items()]
-    lines += ["", "## What was run", "", _row("backend", "jobs"), "|---|---|"]
+        kept = [name for name in properties if all(result.verdict_of(name) == HOLDS for result in results.values())]
+        lines += ["", f"## {title}"]
+        if kept:
+            lines += ["", f"All backends keep {', '.join(kept)}."]
+        if others := [name for name in properties if name not in kept]:
+            lines += ["", _row("property", *(f"`{name}`" for name in results)), "|---" * (len(results) + 1) + "|"]
+            lines += [_row(name, *(_cell(backend, results[backend], name) for backend in results)) for name in others]
+    lines += [
+        "",
+        "## What was seen",
+        "",
+        "`rallypoint replay FILE` repeats a linked schedule; real timing may need several tries.",
+        "N1 and N2 are nodes, R1 and R2 replace lost ones, and `N1:0/2` is N1's worker with rank 0 of 2.",
+        "",
+    ]
     for backend, result in results.items():
         without_verdict = f"; {len(result.errors)} more gave no verdict" if result.errors else ""
-        lines.append(_row(f"`{backend}`", result.unusable or result.size + without_verdict))
-    legend = "N1, N2 and so on are nodes, and R1 and R2 replace lost ones. `N1:0/2` is a worker of N1 with rank 0 of 2."
-    lines += ["", "## The violations", "", legend, "", _row("backend", "property", "what was seen"), "|---|---|---|"]
-    for backend, result in results.items():
+        lines.append(f"* `{backend}`: " + (result.unusable or f"{result.counts['jobs']} jobs{without_verdict}"))
         names = [name for properties in SECTIONS.values() for name in properties if name in result.findings]
-        lines += [_row(f"`{backend}`", name, result.findings[name].evidence) for name in names]
+        lines += [f"  * [{name}]({_file_name(backend, name)}): {result.findings[name].evidence}" for name in names]
     return "\n".join([*lines, ""])
 
 
@@ -112,10 +114,6 @@ def _cell(backend: str, result: Result, invariant: str) -> str:
 
 def _row(*cells: str) -> str:
     return f"| {' | '.join(cells)} |"
-
-
-def _summary(invariant: object) -> str:
-    return (inspect.getdoc(invariant) or "").partition("\n")[0].replace("``", "`")
 
 
 def _versions() -> str:

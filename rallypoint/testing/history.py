@@ -129,6 +129,8 @@ class History:
     must_grow: bool = True
     """Whether a job that trains has to admit further nodes. A rendezvous may also keep them as spares."""
     crashes: Sequence[str] = ()
+    requests: Sequence[tuple[str, list[str]]] = ()
+    """The node and the lines of each trace of requests, if they are recorded."""
     groups: list[Group] = field(default_factory=list)
     """By their token."""
     rounds: list[Group] = field(default_factory=list)

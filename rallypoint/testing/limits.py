@@ -23,3 +23,7 @@ SLOW_STORE_RECOVERY_S = 230.0
 """A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
 SLOW_REPLY_MEMORY_S = 33.0
 """A slow reply lengthens a node's short deadlines for this long."""
+LATE_POLL_S = 1.0
+"""An idle simulated agent may be this late for a poll."""
+COLLECTIVE_S = 0.1
+"""A simulated worker that hangs has done its last collective at most this long before."""

@@ -16,6 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
+from rallypoint.testing.promises import Tally
 from rallypoint.testing.reporting import FailedJob, shorten_events, with_short_failures
 from rallypoint.testing.run import Violation
 from rallypoint.testing.schedule import Schedule
@@ -43,6 +44,7 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
 
     schedule_folder: ClassVar[Path] = Path(".hypothesis", "schedules")
     """Where the schedule and the logs of a failure are saved."""
+    _tally: ClassVar[Tally] = Tally()
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Many short jobs find more than a few long ones, unless the user has chosen a number of steps.
@@ -56,7 +58,8 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         steps = MOVES_PER_JOB + 1 if given.stateful_step_count == HYPOTHESIS_STEPS else given.stateful_step_count
         phases = [phase for phase in given.phases if phase is not Phase.explain]
         cls.TestCase.settings = settings(given, stateful_step_count=steps, phases=phases, report_multiple_bugs=False)
-        cls.TestCase.runTest = with_short_failures(cls.TestCase.runTest)
+        cls._tally = Tally()
+        cls.TestCase.runTest = with_short_failures(cls.TestCase.runTest, cls._tally)
 
     def __init__(self) -> None:
         JobGenerator.__init__(self, _HypothesisChoices())
@@ -97,6 +100,7 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         with self.cluster:
             if error is None:
                 self.end_job()
+        self._tally.counts = (self._tally + self.run.history.ledger.tally).counts
         for incident in self.run.history.incidents:
             event(f"fault: {incident.fault.kind.value}")
         event(f"rounds: {min(len(self.run.history.rounds), 5)}")

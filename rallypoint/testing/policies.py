@@ -13,8 +13,11 @@ from rallypoint.testing.invariants import describe_standstill, quiet_times, trai
 from rallypoint.testing.logs import LOG_POLICIES
 from rallypoint.testing.promises import Promises, excuse
 from rallypoint.testing.reactions import REACTIONS
+from rallypoint.testing.requests import REQUESTS
+from rallypoint.testing.restarts import RESTART_POLICIES
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.situations import Change, changes, complete_rounds, rounds, whole_job
+from rallypoint.testing.timeouts import TIMEOUTS
 from rallypoint.testing.timing import TIMING
 from rallypoint.tla.tools.trace_job import count_versions
 
@@ -200,7 +203,10 @@ POLICIES_BY_TOPIC = {
     "Endings": ENDINGS,
     "Recovery": TIMING,
     "Single events": REACTIONS,
+    "Restarts": RESTART_POLICIES,
+    "Time limits": TIMEOUTS,
     "Costs": COST_POLICIES,
     "The log": LOG_POLICIES,
+    "The protocol": REQUESTS,
 }
 POLICIES = Promises(item for table in POLICIES_BY_TOPIC.values() for item in table.items())

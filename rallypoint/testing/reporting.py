@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import wraps
@@ -13,6 +14,7 @@ from unittest import TestCase
 from hypothesis.control import current_build_context
 from hypothesis.errors import Flaky
 
+from rallypoint.testing.promises import Tally
 from rallypoint.testing.run import Violation
 from rallypoint.testing.schedule import Schedule, describe_step
 
@@ -44,14 +46,24 @@ class FailedJob:
         vars(error).update(failed_job=self, __notes__=summary)
 
 
-def with_short_failures(run_test: Callable[[TestCase], None]) -> Callable[[TestCase], None]:
+def with_short_failures(run_test: Callable[[TestCase], None], tally: Tally) -> Callable[[TestCase], None]:
     """Leave out hypothesis's list of draws. A job that has failed only once is a failure, and no flaky test."""
 
     @wraps(run_test)
     def run(case: TestCase) -> None:
+        tally.counts.clear()
         _run_jobs(run_test, case)  # pytest shows this frame. Without one, it shows those of unittest.
+        _warn_of_unchecked_invariants(tally)
 
     return run
+
+
+def _warn_of_unchecked_invariants(tally: Tally) -> None:
+    """pytest shows the warnings of a test that passes. No filter may turn this one into a failure."""
+    if tally.not_checked:
+        with warnings.catch_warnings():
+            warnings.simplefilter("always")
+            warnings.warn(str(tally), stacklevel=2)
 
 
 def _run_jobs(run_test: Callable[[TestCase], None], case: TestCase) -> None:

@@ -15,6 +15,7 @@ from rallypoint.testing.history import FATAL_FAULTS, History, Incident, Node
 from rallypoint.testing.invariants import INVARIANTS, Invariant
 from rallypoint.testing.log_lines import Says
 from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.requests import is_worth_recording
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait, describe_step
 from rallypoint.testing.simulation import SimulatedCluster
@@ -63,6 +64,8 @@ class JobRun:
         self._wait_until = cluster.wait_until
         if self._simulation is not None:
             self.history.crashes = self._simulation.world.crashes
+            if policies and is_worth_recording(cluster.job):
+                self.history.requests = self._simulation.record_requests()
             self._wait_until = self._simulation.wait_for_change
 
     @property

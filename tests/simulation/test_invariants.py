@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import invariant, run_state_machine_as_test
+from planted_bugs import BUGS
 from scripted_jobs import C10D, ETCD3
 
 from rallypoint.cli.main import main
@@ -18,7 +19,7 @@ from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.moves import lose_machine_repeatedly
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.promises import Ledger
-from rallypoint.testing.run import Violation, replay
+from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
@@ -32,8 +33,10 @@ class Forger:
     """Falsifies the history of a correct job. ``old`` and ``new`` are the workers of its two rounds, by rank."""
 
     def __init__(self):
-        run, violation = replay(RESTARTED, SimulatedCluster(RESTARTED.job))
-        assert violation is None
+        run = JobRun(SimulatedCluster(RESTARTED.job))
+        run.history.requests = run.cluster.record_requests()
+        with run.cluster:
+            assert run.play(STEPS) is None
         self.history, self.cluster, self.nodes = run.history, run.cluster, run.history.nodes
         self.old, self.new = (sorted(group.workers, key=lambda worker: worker.rank) for group in run.history.rounds)
 
@@ -81,6 +84,12 @@ class Forger:
         before, after = self.cluster.record_writes()[-1]
         self.cluster.record_writes().append(Written(before, after._replace(suspect="another")))
 
+    def return_another_rank(self):
+        for _, lines in self.history.requests:
+            lines[:] = [
+                line.replace('"rank": 1, "world": 2, "address"', '"rank": 0, "world": 2, "address"') for line in lines
+            ]
+
     def log(self, *lines):
         self.cluster.logs = lambda: lines
 
@@ -112,12 +121,14 @@ FORGERIES = {
     "SuccessIsComplete": lambda job: job.change(job.new[2:], outcome=Outcome.FAILED),
     "JobRecovers": Forger.never_recover,
     "NoLostUpdate": Forger.fork_record,
+    "RequestsFollowModel": Forger.return_another_rank,
     "NoCrash": lambda job: job.history.crashes.append("a traceback"),
     "RoundAgrees": lambda job: job.set(job.new[:1], MASTER_PORT=1),
     "UnitsWhole": lambda job: job.change([job.cluster], job=replace(RESTARTED.job, conf={"node_unit": "4"})),
     "RoleRanksDense": lambda job: job.set(job.new[:1], ROLE_RANK=1),
     "RoundsStayApart": lambda job: job.change(job.old[:1], token=job.new[0].token),
     "OneRoundAtATime": lambda job: job.change(job.old, ended_at=5),
+    "OldWorkersEndFirst": lambda job: job.change(job.old[:1], ended_at=5),
     "OnlyFailuresCost": lambda job: job.change(job.old, outcome=Outcome.LOST_PEER),
     "EveryRestartCounted": lambda job: job.set(job.new, TORCHELASTIC_RESTART_COUNT=0),
     "HealthyNodesGoOn": lambda job: job.change([job.nodes["B"]], exit_code=1),
@@ -175,7 +186,7 @@ FORGERIES = {
 }
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", [name for name in ALL if name not in BUGS])
 def test_each_invariant_notices_its_forgery(name):
     job = Forger()
     FORGERIES[name](job)

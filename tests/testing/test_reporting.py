@@ -4,6 +4,7 @@ import io
 import re
 import threading
 import traceback
+from dataclasses import replace
 
 import pytest
 from hypothesis import Phase, settings
@@ -48,6 +49,13 @@ def test_a_failure_has_the_promise_the_steps_and_the_place_of_the_logs(tmp_path,
     assert "".join(traceback.format_exception(failure.value)).count("\n") < 25
     assert " N2 | " in log.read_text()
     assert load_schedule(log.with_suffix(".json").read_text()) == failure.value.schedule
+
+
+@pytest.mark.ci
+def test_a_test_that_passes_names_the_invariants_that_never_applied(tmp_path, monkeypatch):
+    monkeypatch.setitem(INVARIANTS, "WorldAgree", replace(INVARIANTS["WorldAgree"], about=lambda history: ()))
+    with pytest.warns(UserWarning, match="^5 of 6 invariants checked; not checked: WorldAgree$"):
+        run_jobs(tmp_path, 1)
 
 
 @pytest.mark.ci

@@ -7,9 +7,14 @@ import time
 from collections.abc import Sequence
 
 from rallypoint.cli.check.rows import Checked, Row
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.spec.protocols import JOB
 from rallypoint.testing.campaign import Batch, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.floors import find_shortfalls, fixed_schedules
 from rallypoint.testing.results import Result
+from rallypoint.testing.run import replay
+from rallypoint.testing.schedule import Schedule
+from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.tla.tools.trace_job import validate_jobs
 
 JOBS_PER_EXAMPLE = {"rallypoint-c10d": 30, "rallypoint-etcd3": 16, "rallypoint-etcd": 2, "rallypoint-etcd-v2": 2}
@@ -22,13 +27,29 @@ def check_simulation(backends: Sequence[str], examples: int, seed: int) -> Check
     for backend in backends:
         batches = plan_batches(JOBS_PER_EXAMPLE[backend] * examples, seed, [backend])
         batches.append(Batch(backend, examples // 4, seed + len(batches), is_traced=True))
-        result = sum(map(play_batch, batches), Result())
+        schedules = fixed_schedules(backend)
+        result = sum([*map(play_batch, batches), *map(_play_fixed_job, schedules)], Result())
         failure = str(shrink_simulated(result.violations[0])) if result.violations else ""
         what = f"{backend}: whole jobs keep their ranks, restarts, exit codes and time limits under faults"
-        rows.append(Row("simulation", what, result.size, result.verdict, result.seconds, failure, JOB.title))
+        size = f"{result.size}, {result.tally.size}"
+        rows.append(Row("simulation", what, size, result.verdict, result.seconds, failure, JOB.title))
+        if schedules and not result.violations:  # A violation ends its job early.
+            rows.append(check_floors(backend, result))
         traces += result.traces
     started = time.monotonic()
     validation = validate_jobs(traces)
     what = f"{' and '.join(backends)}: TLC accepts the traces of {len(traces)} of these jobs"
     seconds, problem = time.monotonic() - started, "; ".join(validation.problems[:1])
     return Checked([*rows, Row("simulation", what, validation.size, validation.verdict, seconds, problem, JOB.title)])
+
+
+def _play_fixed_job(schedule: Schedule) -> Result:
+    started = time.process_time()
+    run, _ = replay(schedule, SimulatedCluster(schedule.job))
+    return run.result() + Result(seconds=time.process_time() - started)
+
+
+def check_floors(backend: str, result: Result) -> Row:
+    problem = "; ".join(find_shortfalls(result.tally, backend, result.counts["jobs"]))
+    what = f"{backend}: these jobs put each invariant of that backend to the test"
+    return Row("simulation", what, str(result.tally), HARNESS_FAILED if problem else HOLDS, 0, problem, JOB.title)

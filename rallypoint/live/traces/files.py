@@ -41,6 +41,7 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
 """The fields that each kind of event has in addition to those of ``HEAD``, with their types."""
 LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
 MAX_FILE_BYTES = 256 << 20
+ADVICE = "name files that RALLYPOINT_TRACE made (spec/TRACE_FORMAT.md)"
 LATER = frozenset({"closed_named", "members_decide", "outcome"})
 """The fields of ``Rules`` and ``Worker`` that some releases did not write. Their defaults describe those releases."""
 
@@ -135,14 +136,18 @@ def _files(paths: Iterable[Path]) -> list[Path]:
 
 def read(path: Path) -> Source:
     """Read one file. Raises UnusableError."""
-    todo = "name files that RALLYPOINT_TRACE made (spec/TRACE_FORMAT.md)"
     try:
         with path.open("rb") as stream:
             data = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise UnusableError("cannot read the trace", f"{path}: {error.strerror}", todo) from error
+        raise UnusableError("cannot read the trace", f"{path}: {error.strerror}", ADVICE) from error
     if len(data) > MAX_FILE_BYTES:
-        raise UnusableError("cannot read the trace", f"{path}: more than {MAX_FILE_BYTES >> 20} MiB", todo)
+        raise UnusableError("cannot read the trace", f"{path}: more than {MAX_FILE_BYTES >> 20} MiB", ADVICE)
+    return parse(path, data)
+
+
+def parse(path: Path, data: bytes) -> Source:
+    """Parse the contents of one file. Raises UnusableError."""
     lines, is_cut = _complete_lines(data)
     line_number = 1
     try:
@@ -156,7 +161,7 @@ def read(path: Path) -> Source:
             event = _checked(event_number, line)
             reading.take(line_number, event)
     except (ValueError, TypeError) as error:
-        raise UnusableError("not a trace", f"{path}, line {line_number}: {error}", todo) from error
+        raise UnusableError("not a trace", f"{path}, line {line_number}: {error}", ADVICE) from error
     for line_number, request in reading.asked.values():
         reading.record(line_number, request, reply=None, index=0)
     return replace(reading.source, unanswered=len(reading.asked), span=(first["wall"], event["wall"]))

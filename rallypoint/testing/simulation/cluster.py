@@ -136,6 +136,11 @@ class SimulatedCluster(Cluster):
         self._training.traces = {}
         return self._training.traces
 
+    def record_requests(self) -> Sequence[tuple[str, list[str]]]:
+        """Do the same for their requests to the rendezvous store. Each trace has a node's name and lines."""
+        self._training.request_traces = []
+        return self._training.request_traces
+
     def record_writes(self) -> Sequence[Event]:
         """Return the writes of the job's record that agents have sent, and those that the store has confirmed."""
         return self._training.record_writes

@@ -23,7 +23,7 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 import rallypoint
-from rallypoint.testing.simulation import pytorch, stdlib, threads, workers
+from rallypoint.testing.simulation import pytorch, requests, stdlib, threads, workers
 from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(rallypoint.__file__).parent
@@ -31,6 +31,7 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
     "rallypoint.impl.workers.fencing": {"Guard": workers.Guard},
     "rallypoint.impl.workers.health": {"check_health": workers.check_health},
     "rallypoint.impl.workers.processes": {"WorkerProcesses": workers.create_processes},
+    "rallypoint.impl.core.trace": {"open_trace": requests.open_trace},
     "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
 }
 """What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""

@@ -82,6 +82,7 @@ class Training:
         self._on_group = on_group
         self.traces: dict[str, bytearray] | None = None
         """The trace of each agent, if the job is traced."""
+        self.request_traces: list[tuple[str, list[str]]] | None = None
         self.record_writes: list[Event] = []
         self.oversleep_s = OVERSLEEP_S
         """By how much an idle agent may be late for a poll. That saves a quarter of the simulation's work."""

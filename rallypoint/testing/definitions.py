@@ -1,0 +1,41 @@
+"""Generates docs/verification/invariants.md. Run ``python -m rallypoint.testing.definitions`` to print it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
+from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.policies import POLICIES_BY_TOPIC
+from rallypoint.testing.promises import Promise
+
+TOPICS = {"Every rendezvous": INVARIANTS, **POLICIES_BY_TOPIC, "Bare handlers": HANDLER_INVARIANTS}
+INTRODUCTION = """\
+# Invariants
+
+Random jobs check these invariants. One that never applied is reported as "not checked", as most are on real agents.
+`rallypoint simulate --json FILE` counts the situations that each has checked or excused,
+and `rallypoint check` demands a minimum.
+The raised numbers link to the exceptions. `python -m rallypoint.testing.definitions` generates this page.
+"""
+
+
+def _define(promise: Promise[Any, Any]) -> str:
+    sentence = (promise.find_violations.__doc__ or "").partition("\n")[0].replace("``", "`")
+    sections = dict.fromkeys(excuse.section for excuse in promise.unless)
+    links = ",".join(f"[{number}](../{section})" for number, section in enumerate(sections, 1))
+    return f"* `{promise.name}`: {sentence}" + (f"<sup>{links}</sup>" if links else "")
+
+
+def as_markdown() -> str:
+    """An invariant that handlers share with whole jobs is defined only once."""
+    parts, defined = [INTRODUCTION], set[str]()
+    for title, promises in TOPICS.items():
+        lines = "\n".join(_define(promise) for name, promise in promises.items() if name not in defined)
+        parts.append(f"## {title}\n\n{lines}\n")
+        defined.update(promises)
+    return "\n".join(parts)
+
+
+if __name__ == "__main__":
+    print(as_markdown(), end="")

@@ -1,0 +1,61 @@
+"""Holds the requests of a whole simulated job against the model of its protocol, as ``rallypoint trace`` does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from rallypoint.live.traces.files import Run, Source, parse
+from rallypoint.live.traces.protocols import of
+from rallypoint.live.traces.record import MEET, Record
+from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
+from rallypoint.model.etcd3.store import Txn
+from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.endings import nodes_that_must_exit
+from rallypoint.testing.history import History
+from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.simulation import SimulatedCluster
+from rallypoint.testing.situations import shared, whole_job
+
+REQUESTS = Promises()
+
+
+def is_worth_recording(job: JobSpec) -> bool:
+    """To record and replay the requests adds about a tenth to a job's cost, so every second job has it."""
+    return job.seed % 2 == 1
+
+
+def recorded_to_its_end(history: History) -> bool:
+    return bool(history.requests) and history.has_ended and not nodes_that_must_exit(history)
+
+
+@shared
+def traces(history: History) -> list[Source]:
+    return [parse(Path(name), "\n".join(lines).encode()) for name, lines in history.requests]
+
+
+@REQUESTS.add("RequestsFollowModel", whole_job, when=recorded_to_its_end, once=True)
+def requests_follow_the_model(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """Given the same replies, the protocol's model sends the same requests as each node."""
+    sources = traces(history)
+    try:
+        for slot, requests in enumerate(of(sources[0].rules).ordered([source.history for source in sources])):
+            replay_worker(sources[slot].rules, slot, requests)
+    except RejectedError as error:
+        yield f"the model rejects a request of {sources[error.slot].path}: {error}"
+
+
+@excuse("../spec/TRACE_FORMAT.md#limits-of-validation", "was lost")
+def reply_to_a_join_was_lost(history: History, cluster: SimulatedCluster) -> bool:
+    records = (item for source in traces(history) for item in source.history if isinstance(item, Record))
+    return any(each.kind == MEET and isinstance(each.request, Txn) and each.reply is None for each in records)
+
+
+@REQUESTS.add("StoreFollowsModel", whole_job, [reply_to_a_join_was_lost], recorded_to_its_end, once=True)
+def store_follows_the_model(history: History, cluster: SimulatedCluster) -> Iterator[str]:
+    """The model's store gives the same replies, and the protocol's invariants hold after each."""
+    run = Run(traces(history)[0].rules, list(traces(history)))
+    try:
+        replay(run.rules, run.histories, run.others)
+    except RejectedError as error:
+        yield f"the model rejects a reply to {run.sources[error.slot].path}: {error}"

@@ -1,0 +1,89 @@
+"""Invariants count what they check, a campaign notices one that has gone quiet, and planted bugs break them."""
+
+from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from planted_bugs import BUGS
+from scripted_jobs import C10D, ETCD, ETCD3
+
+from rallypoint.cli.check.simulation import check_floors
+from rallypoint.testing.campaign import simulate
+from rallypoint.testing.floors import FIXED_JOBS
+from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.promises import Ledger, Promises, Tally, excuse
+from rallypoint.testing.results import Result
+from rallypoint.testing.run import replay
+from rallypoint.testing.schedule import Start
+from rallypoint.testing.simulation import Program, SimulatedCluster
+from rallypoint.testing.simulation.loader import PACKAGE
+
+JOBS = {name: job for job in FIXED_JOBS for name in job.invariants}
+
+
+@excuse("page.md#section", "odd")
+def number_is_odd(history, number):
+    return number % 2 == 1
+
+
+@pytest.mark.parametrize(("once", "expected"), [(True, [2, 10, 10]), (False, [2, 2, 10, 2, 10])])
+def test_each_situation_is_counted_once_as_checked_or_by_its_exception(once, expected):
+    history, looked_at = SimpleNamespace(ledger=Ledger(), numbers=[11]), []
+
+    @Promises().add("Small", lambda history: history.numbers, unless=[number_is_odd], once=once)
+    def is_small(history, number):
+        looked_at.append(number)
+        if number > 9:
+            yield f"{number} is large"
+
+    tally = history.ledger.tally
+    assert list(is_small(history)) == []
+    assert str(tally) == "0 of 1 invariants checked; not checked: Small"
+    history.numbers.append(2)
+    assert list(is_small(history)) == []
+    history.numbers.append(10)
+    assert list(is_small(history)) == ["10 is large"]
+    assert (tally + tally).as_json() == {"Small": {"checked": 4, "excused": {"number_is_odd": 2}}}
+    assert list(is_small(history)) == ["10 is large"]
+    assert looked_at == expected
+
+
+def test_what_needs_the_simulation_is_not_checked_on_another_cluster():
+    schedule = JOBS["RepeatedFailureYields"].schedule(C10D)
+    cluster = SimulatedCluster(schedule.job)
+    cluster.is_simulated = False
+    result = replay(schedule, cluster)[0].result()
+    assert result.verdict_of("RanksStable") == "holds"
+    assert {result.verdict_of(name) for name in ("RepeatedFailureYields", "NoCrash", "UnitsWhole")} == {"not checked"}
+
+
+def test_check_fails_if_an_exception_swallows_an_invariant():
+    counts = {name: Counter(checked=1) for name in POLICIES}
+    assert check_floors(C10D, Result(Counter(jobs=1), tally=Tally(counts))).verdict == "holds"
+    assert check_floors(C10D, Result(Counter(jobs=600), tally=Tally(counts))).verdict == "harness failed"
+    row = check_floors(C10D, Result(Counter(jobs=1), tally=Tally({**counts, "HangIsNoticed": Counter(always=7)})))
+    assert row.verdict == "harness failed"
+    assert row.detail == "HangIsNoticed has checked 0 situations instead of 1, 7 excused by always"
+
+
+def test_the_requests_of_a_job_that_fails_on_etcd_are_accepted():
+    schedule = JOBS["FailureCauseIsTrue"].schedule(ETCD)
+    schedule = replace(schedule, job=replace(schedule.job, max_restarts=0))
+    run, violation = replay(schedule, SimulatedCluster(schedule.job))
+    assert violation is None
+    assert run.history.ledger.tally.checked("StoreFollowsModel") == 1
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_breaks_its_invariant(name):
+    file, old, new = BUGS[name]
+    source = (PACKAGE / file).read_text()
+    assert old in source
+    job = JOBS.get("LeavingNodeStopsFirst" if name == "LeavingCostsNoRestart" else name, JOBS["RepeatedFailureYields"])
+    backend = {"HostEndsTheJob": C10D, "StoreFollowsModel": ETCD}.get(name, ETCD3)
+    schedule = replace(job.schedule(backend), only=(name,))
+    if name == "StoreFollowsModel":  # Several nodes compete for one value.
+        schedule = replace(schedule, steps=tuple(map(Start, "ABCDEF")))
+    assert simulate(schedule, Program(sources={file: source.replace(old, new)})).invariant == name
