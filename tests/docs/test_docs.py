@@ -374,6 +374,29 @@ def test_the_guide_gives_the_default_time_limits() -> None:
     }
 
 
+QUOTED_LIMITS = {
+    "grace_s": "*grace period* of {} s",
+    "survivors_s": "fails within {} s",
+    "store_grace_s": "code, gives up after {} s",
+    "announce_s": "up to {} s with more",
+    "abandoned_file_s": "not changed for {} s",
+    "save_answer_s": "does not answer for {} s",
+    "barrier_s": "more than {} s longer",
+    "cut_off_reader_s": "{} s for finished nodes",
+    "partition_s": "reached it gives up after {} s",
+    "return_s": "return within {} s",
+    "leftover_idle_s": "computed for {} s",
+    "device_wait_s": "After {} s, the new workers",
+    "npu_recovery_s": "{} s (EJ0001)",
+}
+
+
+@pytest.mark.parametrize("name", QUOTED_LIMITS)
+def test_the_guides_quote_a_fixed_limit_once_and_rightly(name: str) -> None:
+    guides = "".join(page.read_text() for page in ROOT.glob("docs/guides/*.md"))
+    assert guides.count(QUOTED_LIMITS[name].format(f"{getattr(DEFAULT_LIMITS, name):g}")) == 1
+
+
 def test_links_lead_somewhere() -> None:
     """Files, and headings in them."""
     for page in PAGES:
