@@ -22,7 +22,7 @@ from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun, Violation, replay, shrink
-from rallypoint.testing.schedule import Finish, Schedule, Settle, Step
+from rallypoint.testing.schedule import Finish, Schedule, Settle
 from rallypoint.testing.search import Search, SearchedRun
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
@@ -34,6 +34,8 @@ from rallypoint.tla.tools.trace_job import parse_trace
 BATCH_JOBS = 150
 """A search learns only from its own batch, and a batch uses only one processor."""
 FOLLOW_UP_PERIOD = 4
+END_OF_TRAINING = (Settle(), Finish())
+"""These become steps of each simulated schedule, so that a follow-up can strike after them."""
 SHRINK_SEEDS = 3
 SHAPES: Mapping[str, Mapping[str, Any]] = {
     "small": {},
@@ -77,7 +79,6 @@ def plan_batches(jobs: int, seed: int, backends: Sequence[str] = BACKEND_ORDER) 
 
 class _BatchJob(JobGenerator):
     is_traced: ClassVar[bool]
-    violation: Violation | None = None
     cluster: SimulatedCluster
     run: SearchedRun
 
@@ -90,24 +91,19 @@ class _BatchJob(JobGenerator):
         return SearchedRun(self.cluster, only=self.only)
 
     def report(self, violation: Violation) -> None:
-        self.violation = violation
+        """The run has recorded it."""
 
     def end_job(self) -> None:
-        """The end of the training becomes a step of the schedule, so that a follow-up can strike after it."""
-        self._perform_and_check([Settle(), Finish()])
+        for step in END_OF_TRAINING:
+            if not self.has_failed:
+                self.run.perform(step)
+                self.check_promises()
         super().end_job()
 
     def play_schedule(self, schedule: Schedule) -> None:
         with self.create_cluster(schedule.job) as self.cluster:
             self.run = self.create_run()
-            self._perform_and_check(schedule.steps)
-            self.end_job()
-
-    def _perform_and_check(self, steps: Sequence[Step]) -> None:
-        for step in steps:
-            if not self.has_failed:
-                self.run.perform(step)
-                self.check_promises()
+            self.has_failed = self.run.play((*schedule.steps, *END_OF_TRAINING)) is not None
 
 
 def play_batch(
@@ -119,7 +115,7 @@ def play_batch(
     generator: type[_BatchJob] = type("Job", (_BatchJob,), attributes)
     request_sites(batch.backend, program)  # It plays a job once in each process, which the search must not count.
     search = Search(program or installed_program(), seed, generator.faults)
-    result = Result(coverage=search.coverage)
+    result = Result()
     for number in range(1, batch.jobs + 1):
         job = generator(RandomChoices(f"{seed} {number}"))
         if number % FOLLOW_UP_PERIOD == 0 and (follow_up := search.draw_follow_up()):
@@ -127,16 +123,14 @@ def play_batch(
         else:
             job.play(MOVES_PER_SIMPLE_JOB if batch.shape == "simple" else MOVES_PER_JOB)
         search.learn(job.run, has_failed=job.has_failed)
-        result.counts.update({**job.run.counts, "simulated seconds": round(job.cluster.now)})
-        result.tally += job.run.history.ledger.tally
+        result += job.run.result()
+        result.counts["simulated seconds"] += round(job.cluster.now)
         if job.traces:
             title, texts = f"job {number} on {batch.backend}", job.traces.items()
             result.traces.append([parse_trace(f"{title}, node {node}", bytes(text)) for node, text in texts])
-        if job.violation is not None:
-            result.violations.append(job.violation)
-        elif on_success is not None:
+        if on_success is not None and not job.has_failed:
             on_success(job.run)
-    result.seconds = time.process_time() - started
+    result.coverage, result.seconds = search.coverage, time.process_time() - started
     return result
 
 

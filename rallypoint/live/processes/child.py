@@ -126,7 +126,7 @@ class Child:
         return f"killed by {signal.Signals(-code).name}" if code and code < 0 else f"exit code {code}"
 
     def tail(self) -> str:
-        """Return the end of the output that ``spawn`` has captured."""
+        """Return the end of the output that was captured."""
         if self._log is None or self._log.closed:
             return ""
         start = max(0, os.fstat(self._log.fileno()).st_size - TAIL_BYTES)
@@ -161,17 +161,23 @@ class Child:
         return wait_until(lambda: self._process.poll() is not None, timeout_s)
 
 
-def fork(main: Main, *, own_network: bool = False, own_folder: bool = False, grace_s: float = 0.0) -> Child:
+def fork(
+    main: Main, *, own_network: bool = False, own_folder: bool = False, grace_s: float = 0.0, capture: bool = False
+) -> Child:
     """Call ``main`` in a fork of this process.
 
     With ``own_folder``, its temporary files are removed when it is closed. With ``own_network`` they are, too, all its
     descendants end with it, and it reaches only its own loopback; ``receive`` may then raise NoNetworkError.
     """
     folder = tempfile.mkdtemp(prefix="rallypoint-child-") if own_network or own_folder else ""
+    log = tempfile.TemporaryFile() if capture else None  # noqa: SIM115
 
     def prepare_and_run(pipe: Connection) -> object:
         gc.freeze()  # A collection of the parent's objects can hold up all threads for seconds.
         os.setsid()
+        if log is not None:
+            for descriptor in 1, 2:
+                os.dup2(log.fileno(), descriptor)
         if not grace_s:
             end_with_parent()
         if folder:
@@ -191,7 +197,7 @@ def fork(main: Main, *, own_network: bool = False, own_folder: bool = False, gra
             os._exit(1)
     theirs.close()
     kill_signal = signal.SIGTERM if own_network else signal.SIGKILL
-    return Child(_ForkedProcess(pid), ours, grace_s, kill_signal=kill_signal, folder=folder)
+    return Child(_ForkedProcess(pid), ours, grace_s, kill_signal=kill_signal, folder=folder, log=log)
 
 
 def spawn(main: Main, grace_s: float, environment: Mapping[str, str] | None = None, *, capture: bool = False) -> Child:

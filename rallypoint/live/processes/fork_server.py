@@ -18,7 +18,7 @@ from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any
 
-from rallypoint.live.processes.child import FORK, ChildError, spawn
+from rallypoint.live.processes.child import FORK, ChildError, fork, spawn
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 
@@ -43,7 +43,11 @@ class ForkServer:
 
     def __init__(self, device: str = "cpu", environment: Mapping[str, str] = os.environ) -> None:
         self.device = device
-        self._child = spawn(partial(serve, device=device), STOP_TIMEOUT_S, {**environment, **ENVIRONMENT}, capture=True)
+        main = partial(serve, device=device)
+        if device == "cpu" and environment == os.environ and _count_threads() == 1:  # This saves an import of torch.
+            self._child = fork(main, grace_s=STOP_TIMEOUT_S, capture=True)
+        else:
+            self._child = spawn(main, STOP_TIMEOUT_S, {**environment, **ENVIRONMENT}, capture=True)
         try:
             self.threads = self._receive(IMPORT_TIMEOUT_S, "the nodes' process did not start")
         except BaseException:
@@ -81,6 +85,7 @@ class ForkServer:
 
 def serve(control: Connection, device: str) -> None:
     """Fork and reap until the end of the pipe raises EOFError. Then kill and reap the nodes that are left."""
+    os.environ.update(ENVIRONMENT)
     with lasting_objects():
         for module in PRELOADED:
             import_module(module)

@@ -23,7 +23,7 @@ SLOW_FAULTS = (
 DELAY_S = 0.4
 
 
-def _move(make: Callable[[HandlerGenerator], None], weight: int = 1) -> Move:
+def _move(make: Callable[[HandlerGenerator], None], weight: int) -> Move:
     return Move(cast("Callable[[JobGenerator], None]", make), weight)
 
 
@@ -50,7 +50,7 @@ class HandlerGenerator(JobGenerator):
         self._drawn: list[Step] = []
         self._is_complete = False
         self._slow_step: Step | None = None
-        if NodeKind.PYTORCH_HANDLER not in self.kinds and self.one_in(4):
+        if NodeKind.PYTORCH_HANDLER not in self.kinds and self.one_in(5):
             self._start_race()
             return
         self._open(*self.pick(SIZES), last_call_s=0)
@@ -172,6 +172,8 @@ class HandlerGenerator(JobGenerator):
         self.perform(self.pick(steps))
 
     moves = (
-        *(_move(make, 2) for make in (finish_requests, interleave_requests, take_slow_step)),
-        *map(_move, (add_node, race, lose_reply, call, lose_node, pause, disturb_connection, expire, close_run)),
+        *(_move(make, 4) for make in (finish_requests, interleave_requests, take_slow_step)),
+        *(_move(make, 3) for make in (lose_reply, call, pause, disturb_connection)),
+        *(_move(make, 2) for make in (add_node, race, lose_node, expire)),
+        _move(close_run, 1),
     )
