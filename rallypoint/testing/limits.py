@@ -21,6 +21,8 @@ PROMPT_EXIT_S = 2.5
 """From the end of a job's last worker to the exit of its last node."""
 SLOW_STORE_RECOVERY_S = 230.0
 """A restart is a chain of requests that take more than a second each, and on a TCPStore heartbeats come in between."""
+PENDING_REQUEST_S = 18.0
+"""An agent sees that ``outage_timeout`` is over only when its pending request has failed, with all retries."""
 SLOW_REPLY_MEMORY_S = 33.0
 """A slow reply lengthens a node's short deadlines for this long."""
 LATE_POLL_S = 1.0

@@ -108,7 +108,7 @@ def outage_is_ridden_out(history: History, outage: Reaction) -> Iterator[str]:
 
 
 def _outage_stop_s(history: History) -> float:
-    return history.outage_timeout_s + limits.PROMPT_RECOVERY_S + history.slowest_restart_s
+    return history.outage_timeout_s + limits.PENDING_REQUEST_S + history.slowest_restart_s
 
 
 def expired_outages(history: History) -> list[Reaction]:

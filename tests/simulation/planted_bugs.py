@@ -13,7 +13,7 @@ BUGS = {
     "SilentMemberIsDropped": (*LEASE, "3 * math.ceil(ttl)"),
     "GracePeriodIsKept": ("model/job/limits.py", "GRACE_S = 60.0", "GRACE_S = 40.0"),
     "OutageIsRiddenOut": (*STOP_TIME, "renewed_at + 0.3 * self.limits.outage_s"),
-    "OutageStopsWorkers": (*STOP_TIME, "renewed_at + 2 * self.limits.outage_s"),
+    "OutageStopsWorkers": (*STOP_TIME, "renewed_at + 3 * self.limits.outage_s"),
     "HangIsAwaited": ("model/workers/hangs.py", "activity_at > watch.timeout_s", "activity_at > watch.timeout_s / 2"),
     "HostEndsTheJob": ("model/job/machine/leaving.py", "case Done() if not phase.at_once:", "case Done():"),
     "StoreFollowsModel": ("impl/etcd/client.py", '{"value": value, "prevValue": prev,', '{"value": value,'),
