@@ -179,7 +179,8 @@ def _restarts_without_a_wait(history: History, budget: Budget) -> Iterator[Miles
     for (time, fault), before, after in restarts(history, FaultKind.FAIL_WORKER, FaultKind.KILL, FaultKind.KILL_AGENT):
         may_wait = history.store_losses() or history.has_one_port or history.has_bench(after)
         if after.nodes.keys() <= before.nodes.keys() and not may_wait:
-            stopped_at = max(worker.ended_at or 0 for worker in before.workers)
+            children = [it for it in simulation_of(history).activities() if it.worker in before.workers]
+            stopped_at = max([*(it.ended_at or 0 for it in before.workers), *(it.ends_at for it in children)])
             stop_s = 2 * max(history.nodes[name].spec.stop_s for name in before.nodes)
             deadline = time + budget.restart_s + (0 if fault.kind is FaultKind.FAIL_WORKER else PROBE_S)
             deadline = min(deadline + stop_s, max(deadline, stopped_at + JOIN_S))

@@ -41,6 +41,11 @@ def restarts_were_used_up(history: History, name: str) -> bool:
     return history.count_failures() > history.cluster.job.max_restarts
 
 
+@excuse("guides/jobs.md#failures-that-no-restart-can-cure", "fails the whole job")
+def exit_code_was_fatal(history: History, name: str) -> bool:
+    return any(history.is_fatal_exit(incident.fault) for incident in history.incidents)
+
+
 @excuse("guides/jobs.md#the-node-that-hosts-the-store", "ends the job")
 def store_host_was_terminated(history: History, name: str) -> bool:
     return any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
@@ -106,6 +111,7 @@ def store_ended_before_it_was_read(history: History, name: str) -> bool:
 
 REASONS_TO_FAIL = (
     restarts_were_used_up,
+    exit_code_was_fatal,
     store_host_was_terminated,
     rank_0_was_never_reached,
     machine_had_finished_its_part,
@@ -221,7 +227,7 @@ def undisturbed_ends(history: History) -> Iterator[DueExit]:
         for group in undisturbed_successes(history)
     ]
     for incident, before, _, until, _ in reactions(history, FaultKind.FAIL_WORKER):
-        if before.number(FAILURES) >= history.cluster.job.max_restarts:
+        if before.number(FAILURES) >= history.cluster.job.max_restarts or history.is_fatal_exit(incident.fault):
             waits_s = limits.PROMPT_RECOVERY_S + limits.TRACEBACK_WAIT_S + history.slowest_restart_s
             ends.append((before, incident.time, incident.time + waits_s, until))
     for group, since, stopped_at, until in ends:

@@ -15,6 +15,7 @@ from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.training import Habit
 
 _T = TypeVar("_T")
 MOVES_PER_JOB = 4
@@ -23,6 +24,9 @@ SHORT_CLOSED_TTL_S = 300
 LONGER_THAN_ANY_LEASE_S = 620
 """With ``SHORT_CLOSED_TTL_S``, nothing that a job keeps in etcd lasts this long unless it is renewed."""
 AFTER_START: Mapping[Step, int] = {Settle(): 6, Wait(0): 1, Wait(0.2): 1}
+HABITS = {Habit.HANDLER: 4, Habit.NONE: 1, Habit.CLEAN_UP: 2, Habit.BUSY_CHILD: 1, Habit.IDLE_CHILD: 1}
+OWN_OPTIONS = ("health_command", "true", 4), ("fatal_exit_codes", "42+43", 3), ("outage_timeout", "70", 10)
+"""One node in so many has this option for itself."""
 MIX_FACTORS = (0, 0, 1, 1, 4)
 """Each job multiplies the weight of each move and fault by one of these. So some jobs repeat what others never do."""
 
@@ -161,9 +165,11 @@ class JobGenerator:
         spec = NodeSpec(min(self.pick({1: 3, 2: 2, 3: 1}), self.max_workers), self.pick({"default": 5, "server": 1}))
         if not self.is_simulated():
             return spec
-        return replace(
-            spec, start_s=self.pick({0: 24, 14: 1}), stop_s=self.pick({0: 9, 5: 1}), finish_s=self.pick({0: 5, 3: 1})
-        )
+        start_s, stop_s, finish_s = self.pick({0: 24, 14: 1}), self.pick({0: 6, 5: 1}), self.pick({0: 5, 3: 1})
+        habits = ",".join(self.pick(HABITS).value for _ in range(spec.workers if stop_s else 0))
+        own = {name: value for name, value, rarity in OWN_OPTIONS if self.one_in(rarity) and name not in self.conf}
+        conf = ",".join(f"{name}={value}" for name, value in self._drop_unknown_options(own).items())
+        return replace(spec, start_s=start_s, stop_s=stop_s, finish_s=finish_s, habits=habits, conf=conf)
 
     def start_job(self) -> None:
         count = self.pick(range(self.min_size, self.max_nodes + 1))

@@ -16,8 +16,8 @@ from rallypoint.testing.promises import Ledger
 ROUND = "RALLYPOINT_ROUND"
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 FAILURES = "RALLYPOINT_FAILURE_COUNT"
-FATAL_FAULTS = frozenset({FaultKind.KILL, FaultKind.KILL_AGENT, FaultKind.POWER_OFF, FaultKind.TERMINATE})
 DEATHS = frozenset({FaultKind.KILL, FaultKind.KILL_AGENT, FaultKind.POWER_OFF})
+FATAL_FAULTS = DEATHS | {FaultKind.TERMINATE, FaultKind.FAIL_HEALTH}
 WORKER_FAULTS = frozenset({FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER})
 CUTS_FROM_STORE = frozenset({FaultKind.CUT_STORE, FaultKind.ISOLATE, FaultKind.CUT_INBOUND})
 
@@ -167,6 +167,13 @@ class History:
     def option(self, name: str, default: float) -> float:
         return float(self.cluster.job.conf.get(name, default))
 
+    def options_of(self, node: str) -> dict[str, str]:
+        return {**self.cluster.job.conf, **(self.nodes[node].spec.options if node in self.nodes else {})}
+
+    def is_fatal_exit(self, fault: Fault) -> bool:
+        codes = self.options_of(fault.node).get("fatal_exit_codes", "").split("+")
+        return fault.kind is FaultKind.FAIL_WORKER and str(fault.exit_code) in codes
+
     def round_size(self, available: int) -> int:
         """Return how many of so many nodes a round has room for."""
         return min(available - available % int(self.option("node_unit", 1)), self.cluster.job.max_nodes)
@@ -181,7 +188,15 @@ class History:
 
     @property
     def outage_timeout_s(self) -> float:
-        return self.option("outage_timeout", 120)
+        """The shortest that a node has."""
+        return min(map(self._outage_timeout_of, self.nodes or [""]))
+
+    def longest_outage_timeout_s(self, node: str = "") -> float:
+        """Return that of this node, or the longest that any node has."""
+        return max(map(self._outage_timeout_of, [node] if node or not self.nodes else self.nodes))
+
+    def _outage_timeout_of(self, node: str) -> float:
+        return float(self.options_of(node).get("outage_timeout", 120))
 
     @property
     def last_call_s(self) -> float:
@@ -201,7 +216,7 @@ class History:
     @property
     def recovery_limit_s(self) -> float:
         """The sum of all waits that can lie between the end of a fault and a new round."""
-        timeouts = self.outage_timeout_s + self.last_call_s
+        timeouts = self.longest_outage_timeout_s() + self.last_call_s
         start_s = max((node.spec.start_s + node.spec.finish_s for node in self.nodes.values()), default=0)
         waits = GRACE_S + 2 * SHUTDOWN_TIMEOUT_S + self.heartbeat_timeout_s
         return timeouts + start_s + waits + self.cluster.slack_s

@@ -17,6 +17,8 @@ START_UP_S = 1.0
 """By then, simulated workers have done the collectives that ``hang_timeout`` takes for their start-up."""
 PROMPT_RECOVERY_S = 3.0
 """From a failure that is noticed at once to the next round's first collective, if workers stop and start quickly."""
+MISFIT_S = 15.0
+"""A node with other options stays out for about 12 s, in case the job has just been killed, and then exits."""
 PROMPT_EXIT_S = 2.5
 """From the end of a job's last worker to the exit of its last node."""
 SLOW_STORE_RECOVERY_S = 230.0

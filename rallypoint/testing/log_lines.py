@@ -33,6 +33,7 @@ class Says(Enum):
     JOB_FAILURE = r"the job has failed in round .*? in total\): (?P<cause>.*?)(\. The first failure|\n|$)"
     TOO_FEW_NODES = r"too few nodes remain and no restart is left"
     REPEATED_LOSS = r"times or more"
+    FATAL_EXIT = r"fatal_exit_codes forbids a restart"
     NO_RESTART_LEFT = r"--max-restarts is exhausted"
     OUTCOME_UNKNOWN = r"outcome is unknown"
     TIMED_OUT = r"rendezvous timed out"

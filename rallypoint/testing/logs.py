@@ -186,6 +186,10 @@ def failure_has_a_true_cause(history: History, line: Statement) -> Iterator[str]
     hosts = Says.HOST.values_in(cause)
     if Says.TOO_FEW_NODES.is_in(cause):
         is_true = bool(hosts) and set(hosts) <= set(lost)
+    elif Says.FATAL_EXIT.is_in(cause):
+        is_true = any(
+            simulation_of(history).host_name(it.node) in hosts for it in filter(history.is_fatal_exit, faults)
+        )
     elif Says.REPEATED_LOSS.is_in(cause):
         is_true = bool(hosts) and lost.count(hosts[0]) >= 3
     else:
@@ -229,7 +233,8 @@ def outages_are_logged(history: History, cut: Incident) -> Iterator[str]:
 
 
 def warnings(history: History) -> list[LogLine]:
-    return simulation_of(history).world.warnings
+    """A newcomer that does not fit is no node of the job."""
+    return [line for line in simulation_of(history).world.warnings if line.node in history.nodes]
 
 
 def _has_store_trouble(history: History, incidents: Sequence[Incident]) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
 from rallypoint.testing.history import FATAL_FAULTS
-from rallypoint.testing.limits import SHUTDOWN_TIMEOUT_S
+from rallypoint.testing.limits import MISFIT_S, PROMPT_EXIT_S, SHUTDOWN_TIMEOUT_S
 from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
 from rallypoint.testing.simulation.sites import request_sites
 
@@ -49,6 +49,8 @@ DISTURBANCES = {**AGENT_FAULTS, FaultKind.KILL_GUARD: 1, FaultKind.HANG_WORKER: 
 AIMED_FAULTS = {**AGENT_FAULTS, **LOSSES, **STORE_FAULTS, FaultKind.LOSE_REPLY: 10, FaultKind.PAUSE: 10}
 """The faults that strike at an exact request."""
 
+EXIT_CODES = {1: 3, 137: 1, 42: 2}
+RACE_GAPS_S = 0, 0.002, 0.01, 0.03, 0.1, 0.3
 NUMBERS = range(24)
 """Chooses among whatever nodes the running job has."""
 SECONDS = {1: 5, 4: 3, 7: 2, 8.5: 2, 12: 3, 19: 2, 50: 1}
@@ -65,6 +67,26 @@ def _runs_simulated(job: JobGenerator) -> bool:
 
 def _trains(job: JobGenerator) -> bool:
     return _runs_simulated(job) and not job.run.history.is_finishing and bool(job.cluster.training_nodes())
+
+
+def _is_untouched(job: JobGenerator) -> bool:
+    return _trains(job) and not job.run.history.incidents
+
+
+def _has_room(job: JobGenerator) -> bool:
+    return _trains(job) and job.run.history.is_calm() and len(job.cluster.training_nodes()) < job.cluster.job.max_nodes
+
+
+def _checks_health(job: JobGenerator) -> bool:
+    return _trains(job) and bool(_members_with_health_command(job))
+
+
+def _members_without_store(job: JobGenerator) -> list[str]:
+    return [name for name in job.cluster.training_nodes() if name != job.cluster.store_node]
+
+
+def _members_with_health_command(job: JobGenerator) -> list[str]:
+    return [name for name in _members_without_store(job) if "health_command" in job.run.history.options_of(name)]
 
 
 class Move(NamedTuple):
@@ -96,7 +118,10 @@ def _aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float =
 
 
 def fail_worker(job: JobGenerator) -> None:
-    job.perform(draw_fault(job, FaultKind.FAIL_WORKER), job.pick(AFTERWARDS))
+    fault = draw_fault(job, FaultKind.FAIL_WORKER)
+    if job.cluster.is_simulated:
+        fault = replace(fault, worker=job.pick(range(3)), exit_code=job.pick(EXIT_CODES))
+    job.perform(fault, job.pick(AFTERWARDS))
 
 
 def lose_node(job: JobGenerator) -> None:
@@ -120,6 +145,47 @@ def lose_machine_repeatedly(job: JobGenerator) -> None:
         host, name = name, job.run.unused_name("N")
         job.perform(Start(name, NodeSpec(host=host)))
     job.perform(job.pick(AFTERWARDS))
+
+
+def leave_repeatedly(job: JobGenerator) -> None:
+    """Pre-empt one machine more often than it may crash."""
+    job.perform(Settle())
+    name = job.pick(_members_without_store(job) or [""])
+    for _ in range(4 if name and job.can_inject(FaultKind.TERMINATE) else 0):
+        if name in job.run.history.healthy_nodes():
+            job.perform(Fault(FaultKind.TERMINATE, name), Wait(job.run.history.nodes[name].spec.stop_s + PROMPT_EXIT_S))
+            host, name = name, job.run.unused_name("N")
+            job.perform(Start(name, NodeSpec(host=host)), Settle())
+
+
+def race(job: JobGenerator) -> None:
+    """Let several changes begin within the time of a few requests."""
+    for _ in range(job.pick({2: 3, 3: 1})):
+        _begin_change(
+            job, {FaultKind.FAIL_WORKER: 4, FaultKind.TERMINATE: 2, FaultKind.KILL: 1, "join": 2, "finish": 1}
+        )
+        job.perform(Wait(job.pick(RACE_GAPS_S)))
+    job.perform(Settle())
+
+
+def fail_health_command(job: JobGenerator) -> None:
+    """A member finds out that it is unhealthy when it comes back from a failure."""
+    name = job.pick(_members_with_health_command(job))
+    job.perform(Fault(FaultKind.FAIL_HEALTH, name), draw_fault(job, FaultKind.FAIL_WORKER), Settle())
+
+
+def join_during_a_save(job: JobGenerator) -> None:
+    name = job.pick(job.cluster.training_nodes())
+    job.perform(Fault(FaultKind.SAVE, name, job.pick([4, 9]), worker=job.pick(range(3))), Wait(0.1))
+    for _ in range(int(job.run.history.option("node_unit", 1))):
+        job.start_node(NodeSpec())
+    job.perform(job.pick(AFTERWARDS))
+
+
+def start_misfit(job: JobGenerator) -> None:
+    job.perform(Settle())
+    if _is_untouched(job):
+        job.perform(Fault(FaultKind.MISFIT, job.pick(job.cluster.training_nodes())), Wait(MISFIT_S + 1))
 
 
 def add_node(job: JobGenerator) -> None:
@@ -162,15 +228,14 @@ def _strike_store(job: JobGenerator, kind: FaultKind, seconds: float) -> None:
 
 
 def cut_members_from_store(job: JobGenerator) -> None:
-    members = [name for name in job.cluster.training_nodes() if name != job.cluster.store_node]
-    seconds = job.pick(SECONDS)
+    members, seconds = _members_without_store(job), job.pick(SECONDS)
     job.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members), job.pick(AFTERWARDS))
 
 
 def lose_guard_and_then_agent(job: JobGenerator) -> None:
     """A pause outlasts the lifetime of the workers, so that only a new guard can stop them."""
     job.perform(Settle())
-    lifetime_s = job.run.history.option("outage_timeout", 120) + SHUTDOWN_TIMEOUT_S
+    lifetime_s = job.run.history.longest_outage_timeout_s() + SHUTDOWN_TIMEOUT_S
     fault = draw_fault(job, job.pick([FaultKind.KILL_AGENT, FaultKind.PAUSE]), lifetime_s + PAST_LIFETIME_S)
     job.perform(Fault(FaultKind.KILL_GUARD, fault.node), fault, job.pick(AFTERWARDS))
 
@@ -206,14 +271,18 @@ def delay_a_write(job: JobGenerator) -> None:
 
 
 def _change_round(job: JobGenerator) -> None:
-    change = job.pick({FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1})
+    _begin_change(job, {FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1})
+    job.perform(Wait(0.5), job.pick(AFTERWARDS))
+
+
+def _begin_change(job: JobGenerator, changes: Mapping[str, int]) -> None:
+    change = job.pick(changes)
     if isinstance(change, FaultKind):
         job.perform(draw_fault(job, change))
     elif change == "join":
         job.start_node(NodeSpec())
     else:
         job.perform(Finish())
-    job.perform(Wait(0.5), job.pick(AFTERWARDS))
 
 
 def leave_alone(job: JobGenerator) -> None:
@@ -261,7 +330,7 @@ def _fail_after_first_node_finishes(job: JobGenerator) -> None:
 
 
 MOVES = (
-    Move(fail_worker, 4),
+    Move(fail_worker, 7),
     Move(lose_node, 3),
     Move(restart_node, 2),
     Move(add_node, 4),
@@ -277,4 +346,9 @@ MOVES = (
     Move(lose_guard_and_then_agent, 2, _trains),
     Move(put_members_behind_firewall, 3, _trains),
     Move(delay_a_write, 4, _trains),
+    Move(race, 6, _trains),
+    Move(leave_repeatedly, 2, _trains),
+    Move(fail_health_command, 6, _checks_health),
+    Move(join_during_a_save, 15, _has_room),
+    Move(start_misfit, 2, _is_untouched),
 )

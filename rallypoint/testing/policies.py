@@ -11,6 +11,7 @@ from rallypoint.testing.endings import ENDINGS
 from rallypoint.testing.history import FAILURES, RESTARTS, ROUND, Group, History, simulated, simulated_to_its_end
 from rallypoint.testing.invariants import describe_standstill, quiet_times, trains_on_healthy_nodes
 from rallypoint.testing.logs import LOG_POLICIES
+from rallypoint.testing.node_policies import NODE_POLICIES
 from rallypoint.testing.promises import Promises, excuse
 from rallypoint.testing.reactions import REACTIONS
 from rallypoint.testing.requests import REQUESTS
@@ -205,6 +206,7 @@ POLICIES_BY_TOPIC = {
     "Single events": REACTIONS,
     "Restarts": RESTART_POLICIES,
     "Time limits": TIMEOUTS,
+    "Nodes that differ": NODE_POLICIES,
     "Costs": COST_POLICIES,
     "The log": LOG_POLICIES,
     "The protocol": REQUESTS,

@@ -187,8 +187,8 @@ def new_nodes_train_promptly(history: History, arrival: Arrival) -> Iterator[str
         yield f"no group of {size} nodes trains {deadline - time:g} s after they were all started"
 
 
-def _lifetime_s(history: History) -> float:
-    return history.outage_timeout_s + limits.SHUTDOWN_TIMEOUT_S + limits.PROMPT_RECOVERY_S
+def _lifetime_s(history: History, outage: Incident) -> float:
+    return history.longest_outage_timeout_s(outage.fault.node) + limits.SHUTDOWN_TIMEOUT_S + limits.PROMPT_RECOVERY_S
 
 
 def long_outages(history: History) -> Iterator[Incident]:
@@ -196,7 +196,7 @@ def long_outages(history: History) -> Iterator[Incident]:
         fault = incident.fault
         is_cut = fault.kind in CUTS_FROM_STORE or (fault.kind is FaultKind.REJECT and not history.cluster.store_node)
         is_stalled = fault.kind in (FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.STORE_RESTART)
-        is_long = min(fault.seconds, history.cluster.now - incident.time) > _lifetime_s(history)
+        is_long = min(fault.seconds, history.cluster.now - incident.time) > _lifetime_s(history, incident)
         if is_long and (is_stalled or (is_cut and not history.hosts_store(fault.node))):
             yield incident
 
@@ -204,7 +204,7 @@ def long_outages(history: History) -> Iterator[Incident]:
 @REACTIONS.add("CutOffWorkersStop", long_outages, when=simulated, once=True)
 def cut_off_workers_stop(history: History, outage: Incident) -> Iterator[str]:
     """Cut-off workers end within ``outage_timeout`` plus ``--shutdown-timeout``."""
-    (time, fault), limit_s = outage, _lifetime_s(history)
+    (time, fault), limit_s = outage, _lifetime_s(history, outage)
     for worker in history.cluster.workers():
         if fault.node in ("", worker.node) and worker.started_at <= time and end_of(worker) > time + limit_s:
             yield f"a worker of {worker.node} still runs {limit_s:g} s after {fault.kind.value}"

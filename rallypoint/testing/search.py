@@ -45,14 +45,15 @@ class SearchedRun(JobRun):
 
     def __init__(self, cluster: SimulatedCluster, *, only: Collection[str] = ()) -> None:
         super().__init__(cluster, only=only)
-        self._agents = cluster.agents
+        self._agents, self._misfits = cluster.agents, cluster.misfits
         self._beginnings: list[tuple[Schedule | None, dict[str, int]]] = []
         """For each step, the schedule that ends with it if a fault may be added, and the requests sent before it."""
 
     def perform(self, step: Step) -> None:
         requests = {name: len(agent.request_times) for name, agent in self._agents.items()}
         is_early = self.cluster.now <= MAX_REPEATED_S and len(self.history.incidents) <= MAX_EARLIER_FAULTS
-        may_follow_up = is_early and not self.history.has_ended
+        has_misfit = any(not agent.is_dead for _, agent in self._misfits)  # It may take over a job that falls silent.
+        may_follow_up = is_early and not (self.history.has_ended or has_misfit)
         super().perform(step)
         self._beginnings.append((self.schedule if may_follow_up else None, requests))
 

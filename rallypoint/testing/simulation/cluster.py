@@ -243,7 +243,7 @@ class SimulatedCluster(Cluster):
             self._stops_at_changes = False
 
     def workers(self) -> Sequence[Worker]:
-        return [worker.record for worker in self._training.workers]
+        return [worker.record for worker in self._training.workers if worker.record.node in self.agents]
 
     def activities(self) -> Sequence[Activity]:
         return self._training.activities

@@ -35,9 +35,8 @@ def _raise_signal_exception(number: int, frame: object) -> None:
 
 
 def check_health(command: str, timeout: float) -> None:
-    """The function of this name in ``impl/workers/health.py``. A command takes no time, unless it is ``sleep N``."""
+    """The function of this name in ``impl/workers/health.py``. A command takes no time."""
     agent = _current_agent()
-    sleep(float(match[1]) if (match := re.fullmatch(r"sleep (\d+)", command)) else 0)
     if agent.fail_health_check is not None:
         agent.fail_health_check()
     agent.health_checks.append(agent.world.now)
