@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.history import Group, History, simulated_to_its_end
+from rallypoint.testing.limits import SIGNAL_SETTLE_S
 from rallypoint.testing.promises import Promises
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.situations import (
@@ -183,6 +184,8 @@ def _restarts_without_a_wait(history: History, budget: Budget) -> Iterator[Miles
             stopped_at = max([*(it.ended_at or 0 for it in before.workers), *(it.ends_at for it in children)])
             stop_s = 2 * max(history.nodes[name].spec.stop_s for name in before.nodes)
             deadline = time + budget.restart_s + (0 if fault.kind is FaultKind.FAIL_WORKER else PROBE_S)
+            if fault.exit_code > 128:  # Whoever has killed the worker may kill its agent next.
+                deadline += SIGNAL_SETTLE_S
             deadline = min(deadline + stop_s, max(deadline, stopped_at + JOIN_S))
             yield Milestone(f"the start of {after} after {fault.kind.value}", after.started_at, deadline)
 

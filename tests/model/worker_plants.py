@@ -2,13 +2,58 @@
 
 from contract import Plant, after, instead
 
-from rallypoint.model.workers import devices, failures, hangs, status, stopping
+from rallypoint.model.workers import devices, failures, hangs, imports, saves, status, stopping
 from rallypoint.model.workers.stopping import (
     KillAll,
     Stop,
 )
 
 PLANTS = (
+    Plant(
+        stopping,
+        "step_stop",
+        "it signals twice",
+        after(lambda step: step._replace(actions=2 * step.actions)),
+        "a_worker_gets_one_signal_and_those_that_are_forwarded",
+    ),
+    Plant(
+        stopping,
+        "_choose_leftovers",
+        "it spares all",
+        instead(lambda state, *_: (state, frozenset())),
+        "idle_forks_end_after_three_seconds_and_other_programs_after_them",
+    ),
+    Plant(
+        failures, "killing_signal", "it knows no shell", instead(lambda code: max(0, -code)), "a_shell_hides_no_signal"
+    ),
+    Plant(
+        saves,
+        "may_be_checkpoint",
+        "a log counts",
+        instead(lambda file: file.age_s < 30),
+        "only_a_recent_file_that_is_no_log_is_a_save",
+    ),
+    Plant(
+        imports,
+        "extend_imports",
+        "it sorts",
+        after(lambda entries: dict(sorted(entries.items()))),
+        "a_list_of_imports_keeps_its_order_and_drops_the_rest",
+    ),
+    Plant(
+        status,
+        "find_posture",
+        "it overlooks graphs",
+        lambda right: lambda last: right(last._replace(has_graphs=False)),
+        "a_worker_is_idle_only_if_nothing_can_be_pending",
+    ),
+    Plant(
+        hangs,
+        "take_counters",
+        "it ignores them",
+        instead(lambda watch, *_: watch),
+        "another_nodes_work_postpones_a_hang_at_few_requests",
+    ),
     Plant(
         stopping,
         "plan_stop",

@@ -39,7 +39,7 @@ from rallypoint.testing.simulation.cluster import installed_program
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("model/job", "model/workers", "impl/agent", "impl/job", "impl/workers")
-EXPLORER_MODULES = ("job.abstraction", "job.fair", "job.state", "job.system", "job.variants")
+EXPLORER_MODULES = ("job.abstraction", "job.fair", "job.state", "job.system", "job.training", "job.variants")
 """These check the agent, and no agent runs their functions."""
 CHECK_EXAMPLES, CHECK_SEED = 20, 0
 JOBS_PER_PROCESS = 25
@@ -133,7 +133,7 @@ class Measurement:
         examples = CASES_PER_EXAMPLE * CHECK_EXAMPLES
         cases = [Case(it.name, partial(it.try_cases, examples, CHECK_SEED, shrinks=False)) for it in CONTRACTS]
         for number, (seconds, text, reaches) in enumerate(sorted(it for jobs in progress.jobs.values() for it in jobs)):
-            cases.append(Case(f"job {number}", partial(_play_job, text), reaches, cpu_limit_s=15 + 5 * seconds))
+            cases.append(Case(f"job {number}", partial(_play_job, text), reaches, seconds))
         self._try(PROPERTIES, [cases[at : at + JOBS_PER_PROCESS] for at in range(0, len(cases), JOBS_PER_PROCESS)])
 
     def _record(self, batch: Batch) -> None:
@@ -222,7 +222,7 @@ def describe_result(progress: Progress, reached: set[int]) -> Iterator[str]:
 def measure_in_copy(folder: Path, minutes: float | None) -> int:
     tree = folder / "tree"
     arguments = [*sys.argv[1:], "--folder", folder, "--in-copy"]
-    command = [*OWN_PROCESS_IDS, sys.executable, tree / "tests/mutation/agent_mutants.py", *arguments]
+    command = [*OWN_PROCESS_IDS, sys.executable, "-u", tree / "tests/mutation/agent_mutants.py", *arguments]
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch, (folder / "log").open("a") as log:
         environment = {**os.environ, "PYTHONPATH": str(tree), "TMPDIR": scratch}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)

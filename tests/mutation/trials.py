@@ -21,6 +21,8 @@ from typing import NamedTuple
 from switches import Switches
 
 TEST_TIMEOUT_S = 300
+CHEAP_CASE_S = 0.1
+"""Such a case tries its mutants one by one, because a failure can take a hundred times as long as a pass."""
 POLL_INTERVAL_S = 0.02
 
 
@@ -32,8 +34,13 @@ class Case(NamedTuple):
     """It raises an error if the test fails."""
     reaches: Collection[int] | None = None
     """The mutants that it reaches, if that was recorded. Such a case is deterministic, and known to pass."""
-    cpu_limit_s: float = 0
-    """0 stands for no limit."""
+    cpu_s: float = math.inf
+    """What it took when it was recorded."""
+
+    @property
+    def cpu_limit_s(self) -> float:
+        """A mutant that needs longer is in an endless loop. 0 stands for no limit."""
+        return 0 if self.cpu_s == math.inf else 10 + 5 * self.cpu_s
 
 
 class Outcome(NamedTuple):
@@ -75,7 +82,10 @@ def _find_killed(case: Case, living: set[int], switches: Switches) -> list[int] 
             elif case.reaches is not None or fails(half):  # A test with real processes can fail by chance.
                 yield half[0]
 
-    return list(halve(sorted(living.intersection(reaches))))
+    suspects = sorted(living.intersection(reaches))
+    if case.cpu_s < CHEAP_CASE_S:
+        return [number for number in suspects if fails([number])]
+    return list(halve(suspects))
 
 
 def _count_passes(

@@ -7,9 +7,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from rallypoint.model.job.evidence import OWN, SUDDEN
+from rallypoint.model.job.evidence import OWN, SUDDEN, UNCLEAR, WAITING
 from rallypoint.model.job.machine.values import Sequel, StopOrder
-from rallypoint.model.workers import devices, failures, hangs, status, stopping
+from rallypoint.model.workers import devices, failures, hangs, imports, saves, status, stopping
 from rallypoint.model.workers.failures import Symptom
 from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 from rallypoint.model.workers.stopping import (
@@ -25,6 +25,7 @@ from rallypoint.model.workers.stopping import (
 )
 from rallypoint.testing.contracts.contract import Contract
 
+LOG_LINE = b"step 1\tloss 2\n"
 FLAG = st.booleans()
 STATUSES = st.builds(
     WorkerStatus, errors=st.sampled_from([(), ("E",)]), is_uncaught=FLAG, is_exiting=FLAG, uses_torch=FLAG
@@ -115,6 +116,68 @@ def the_wait_for_devices_ends_and_spares_cpus(
     assert is_busy or not ("npu" in kinds and not is_clean and now < 10)
 
 
+def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
+    sent = forwarded = 0
+    for now, survey, step in play(stop, surveys):
+        numbers = [it.number for it in step.actions if isinstance(it, SignalWorkers) and it.local_ranks]
+        sent, forwarded = sent + len(numbers), forwarded + len(survey.signals)
+        assert sent <= 1 + forwarded
+        if survey.workers:
+            assert sent or not (stop.is_forwarded or now >= 0.9 * stop.timeout_s)
+            assert stopping.SIGTERM in numbers or stopping.SIGTERM not in survey.signals
+
+
+def idle_forks_end_after_three_seconds_and_other_programs_after_them(are_forks: Sequence[bool]) -> None:
+    state = StopState(Stop(stopping.SIGTERM, 30), 0)
+    signalled_at: dict[int, int] = {}
+    for now in range(8):
+        leftovers = (Leftover(pid, is_fork, was_signalled=pid in signalled_at) for pid, is_fork in enumerate(are_forks))
+        state, actions, _ = stopping.step_stop(state, Survey((), tuple(leftovers)), now)
+        signalled_at |= {pid: now for it in actions if isinstance(it, TerminateLeftovers) for pid in it.pids}
+    assert signalled_at == {pid: 3 if is_fork or not any(are_forks) else 6 for pid, is_fork in enumerate(are_forks)}
+
+
+def a_shell_hides_no_signal(number: int) -> None:
+    assert failures.killing_signal(-number) == failures.killing_signal(128 + number) == number
+    assert not any(map(failures.killing_signal, (None, 0, number, 128, 192 + number)))
+
+
+def only_a_recent_file_that_is_no_log_is_a_save(name: str, head: bytes, age_s: int) -> None:
+    seen_at, is_saving = saves.follow_save(0, [], [saves.WrittenFile(name, head, age_s)], 100)
+    assert is_saving == (name == "model.pt" and head != LOG_LINE and age_s < 30)
+    assert [saves.follow_save(seen_at, [], [], now)[1] for now in (100.5, 101)] == [is_saving, False]
+
+
+def a_list_of_imports_keeps_its_order_and_drops_the_rest(entries: dict[str, str], rest: bytes) -> None:
+    assert list(imports.extend_imports({}, imports.format_imports(entries) + rest).items()) == list(entries.items())
+
+
+def a_worker_is_idle_only_if_nothing_can_be_pending(
+    is_asynchronous: bool, has_graphs: bool, is_in_collective: bool, pending: int | None
+) -> None:
+    recorder = None if pending is None else ((9 + pending, 9),)
+    last = WorkerStatus(collectives={"0": 9}, recorder=recorder, is_asynchronous=is_asynchronous, has_graphs=has_graphs)
+    posture = status.find_posture(last._replace(is_in_collective=is_in_collective))
+    assert (posture == WAITING) == (is_in_collective or bool(pending))
+    assert posture == WAITING or (posture == UNCLEAR) == (has_graphs or (is_asynchronous and recorder is None))
+    assert status.find_posture(last._replace(is_unreadable=True)) == UNCLEAR
+
+
+def another_nodes_work_postpones_a_hang_at_few_requests(timeout: int, others: hangs.Counters) -> None:
+    """At each sample, the other nodes add ``others`` to the job's counters."""
+    sample = Sample(WorkerStatus(collectives={"0": 50}, is_in_collective=True))
+    watch, track, requests = hangs.HangWatch(timeout), status.follow(None, sample, 0), 0
+    for now in range(1, 10 * timeout):
+        track = status.follow(track, sample, now)
+        watch, request = hangs.observe(watch, {0: track}, now, is_ending=False)
+        if request is not None:
+            requests += 1
+            watch = hangs.take_counters(watch, hangs.Counters(now * others.progress, now * others.activity), now)
+        assert hangs.find_hang(watch, {0: track}, now) is None
+    assert (hangs.find_hang(watch, {0: track}, 10 * timeout + 1) is None) == bool(others.progress)
+    assert requests <= 10 * hangs.EXCHANGES_PER_TIMEOUT
+
+
 CONTRACTS = (
     Contract(
         only_a_final_success_leaves_processes_alone,
@@ -155,5 +218,47 @@ CONTRACTS = (
             "holders": st.lists(st.just(7), max_size=1),
             "now": st.integers(0, 60),
         },
+    ),
+    Contract(a_worker_gets_one_signal_and_those_that_are_forwarded, ("step_stop",), HISTORY),
+    Contract(
+        idle_forks_end_after_three_seconds_and_other_programs_after_them,
+        ("step_stop",),
+        {"are_forks": st.lists(FLAG, min_size=1, max_size=3)},
+    ),
+    Contract(a_shell_hides_no_signal, ("killing_signal",), {"number": st.integers(1, 64)}),
+    Contract(
+        only_a_recent_file_that_is_no_log_is_a_save,
+        ("follow_save", "may_be_checkpoint"),
+        {
+            "name": st.sampled_from(["model.pt", "train.log.1"]),
+            "head": st.sampled_from([b"", b"PK\x03\n", b'{"a": 1}', LOG_LINE]),
+            "age_s": st.sampled_from([0, 29, 30]),
+        },
+        symbolic=False,
+    ),
+    Contract(
+        a_list_of_imports_keeps_its_order_and_drops_the_rest,
+        ("extend_imports", "format_imports"),
+        {
+            "entries": st.dictionaries(st.sampled_from(["a", "a.b", "$HOME"]), st.sampled_from(["", "/a b"])),
+            "rest": st.sampled_from([b"", b"torn /li", b"../a /lib\n", b"\xff\n"]),
+        },
+        symbolic=False,
+    ),
+    Contract(
+        a_worker_is_idle_only_if_nothing_can_be_pending,
+        ("find_posture",),
+        {
+            "is_asynchronous": FLAG,
+            "has_graphs": FLAG,
+            "is_in_collective": FLAG,
+            "pending": st.sampled_from([None, 0, 1]),
+        },
+    ),
+    Contract(
+        another_nodes_work_postpones_a_hang_at_few_requests,
+        ("observe", "take_counters"),
+        {"timeout": st.integers(16, 20), "others": st.sampled_from([hangs.Counters(1, 0), hangs.Counters(0, 1)])},
+        symbolic=False,
     ),
 )

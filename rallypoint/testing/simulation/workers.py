@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -16,7 +15,7 @@ from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import Leftover
-from rallypoint.testing.simulation.kernel import WaitQueue, current_process, sleep, wall_time
+from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
 from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkProcess, Socket, wait_for_input
 from rallypoint.testing.simulation.training import Agent, Habit, WorkerProcess
 
