@@ -58,6 +58,19 @@ FIXED_JOBS = (
     FixedJob(("OutageStopsWorkers",), (Fault(FaultKind.CUT_STORE, "B", 35),), 2),
     FixedJob(("OutageIsRiddenOut",), (Fault(FaultKind.STORE_PAUSE, seconds=19),)),
     FixedJob(("LastingFaultsBlockNobody", "CutOffWorkersStop"), (Fault(FaultKind.BLOCK, "B", 150),)),
+    FixedJob(
+        ("FatalExitFailsTheJob",), (Fault(FaultKind.FAIL_WORKER, "B", exit_code=42),), conf={"fatal_exit_codes": "42"}
+    ),
+    FixedJob(("HealthIsChecked",), (Fault(FaultKind.FAIL_HEALTH, "B"), *_FAILURE), conf={"health_command": "true"}),
+    FixedJob(("MisfitStaysOut",), (Fault(FaultKind.MISFIT, "B"), Wait(16))),
+    FixedJob(
+        ("NewcomerAwaitsSave",), (Fault(FaultKind.TERMINATE, "B"), Wait(34), Fault(FaultKind.SAVE, "A", 9), Start("C"))
+    ),
+    FixedJob(
+        ("StopCutsNothingShort", "NoChildOutlivesRound"),
+        (Fault(FaultKind.FAIL_WORKER, "A"),),
+        node_b=NodeSpec(4, stop_s=5, habits="handler,clean-up,busy child,idle child"),
+    ),
     FixedJob(("HostEndsTheJob",), (Fault(FaultKind.TERMINATE, "A"), Wait(10)), backends=(C10D,)),
     FixedJob(("LateNodeExits", "KeysExpire"), (Finish(), Settle(), Start("L"), Wait(3)), backends=(ETCD3,)),
 )

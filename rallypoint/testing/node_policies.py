@@ -89,7 +89,7 @@ def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
     return is_dead or sum(fault.seconds for _, fault in faults) >= limits.SHUTDOWN_TIMEOUT_S / 2
 
 
-@excuse("guides/workers.md#stopping", "--signals-to-handle")
+@excuse("guides/workers.md#stopping", "signal that an agent has received")
 def signal_was_passed_on(history: History, activity: Activity) -> bool:
     return activity.habit is Habit.CLEAN_UP and history.nodes[activity.worker.node].lost_at <= activity.ends_at
 

@@ -107,20 +107,21 @@ def outage_is_ridden_out(history: History, outage: Reaction) -> Iterator[str]:
     yield from _find_early_stop(outage, _shortest_outage_s(history))
 
 
-def _outage_stop_s(history: History) -> float:
-    return history.outage_timeout_s + limits.PENDING_REQUEST_S + history.slowest_restart_s
+def _outage_stop_s(history: History, cut: Reaction) -> float:
+    timeout_s = history.longest_outage_timeout_s(cut.incident.fault.node)
+    return timeout_s + limits.PENDING_REQUEST_S + history.slowest_restart_s
 
 
 def expired_outages(history: History) -> list[Reaction]:
     cuts = reactions(history, FaultKind.STORE_RESTART, *CUTS_FROM_STORE)
-    expired = (cut for cut in cuts if _lasted_s(cut) > _outage_stop_s(history))
+    expired = (cut for cut in cuts if _lasted_s(cut) > _outage_stop_s(history, cut))
     return [cut for cut in expired if not history.hosts_store(cut.incident.fault.node)]
 
 
 @TIMEOUTS.add("OutageStopsWorkers", expired_outages, unless=[node_was_left_over], when=simulated)
 def outage_stops_workers(history: History, cut: Reaction) -> Iterator[str]:
     """After ``outage_timeout``, an agent stops its workers without waiting for its guard."""
-    (time, fault), limit_s = cut.incident, _outage_stop_s(history)
+    (time, fault), limit_s = cut.incident, _outage_stop_s(history, cut)
     for worker in cut.before.workers:
         if fault.node in ("", worker.node) and end_of(worker) > time + limit_s:
             yield f"a worker of {worker.node} still runs {limit_s:g} s after {fault.kind.value}"

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from itertools import groupby
@@ -31,11 +31,13 @@ from trials import Case, try_cases
 
 from rallypoint.cli.check.contracts import CASES_PER_EXAMPLE
 from rallypoint.cli.check.simulation import JOBS_PER_EXAMPLE
-from rallypoint.testing.campaign import Batch, plan_batches, play_batch, simulate
+from rallypoint.testing.campaign import plan_batches, play_batch, simulate
 from rallypoint.testing.contracts import CONTRACTS
-from rallypoint.testing.run import JobRun
+from rallypoint.testing.floors import fixed_schedules
+from rallypoint.testing.results import Result
+from rallypoint.testing.run import JobRun, replay
 from rallypoint.testing.schedule import load_schedule
-from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.cluster import SimulatedCluster, installed_program
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("model/job", "model/workers", "impl/agent", "impl/job", "impl/workers")
@@ -128,15 +130,17 @@ class Measurement:
         gc.freeze()
         for backend, jobs in JOBS_PER_EXAMPLE.items():
             for batch in plan_batches(jobs * progress.examples, CHECK_SEED, [backend]):
-                if str(batch) not in progress.jobs:
-                    self._record(batch)
+                self._record(f"{batch.shape} jobs {batch.seed} on {backend}", partial(play_batch, batch))
+            self._record(f"fixed jobs on {backend}", partial(_play_fixed_jobs, backend))
         examples = CASES_PER_EXAMPLE * CHECK_EXAMPLES
         cases = [Case(it.name, partial(it.try_cases, examples, CHECK_SEED, shrinks=False)) for it in CONTRACTS]
         for number, (seconds, text, reaches) in enumerate(sorted(it for jobs in progress.jobs.values() for it in jobs)):
             cases.append(Case(f"job {number}", partial(_play_job, text), reaches, seconds))
         self._try(PROPERTIES, [cases[at : at + JOBS_PER_PROCESS] for at in range(0, len(cases), JOBS_PER_PROCESS)])
 
-    def _record(self, batch: Batch) -> None:
+    def _record(self, name: str, play: Callable[..., Result]) -> None:
+        if name in self._progress.jobs:
+            return
         jobs, times = [], [time.process_time()]
 
         def keep(run: JobRun) -> None:
@@ -144,10 +148,10 @@ class Measurement:
             jobs.append((times[-1] - times[-2], run.schedule.dumps(), sorted(self._switches.reached())))
             self._switches.turn_on(())
 
-        self._progress.unusable += [str(violation) for violation in play_batch(batch, on_success=keep).violations]
-        self._progress.jobs[str(batch)] = jobs
+        self._progress.unusable += [str(violation) for violation in play(on_success=keep).violations]
+        self._progress.jobs[name] = jobs
         self._progress.save(self._folder)
-        print(f"recorded {len(jobs)} {batch.shape} jobs on {batch.backend}", flush=True)
+        print(f"recorded {len(jobs)} {name}")
 
     def try_suite(self) -> None:
         self._switches.turn_on(())
@@ -182,6 +186,17 @@ class Measurement:
                     progress.mutants[number].update(stage=stage, test=tried[-1])
                 progress.save(self._folder)
                 print(f"{len(progress.living)} alive after {len(tried)} of {progress.planned[stage]}: {tried[-1]}")
+
+
+def _play_fixed_jobs(backend: str, on_success: Callable[[JobRun], None]) -> Result:
+    result = Result()
+    for schedule in fixed_schedules(backend):
+        run, violation = replay(schedule, SimulatedCluster(schedule.job))
+        if violation is None:
+            on_success(run)
+        else:
+            result.violations.append(violation)
+    return result
 
 
 def _play_job(schedule: str) -> None:

@@ -15,6 +15,11 @@ BUGS = {
     "OutageIsRiddenOut": (*STOP_TIME, "renewed_at + 0.3 * self.limits.outage_s"),
     "OutageStopsWorkers": (*STOP_TIME, "renewed_at + 3 * self.limits.outage_s"),
     "HangIsAwaited": ("model/workers/hangs.py", "activity_at > watch.timeout_s", "activity_at > watch.timeout_s / 2"),
+    "FatalExitFailsTheJob": (AGENT, "self._handler.options.fatal_exit_codes", "()"),
+    "HealthIsChecked": (AGENT, "check_health(options.health_command, options.health_timeout)", "pass"),
+    "MisfitStaysOut": ("model/job/machine/arriving.py", "if not phase.record.job_id:", "if True:"),
+    "NewcomerAwaitsSave": ("model/workers/saves.py", "and not has_lines_of_text", "and False"),
+    "StopCutsNothingShort": ("model/workers/stopping.py", "if now >= deadline:", "if now >= state.began_at + 1:"),
     "HostEndsTheJob": ("model/job/machine/leaving.py", "case Done() if not phase.at_once:", "case Done():"),
     "StoreFollowsModel": ("impl/etcd/client.py", '{"value": value, "prevValue": prev,', '{"value": value,'),
 }

@@ -23,6 +23,7 @@ from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
+from rallypoint.testing.simulation.training import Activity, Habit
 
 STEPS = Start("A"), Start("B", NodeSpec(workers=2)), Settle(), Fault(FaultKind.FAIL_WORKER, "B"), Settle(), Wait(6)
 RESTARTED = Schedule(JobSpec(ETCD3, 1, 2, 1, {"last_call_timeout": "1"}), STEPS)
@@ -129,6 +130,7 @@ FORGERIES = {
     "RoundsStayApart": lambda job: job.change(job.old[:1], token=job.new[0].token),
     "OneRoundAtATime": lambda job: job.change(job.old, ended_at=5),
     "OldWorkersEndFirst": lambda job: job.change(job.old[:1], ended_at=5),
+    "NoChildOutlivesRound": lambda job: job.cluster.activities().append(Activity(Habit.IDLE_CHILD, job.old[0], 0, 99)),
     "OnlyFailuresCost": lambda job: job.change(job.old, outcome=Outcome.LOST_PEER),
     "EveryRestartCounted": lambda job: job.set(job.new, TORCHELASTIC_RESTART_COUNT=0),
     "HealthyNodesGoOn": lambda job: job.change([job.nodes["B"]], exit_code=1),
