@@ -128,7 +128,7 @@ class JobGenerator:
         mixed = {kind: weight * self._mix_factor(kind.name) for kind, weight in kinds.items()}
         return self.pick(mixed if any(mixed.values()) else kinds)
 
-    def draw_conf(self) -> dict[str, str]:
+    def draw_options(self) -> dict[str, str]:
         """Return the ``--rdzv-conf`` of one job. Real jobs get short timeouts."""
         if not self.is_simulated():
             conf = {"last_call_timeout": "1"}
@@ -156,7 +156,7 @@ class JobGenerator:
         low = max(1, min(nodes, high) - self.pick({0: 2, 1: 2, 2: 1}))
         max_restarts = self.pick({3: 5, 1: 2, 0: 1})
         hangs = self.is_simulated() and self.one_in(3)
-        conf = self.draw_conf()
+        conf = self.draw_options()
         unit = int(conf.get("node_unit", 1))
         low, high = max(unit, low - low % unit), max(unit, min(high + unit - 1, self.max_nodes) // unit * unit)
         return JobSpec(self.backend, low, high, max_restarts, conf, hangs, self.pick(range(1000)))

@@ -15,6 +15,7 @@ from hypothesis.control import current_build_context
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from rallypoint.testing.cluster import FaultKind
+from rallypoint.testing.former_rules import FormerRules
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
 from rallypoint.testing.promises import Tally
 from rallypoint.testing.reporting import FailedJob, shorten_events, with_short_failures
@@ -35,7 +36,7 @@ def _weighted_indices(weights: tuple[int, ...]) -> st.SearchStrategy[int]:
     return st.sampled_from([index for index, weight in enumerate(weights) for _ in range(weight)])
 
 
-class JobMachine(JobGenerator, RuleBasedStateMachine):
+class JobMachine(FormerRules, RuleBasedStateMachine):
     """Random faults on one job. Derive a class, set its attributes, and let pytest collect its ``TestCase``.
 
     Your own rules change the job through ``perform``, so that a saved schedule has their steps. Your own invariants
@@ -77,8 +78,15 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         given = [f"{option}={value}" for option, value in options.items() if value]
         FailedJob(schedule, self.cluster.timeline(), file, given).attach_to(error)
 
+    def draw_options(self) -> dict[str, str]:
+        return self.draw_conf(current_build_context().data.draw(st.data()))
+
+    def draw_conf(self, data: st.DataObject) -> dict[str, str]:
+        """Return the ``--rdzv-conf`` of one job. A derived class can draw entries of its own from ``data``."""
+        return super().draw_options()
+
     @initialize()
-    def start_job(self) -> None:
+    def start_job(self, data: st.DataObject | None = None) -> None:
         super().start_job()
 
     @rule()

@@ -81,12 +81,12 @@ def _checks_health(job: JobGenerator) -> bool:
     return _trains(job) and bool(_members_with_health_command(job))
 
 
-def _members_without_store(job: JobGenerator) -> list[str]:
+def members_without_store(job: JobGenerator) -> list[str]:
     return [name for name in job.cluster.training_nodes() if name != job.cluster.store_node]
 
 
 def _members_with_health_command(job: JobGenerator) -> list[str]:
-    return [name for name in _members_without_store(job) if "health_command" in job.run.history.options_of(name)]
+    return [name for name in members_without_store(job) if "health_command" in job.run.history.options_of(name)]
 
 
 class Move(NamedTuple):
@@ -96,10 +96,10 @@ class Move(NamedTuple):
 
 
 def draw_fault(job: JobGenerator, kind: FaultKind, seconds: float = 0) -> Fault:
-    return _aim_fault(job, kind, job.pick(NUMBERS), seconds)
+    return aim_fault(job, kind, job.pick(NUMBERS), seconds)
 
 
-def _aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
+def aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
     """The loss of the store's host is the end of the job on most backends, so it is spared on real clusters."""
     nodes = job.run.history.healthy_nodes()
     if kind in FATAL_FAULTS and (number % 3 or not job.cluster.is_simulated):
@@ -150,7 +150,7 @@ def lose_machine_repeatedly(job: JobGenerator) -> None:
 def leave_repeatedly(job: JobGenerator) -> None:
     """Pre-empt one machine more often than it may crash."""
     job.perform(Settle())
-    name = job.pick(_members_without_store(job) or [""])
+    name = job.pick(members_without_store(job) or [""])
     for _ in range(4 if name and job.can_inject(FaultKind.TERMINATE) else 0):
         if name in job.run.history.healthy_nodes():
             job.perform(Fault(FaultKind.TERMINATE, name), Wait(job.run.history.nodes[name].spec.stop_s + PROMPT_EXIT_S))
@@ -203,7 +203,7 @@ def disturb_warm_job(job: JobGenerator) -> None:
         job.pick(SECONDS),
     )
     if kind.is_of_store:
-        _strike_store(job, kind, seconds + job.run.history.heartbeat_timeout_s)
+        strike_store(job, kind, seconds + job.run.history.heartbeat_timeout_s)
     else:
         job.perform(draw_fault(job, kind, seconds))
     job.perform(Settle())
@@ -214,21 +214,21 @@ def disturb_node(job: JobGenerator) -> None:
 
 
 def disturb_store(job: JobGenerator) -> None:
-    _strike_store(job, job.pick_kind(STORE_FAULTS), job.pick(SECONDS))
+    strike_store(job, job.pick_kind(STORE_FAULTS), job.pick(SECONDS))
     job.perform(job.pick(AFTERWARDS))
 
 
-def _strike_store(job: JobGenerator, kind: FaultKind, seconds: float) -> None:
+def strike_store(job: JobGenerator, kind: FaultKind, seconds: float) -> None:
     """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
     host = job.cluster.store_node
     if host is not None and job.cluster.is_simulated and kind not in job.cluster.supported_faults:
         job.perform(Fault(FaultKind.PAUSE, host, seconds), Fault(FaultKind.CUT_STORE, host, seconds))
     else:
-        job.perform(_aim_fault(job, kind, 0, seconds))
+        job.perform(aim_fault(job, kind, 0, seconds))
 
 
 def cut_members_from_store(job: JobGenerator) -> None:
-    members, seconds = _members_without_store(job), job.pick(SECONDS)
+    members, seconds = members_without_store(job), job.pick(SECONDS)
     job.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members), job.pick(AFTERWARDS))
 
 
@@ -295,8 +295,8 @@ def leave_alone(job: JobGenerator) -> None:
     if job.backend != "rallypoint-etcd-v2" and job.run.history.option("outage_timeout", 120) >= 40:
         lasting.append(FaultKind.STORE_SLOW)
     number = job.pick(NUMBERS)
-    fault = _aim_fault(job, job.pick(lasting), number, LONGER_THAN_ANY_WAIT_S)
-    job.perform(Settle(), fault, _aim_fault(job, FaultKind.FAIL_WORKER, number + 1), Settle())
+    fault = aim_fault(job, job.pick(lasting), number, LONGER_THAN_ANY_WAIT_S)
+    job.perform(Settle(), fault, aim_fault(job, FaultKind.FAIL_WORKER, number + 1), Settle())
 
 
 def end_training(job: JobGenerator) -> None:
@@ -310,12 +310,12 @@ def use_up_restarts(job: JobGenerator) -> None:
     """The last failure can come when other workers have already finished."""
     number = job.pick(NUMBERS)
     for _ in range(job.cluster.job.max_restarts - job.run.history.count_failures()):
-        job.perform(Settle(), _aim_fault(job, FaultKind.FAIL_WORKER, number))
+        job.perform(Settle(), aim_fault(job, FaultKind.FAIL_WORKER, number))
     job.perform(Settle())
     if job.cluster.is_simulated and job.one_in(2):
         _fail_after_first_node_finishes(job)
     else:
-        job.perform(_aim_fault(job, FaultKind.FAIL_WORKER, number))
+        job.perform(aim_fault(job, FaultKind.FAIL_WORKER, number))
 
 
 def _fail_after_first_node_finishes(job: JobGenerator) -> None:

@@ -258,14 +258,15 @@ def test_a_mistyped_list_of_faults_is_refused_because_it_would_inject_none(fault
 
 def test_a_node_is_not_killed_again_and_again_unless_kill_is_among_the_faults():
     class Gentle(JobMachine):
-        faults = (FaultKind.PAUSE,)
+        faults = (FaultKind.TERMINATE,)
 
     machine = Gentle()
     with SimulatedCluster(RESTARTED.job) as machine.cluster:
         machine.run = machine.create_run()
         machine.perform(*STEPS[:3])
         lose_machine_repeatedly(machine)
-    assert (machine.run.history.incidents, list(machine.run.history.nodes)) == ([], ["A", "B"])
+        machine.lose_node(FaultKind.TERMINATE, 1, Settle(), comes_back=True)
+    assert [incident.fault for incident in machine.run.history.incidents] == [Fault(FaultKind.TERMINATE, "B")]
 
 
 @pytest.mark.parametrize(
