@@ -43,7 +43,7 @@ def hooked_worker(script, folder):
         command = [sys.executable, "-c", f"import ctypes, os, sys\n{script}"]
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as worker:
             try:
-                assert worker.stdout.read(1) == b"!"
+                assert b"!" in iter(lambda: worker.stdout.read(1), b"")  # The gloo of torch 2.9 prints a line first.
                 yield hooks
             finally:
                 worker.kill()
