@@ -39,7 +39,14 @@ def _three_returns(kind: FaultKind) -> Iterator[Step]:
 
 _STANDBY = Start("S"), Wait(4)
 _FAILURE = Fault(FaultKind.FAIL_WORKER, "B"), Settle()
+MEMBERS_BEHIND_FIREWALL = FixedJob(
+    (),
+    (*_STANDBY, Fault(FaultKind.REJECT, "A", 19), Fault(FaultKind.REJECT, "B", 19)),
+    conf={"outage_timeout": "40"},
+    backends=(ETCD3,),
+)
 FIXED_JOBS = (
+    MEMBERS_BEHIND_FIREWALL,
     FixedJob(("RepeatedFailureYields",), (*_STANDBY, *_FAILURE, Wait(3), *_FAILURE)),
     FixedJob(("FailureCauseIsTrue", "UnitsWhole"), 3 * _FAILURE, 2, {"node_unit": "2"}),
     FixedJob(("WaitingNodeObeysSignal",), (*_STANDBY, Fault(FaultKind.TERMINATE, "S"), Wait(3))),

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rallypoint.cli.check.simulation import JOBS_PER_EXAMPLE
-from rallypoint.testing.campaign import Batch, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated, simulate
+from rallypoint.testing.floors import MEMBERS_BEHIND_FIREWALL, fixed_schedules
 from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE
 
@@ -32,5 +32,7 @@ def test_the_jobs_of_check_find_two_groups_if_a_refused_connection_counts_as_pro
     source = (PACKAGE / file).read_text()
     assert source.count(rule) == 1
     program = Program(sources={file: source.replace(rule, "return True")})
-    results = (play_batch(batch, program) for batch in plan_batches(20 * JOBS_PER_EXAMPLE[backend], 0, [backend]))
-    assert any(violation.invariant == "OneRoundAtATime" for result in results for violation in result.violations)
+    schedule = MEMBERS_BEHIND_FIREWALL.schedule(backend)
+    assert schedule in fixed_schedules(backend)
+    assert simulate(schedule) is None
+    assert simulate(schedule, program).invariant == "OneRoundAtATime"
