@@ -29,6 +29,8 @@ WITHOUT_SUCCESSOR = {
     "rallypoint.live.torchrun_worker": {"PLACE", "NODE", "DEVICE"},
 }
 """Undocumented names by which the harness talked to its own child processes."""
+REMOVED_PACKAGE = "rallypoint.live.machine"
+"""The undocumented state machine for bare handlers, whose work rallypoint.testing does. Its schedules still play."""
 
 
 def git(*arguments):
@@ -84,6 +86,7 @@ def test_names_and_arguments_are_kept(release):
     """This holds for the public API, and of 1e64590 for every name without an underscore."""
     everything = release == "1e64590"
     kept = [(name, text) for name, text in modules_of(release) if everything or name in PUBLIC]
+    kept = [(name, text) for name, text in kept if not name.startswith(REMOVED_PACKAGE)]
     assert len(kept) >= 10
     found = (breaks(ast.parse(text), importlib.import_module(name), name, everything) for name, text in kept)
     assert not (broken := [problem for problems in found for problem in problems]), "\n".join(broken)
