@@ -25,6 +25,7 @@ FORMERLY_OFFERED = (
 PUBLIC = [*OFFERED, *(f"rallypoint.{name}" for name in FORMERLY_OFFERED)]
 SHIPPED = ("model", "impl", "spec", "tla", "cli", "tests/live", "tests/defects", "tests/npu")
 WITHOUT_SUCCESSOR = {
+    "rallypoint.cli.matrix": {"LIVE"},
     "rallypoint.defects.runner": {"serve"},
     "rallypoint.live.torchrun_worker": {"PLACE", "NODE", "DEVICE"},
 }
