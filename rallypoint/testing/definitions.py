@@ -13,10 +13,10 @@ TOPICS = {"Every rendezvous": INVARIANTS, **POLICIES_BY_TOPIC, "Bare handlers": 
 INTRODUCTION = """\
 # Invariants
 
-Random jobs check these invariants. One that never applied is reported as "not checked", as most are on real agents.
-`rallypoint simulate --json FILE` counts the situations that each has checked or excused,
+An invariant that never applied is "not checked", as most are on real agents.
+`rallypoint simulate --json FILE` counts checked and excused situations,
 and `rallypoint check` demands a minimum.
-The raised numbers link to the exceptions. `python -m rallypoint.testing.definitions` generates this page.
+Raised numbers link to exceptions. `python -m rallypoint.testing.definitions` generates this page.
 """
 
 

@@ -72,7 +72,7 @@ def dispensable_silent_members(history: History) -> Iterator[Reaction]:
 
 @TIMEOUTS.add("SilentMemberIsDropped", dispensable_silent_members, [job_has_one_port, node_was_left_over], simulated)
 def silent_member_is_dropped(history: History, silence: Reaction) -> Iterator[str]:
-    """If enough nodes remain, they go on soon after a silent member's heartbeat has expired."""
+    """If enough nodes remain, they soon drop a silent member."""
     (time, fault), limit_s = silence.incident, _replacement_s(history)
     if silence.after is None or silence.after.started_at > time + limit_s:
         yield f"no round has started {limit_s:g} s after {fault.kind.value} {fault.node}"
