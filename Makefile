@@ -70,7 +70,7 @@ lint: setup
 	$(BIN)/python -m ruff format --check .
 	$(BIN)/python -m mypy --strict -p rallypoint
 
-# Not in CI: an environment of its own for each version, in .matrix (see docs/verification/pytorch.md).
+# Not in CI: an environment of its own for each version, in .matrix (see docs/reference/versions.md).
 matrix: setup
 	@$(BIN)/python -m rallypoint.cli.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 
