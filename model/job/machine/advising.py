@@ -12,7 +12,7 @@ from rallypoint.model.job.machine.queuing import is_outside_of, may_be_kept_out,
 from rallypoint.model.job.machine.state import LastCallWatch, NodeState, Ready, enter, perform
 from rallypoint.model.job.machine.values import Problem, Topic, Trouble
 from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.record import Record
+from rallypoint.model.job.record import REGROUPING, Record
 
 
 def take_question(caller: Phase, question: Asked, node: NodeState, now: float) -> Ready:
@@ -21,7 +21,7 @@ def take_question(caller: Phase, question: Asked, node: NodeState, now: float) -
         return enter(Queuing(phase, is_standby=True), node, "the round before this standby has ended")
     if question.topic is Topic.GIVING_WAY and not node.place.may_have_to_give_way:
         return _reply(phase, node, False)
-    if question.topic is Topic.MEMBERS and now >= node.last_call.awaits_members_until:
+    if question.topic is Topic.MEMBERS and now >= node.last_call.awaits_members_until and not _may_be_spare(node):
         return _reply(phase, node, False)
     return perform(phase, node, ReadRecord())
 
@@ -42,7 +42,7 @@ def step_advising(phase: Advising, event: Event, node: NodeState, now: float) ->
         case _, RecordRead(record):
             return _consider_last_call(phase, node, now, record)
         case _, RoundRead(record, roster):
-            node = node.with_last_call(record=record, members=roster.members, since=now, changed_at=now)
+            node = node.with_last_call(record=record, members=roster.members, since=now, changed_at=now, joined=0)
             return _consider_last_call(phase, node, now, record)
         case _, LivingRead(living):
             return _count_arrivals(phase, node, now, living)
@@ -79,6 +79,12 @@ def _consider_last_call(phase: Advising, node: NodeState, now: float, record: Re
         and admission.awaits_members(record, question.joined)
         and not _is_out_of_time(watch, question, now)
     )
+    if _stands_in_for_member(node, record, question):
+        if watch.joined != question.joined:
+            node = node.with_last_call(joined=question.joined, joined_at=now)
+        awaits_members |= now < node.last_call.joined_at + node.limits.return_s + node.link.slack_s
+    elif watch.joined:
+        node = node.with_last_call(joined=0)
     if question.topic is Topic.MEMBERS:
         return _reply(phase, node, awaits_members)
     if awaits_members:
@@ -86,6 +92,18 @@ def _consider_last_call(phase: Advising, node: NodeState, now: float, record: Re
     if admission.is_between_rounds(record):
         return perform(phase, node, ReadLiving())
     return _reply(phase, node.with_last_call(was_extended=False), LastCall.AS_CONFIGURED)
+
+
+def _may_be_spare(node: NodeState) -> bool:
+    """Only with units do other nodes take part in a regrouping."""
+    return node.rules.node_unit > 1 and node.place.may_have_to_give_way
+
+
+def _stands_in_for_member(node: NodeState, record: Record, question: Asked) -> bool:
+    """Would this spare node end the last call of a regrouping from which a member is surely missing?"""
+    members = node.last_call.members
+    is_spare = _may_be_spare(node) and all(member.node != node.setup.name for member in members)
+    return is_spare and record.phase == REGROUPING and question.joined <= len(members)
 
 
 def _is_out_of_time(watch: LastCallWatch, question: Asked, now: float) -> bool:

@@ -72,6 +72,9 @@ class LastCallWatch(NamedTuple):
     """After an outage, it holds the round open for the other members until then."""
     limit: float = math.inf
     """While it regroups, it gives up on newcomers at this time."""
+    joined: int = 0
+    joined_at: float = 0.0
+    """Since when a spare node has found so many nodes in a regrouping that lacks a member."""
 
 
 class Ports(NamedTuple):
