@@ -27,6 +27,7 @@ from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import replay_handlers
 from rallypoint.testing.real import RealCluster
+from rallypoint.testing.results import Result
 from rallypoint.testing.run import Violation, replay
 from rallypoint.testing.schedule import Schedule, Start, load_schedule
 from rallypoint.testing.simulation import SimulatedCluster
@@ -54,7 +55,8 @@ def command(
     you have saved in `rallypoint explore --serve`. A simulated job repeats exactly, and all others run with real
     processes. For a whole job, the logs of all nodes are shown in one timeline.
 
-    The exit code is 0 if they hold, 1 if one is violated, and 2 if FILE is not a schedule or cannot be run here.
+    The exit code is 0 if they hold, 1 if one is violated or none was checked, and 2 if FILE is not a schedule or cannot
+    be run here.
     """
     written, schedule = read(file)
     if isinstance(schedule, Schedule) and schedule.job.kind is NodeKind.AGENT and not schedule.is_simulated:
@@ -80,7 +82,7 @@ def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster])
         raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
     click.echo(printable(run.cluster.timeline(), "\n"))
     found = {
-        "verdict": run.result().verdict,
+        "verdict": _verdict(run.result(), schedule),
         "failure": str(violation) if violation else None,
         "seconds": time.monotonic() - started,
     }
@@ -95,7 +97,7 @@ def _handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
     if violation:
         click.echo(printable(violation.timeline, "\n"))
     found = {
-        "verdict": result.verdict,
+        "verdict": _verdict(result, schedule),
         "failure": str(violation or result.failure) or None,
         "finding": violation and _finding(violation),
         "counts": dict(result.counts),
@@ -103,6 +105,11 @@ def _handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
         **{field: result.counts[name] for field, name in SIZES.items()},
     }
     return result.size, found
+
+
+def _verdict(result: Result, schedule: Schedule) -> str:
+    has_checked_nothing = schedule.only and set(schedule.only) <= set(result.tally.not_checked)
+    return NOT_CHECKED if result.verdict == HOLDS and has_checked_nothing else result.verdict
 
 
 def _finding(violation: Violation) -> dict[str, str]:

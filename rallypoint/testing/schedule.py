@@ -170,6 +170,8 @@ def _validate(schedule: Schedule) -> None:
             raise ValueError(f"steps[{index}].start.spec.kind: a job has agents or bare handlers, as job.kind says")
         if has_agents and isinstance(step, HandlerStep):
             raise ValueError(f"steps[{index}]: this step is only for bare handlers")
+        if isinstance(step, Fault) and not 1 <= step.exit_code <= 255:
+            raise ValueError(f"steps[{index}].fault.exit_code: a worker fails with a code from 1 to 255")
     if has_agents:
         _validate_agents(schedule)
     else:

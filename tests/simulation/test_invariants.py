@@ -297,6 +297,7 @@ def test_replay_reads_a_schedule(text, tmp_path):
         ('"seconds": 6', '"seconds": "6"'),
         ('"wait"', '"melt"'),
         ('"fail worker"', '"melt"'),
+        ('"fail worker"', '"fail worker", "exit_code": 0'),
         ('"only": []', '"only": ["Unheard"]'),
         (ETCD3, "zookeeper"),
         ('"job": {', '"job": [], "other": {'),
@@ -306,6 +307,12 @@ def test_an_invalid_schedule_is_one_line(old, new, tmp_path, capsys):
     (tmp_path / "schedule").write_text(RESTARTED.dumps().replace(old, new))
     assert main(["replay", str(tmp_path / "schedule")]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+def test_a_replay_whose_only_invariant_never_applies_is_not_checked(tmp_path, capsys):
+    (tmp_path / "schedule").write_text(RESTARTED.dumps().replace('"only": []', '"only": ["HangIsAwaited"]'))
+    assert main(["replay", str(tmp_path / "schedule")]) == 1
+    assert capsys.readouterr().out.splitlines()[-1].startswith("not checked: ")
 
 
 def test_a_campaign_has_all_kinds_of_jobs():
