@@ -100,7 +100,7 @@ def _may_be_spare(node: NodeState) -> bool:
 
 
 def _stands_in_for_member(node: NodeState, record: Record, question: Asked) -> bool:
-    """Would this spare node end the last call of a regrouping from which a member is surely missing?"""
+    """Would this standby end the last call of a regrouping from which a member is surely missing?"""
     members = node.last_call.members
     is_spare = _may_be_spare(node) and all(member.node != node.setup.name for member in members)
     return is_spare and record.phase == REGROUPING and question.joined <= len(members)

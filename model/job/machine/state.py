@@ -74,7 +74,7 @@ class LastCallWatch(NamedTuple):
     """While it regroups, it gives up on newcomers at this time."""
     joined: int = 0
     joined_at: float = 0.0
-    """Since when a spare node has found so many nodes in a regrouping that lacks a member."""
+    """Since when a standby has found so many nodes in a regrouping that lacks a member."""
 
 
 class Ports(NamedTuple):
