@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from rallypoint.model.workers.saves import WrittenFile
@@ -64,7 +64,7 @@ class Processes(Protocol):
     def read_traceback(self, local_rank: int) -> str:
         """Return the traceback that ``@record`` has written for a worker, or ""."""
 
-    def list_written_files(self) -> list[WrittenFile]: ...
+    def list_written_files(self) -> Iterable[WrittenFile]: ...
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         """Return the processes of the round that still hold one of these kinds of device. It works after ``close``."""

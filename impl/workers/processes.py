@@ -10,7 +10,7 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -187,8 +187,9 @@ class WorkerProcesses:
             if (pid := self._hooks.pid_of(local_rank)) is not None
         }
 
-    def list_written_files(self) -> list[WrittenFile]:
-        return [file for pid in self._family.find(set(self._pids.values())) for file in procfs.list_written_files(pid)]
+    def list_written_files(self) -> Iterator[WrittenFile]:
+        for pid in self._family.find(set(self._pids.values())):
+            yield from procfs.list_written_files(pid)
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         holders = {process.pid for process in map(guard.read_process, self._survivors) if process and process.is_alive}

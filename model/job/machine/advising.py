@@ -12,7 +12,7 @@ from rallypoint.model.job.machine.queuing import is_outside_of, may_be_kept_out,
 from rallypoint.model.job.machine.state import LastCallWatch, NodeState, Ready, enter, perform
 from rallypoint.model.job.machine.values import Problem, Topic, Trouble
 from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.record import REGROUPING, Record
+from rallypoint.model.job.record import REGROUPING, Member, Record
 
 
 def take_question(caller: Phase, question: Asked, node: NodeState, now: float) -> Ready:
@@ -21,7 +21,7 @@ def take_question(caller: Phase, question: Asked, node: NodeState, now: float) -
         return enter(Queuing(phase, is_standby=True), node, "the round before this standby has ended")
     if question.topic is Topic.GIVING_WAY and not node.place.may_have_to_give_way:
         return _reply(phase, node, False)
-    if question.topic is Topic.MEMBERS and now >= node.last_call.awaits_members_until and not _may_be_spare(node):
+    if question.topic is Topic.MEMBERS and now >= node.last_call.awaits_members_until and not _may_be_left_over(node):
         return _reply(phase, node, False)
     return perform(phase, node, ReadRecord())
 
@@ -94,16 +94,24 @@ def _consider_last_call(phase: Advising, node: NodeState, now: float, record: Re
     return _reply(phase, node.with_last_call(was_extended=False), LastCall.AS_CONFIGURED)
 
 
-def _may_be_spare(node: NodeState) -> bool:
+def _may_be_left_over(node: NodeState) -> bool:
     """Only with units do other nodes take part in a regrouping."""
     return node.rules.node_unit > 1 and node.place.may_have_to_give_way
 
 
 def _stands_in_for_member(node: NodeState, record: Record, question: Asked) -> bool:
-    """Would this standby end the last call of a regrouping from which a member is surely missing?"""
+    """Would this standby end the last call of a regrouping from which a member is missing?"""
     members = node.last_call.members
-    is_spare = _may_be_spare(node) and all(member.node != node.setup.name for member in members)
-    return is_spare and record.phase == REGROUPING and question.joined <= len(members)
+    if record.phase != REGROUPING or not _may_be_left_over(node) or any(it.node == node.setup.name for it in members):
+        return False
+    if question.joined_ids is not None:
+        return not _have_joined(members, question.joined_ids)
+    # In the dynamic protocol, a member can complete the round by itself if the missing node is only a standby.
+    return question.joined <= len(members) or (question.topic is Topic.MEMBERS and question.joined < record.expected)
+
+
+def _have_joined(members: tuple[Member, ...], joined_ids: frozenset[str]) -> bool:
+    return {process_of(member.rendezvous_id) for member in members} <= set(map(process_of, joined_ids))
 
 
 def _is_out_of_time(watch: LastCallWatch, question: Asked, now: float) -> bool:
@@ -112,7 +120,7 @@ def _is_out_of_time(watch: LastCallWatch, question: Asked, now: float) -> bool:
         return False
     if question.joined_ids is None:
         return question.joined >= len(watch.members)
-    return {process_of(member.rendezvous_id) for member in watch.members} <= set(map(process_of, question.joined_ids))
+    return _have_joined(watch.members, question.joined_ids)
 
 
 def _count_arrivals(phase: Advising, node: NodeState, now: float, living: frozenset[str]) -> Ready:
