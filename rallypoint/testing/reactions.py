@@ -171,6 +171,8 @@ def undisturbed_arrivals(history: History) -> Iterator[Arrival]:
         deadline = time + limits.PROMPT_RECOVERY_S + history.slowest_restart_s
         if not is_running and (size < job.max_nodes or len(times) > 1):
             deadline += history.last_call_s + history.slowest_restart_s
+        if is_running and job.backend == "rallypoint-etcd-v2":  # Its polls leave no room for the watch for a save.
+            deadline += limits.SAVE_WATCH_S
         if is_running and history.option("node_unit", 1) > 1:  # The members may be regrouping for an earlier node.
             deadline += limits.DOUBT_TIMEOUT_S
         if size >= job.min_nodes and time < history.finishing_since and deadline < next_event(history, time):
