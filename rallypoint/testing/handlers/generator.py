@@ -61,7 +61,7 @@ class HandlerGenerator(JobGenerator):
             slow_steps.append(Reuse())
         self._slow_step = slow_steps[self.pick(range(len(slow_steps)))]
         for _ in range(self.pick((1, 2, 3))):
-            self.add_node()
+            self.add_handler()
         if self.one_in(3):
             self.race()
 
@@ -110,7 +110,7 @@ class HandlerGenerator(JobGenerator):
     def _lease_wait(self) -> Wait:
         return Wait(self.cluster.protocol.ttl_s + LATE_EXPIRY_S)
 
-    def add_node(self) -> None:
+    def add_handler(self) -> None:
         if len(self._names) < MAX_HANDLERS - 1:
             self._start_and_join(is_victim=False)
 
@@ -135,7 +135,7 @@ class HandlerGenerator(JobGenerator):
     def call(self) -> None:
         self.perform(Call(self.pick(self._names), self.pick((Method.COUNT_WAITING, Method.JOIN))))
 
-    def lose_node(self) -> None:
+    def lose_handler(self) -> None:
         node = self.pick(self._names)
         self._perform_one_of(Fault(FaultKind.KILL, node), Call(node, Method.LEAVE))
 
@@ -174,6 +174,6 @@ class HandlerGenerator(JobGenerator):
     moves = (
         *(_move(make, 4) for make in (finish_requests, interleave_requests, take_slow_step)),
         *(_move(make, 3) for make in (lose_reply, call, pause, disturb_connection)),
-        *(_move(make, 2) for make in (add_node, race, lose_node, expire)),
+        *(_move(make, 2) for make in (add_handler, race, lose_handler, expire)),
         _move(close_run, 1),
     )
