@@ -89,7 +89,10 @@ def indispensable_silent_members(history: History) -> Iterator[Reaction]:
 def grace_period_is_kept(history: History, silence: Reaction) -> Iterator[str]:
     """Below MIN, healthy workers run for the grace period."""
     time, fault = silence.incident
-    yield from _find_early_stop(silence, min(limits.GRACE_S, _shortest_outage_s(history)))
+    earliest_s = min(limits.GRACE_S, _shortest_outage_s(history))
+    if fault.kind in (FaultKind.POWER_OFF, FaultKind.ISOLATE):  # The other workers then hang in a collective.
+        earliest_s = min(earliest_s, history.option("hang_timeout", math.inf) - limits.COLLECTIVE_S)
+    yield from _find_early_stop(silence, earliest_s)
     limit_s = limits.GRACE_S + _replacement_s(history)
     others = (worker for worker in silence.before.workers if worker.node != fault.node)
     if min(_lasted_s(silence), max(map(end_of, others)) - time) > limit_s:
