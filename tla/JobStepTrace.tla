@@ -31,7 +31,7 @@ KnownRecord ==
         THEN [NoRecord EXCEPT !.round = 1, !.phase = "running"]
         ELSE [NoRecord EXCEPT !.round = step.record.round, !.phase = step.record.phase, !.doubt = step.record.doubt]
 
-\* The states that fit what the node knew.  Only a node that says that it has stopped may have lost its heartbeat.
+\* The states that fit what the node knew.  Its heartbeat may be gone only if it is cut off or says that it has stopped.
 FittingState ==
     /\ \E intact \in {{}, Slots}, living \in {Slots, {1}} :
           /\ 0 \in living \/ step.is_cut_off \/ step.effect = "stopped"

@@ -38,11 +38,11 @@ class Limits:
     outage_s: float
     """Workers go on after their node's last contact with the store (``outage_timeout``)."""
     kill_s: float
-    """After that contact, the guard kills the workers."""
+    """After the last contact with the store, the guard kills the workers."""
     lifetime_s: float
-    """After that contact, all workers have surely ended. A takeover waits 1 % longer."""
+    """After the last contact with the store, all workers have surely ended. A takeover waits 1 % longer."""
     max_outage_s: float
-    """A node with healthy workers stays without its store. If you set ``outage_timeout``, that is added."""
+    """A node stays without its store while its workers run. If you set ``outage_timeout``, that is added."""
     idle_poll_s: float
     """A member reads the record even without a notification, because one can get lost."""
     blocked_s: float
