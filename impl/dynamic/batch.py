@@ -95,11 +95,14 @@ class Batcher:
 
     def _collect(self, worker: Worker, count: str, deadline: float) -> None:
         assert worker.seen is not None
-        size, seen = 1, worker.seen.document
+        size, first = 1, worker.seen.document
+        seen = first
         opened = grown = now = time.monotonic()
         while now < deadline and not batch.is_due(self._rules, seen, size, now - opened, now - grown):
             time.sleep(POLL_INTERVAL_S)
             seen = self._client.recent_view().document
+            if (seen.round, seen.complete) != (first.round, first.complete):
+                return  # The list is of a stage that has passed, so no more nodes will come.
             before, size, now = size, self._count(count), time.monotonic()
             grown = grown if size == before else now
 

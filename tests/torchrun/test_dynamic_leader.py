@@ -248,6 +248,25 @@ def test_nodes_whose_entry_fails_find_out_whether_they_are_on_the_list(is_listed
         assert changes_of_state(run) == 1
 
 
+@isolated(200)
+def test_a_node_that_lists_itself_again_after_its_batch_was_written_waits_for_nobody():
+    size, enlist = batch.MIN_NODES, Batcher._enlist
+    batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = batch.MAX_WINDOW_S = 10 * LONG
+    late = []
+
+    def enlists_twice(batcher, worker, names, count):
+        if (entry := enlist(batcher, worker, names, count)).count == size:
+            assert wait_until(lambda: not batcher._store.check([names]), LONG)
+            late.append(entry := enlist(batcher, worker, names, count))
+        return entry
+
+    with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
+        nodes = [run.make(nodes=(size, size), keep_alive_max_attempt=LONG, join_timeout=LONG) for _ in range(size)]
+        with mock.patch.object(Batcher, "_enlist", enlists_twice):
+            assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
+        assert [entry.is_writer for entry in late] == [True]
+
+
 @isolated(100)
 def test_a_follower_parses_no_pickle_unless_its_writer_knows_no_summaries():
     with stage(C10D) as run:
