@@ -107,8 +107,10 @@ class Target:
                 return self._play_once(generator, job)
             except UnusableError:
                 raise
-            except Exception as error:
-                failure = str(error) if isinstance(error, ClusterError) else traceback.format_exc()
+            except ClusterError as error:
+                failure = str(error)
+            except Exception:
+                return Result(errors=[traceback.format_exc()])
         return Result(errors=[failure])
 
     def _play_once(self, generator: type[JobGenerator], job: Schedule | str) -> Result:
