@@ -183,11 +183,12 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             trace.record_joined(version, rank, world_size, address)
         joined = f"joined as rank {rank} of {world_size} in version {version} after {time.monotonic() - started:.2f} s"
         self._record_event("next_rendezvous", joined, rank=rank, master=address)
-        store.should_abort = AbortCheck(self._is_round_broken if self._has_agent else self.rendezvous.should_abort_wait)
+        store.should_abort = AbortCheck(self._must_abort_wait if self._has_agent else self.rendezvous.should_abort_wait)
         return RendezvousInfo(store, rank, world_size, bootstrap)
 
-    def _is_round_broken(self) -> bool:
-        return self._ask_as_agent().stale
+    def _must_abort_wait(self) -> bool:
+        assert self.rendezvous.policy is not None
+        return self.rendezvous.policy.must_abort_wait(is_stale=self._ask_as_agent().stale)
 
     def _ask_as_agent(self) -> MembershipStatus:
         """An agent that asks about its round is not blocked."""

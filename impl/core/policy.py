@@ -68,3 +68,6 @@ class JoinPolicy(Protocol):
 
     def must_give_way(self) -> bool:
         """Must this node withdraw from the round in the making, and wait for its turn again?"""
+
+    def must_abort_wait(self, *, is_stale: bool) -> bool:
+        """Must this node stop waiting for a key of its round, whose status it has just read?"""

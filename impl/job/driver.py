@@ -50,7 +50,7 @@ from rallypoint.model.job.machine.actions import (
     WorkerAction,
     unwrap,
 )
-from rallypoint.model.job.machine.background import Heartbeat, decide_on_heartbeat
+from rallypoint.model.job.machine.background import Heartbeat, decide_on_heartbeat, must_abort_wait
 from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
 from rallypoint.model.job.machine.phases import Phase, StandingAside
 from rallypoint.model.job.machine.state import Ready, Setup
@@ -260,6 +260,9 @@ class Driver:
 
     def must_give_way(self) -> bool:
         return bool(self._ask(Asked(Topic.GIVING_WAY)))
+
+    def must_abort_wait(self, *, is_stale: bool) -> bool:
+        return must_abort_wait(self._ready.phase, is_stale=is_stale, is_member=self._rendezvous.is_member)
 
     def _ask(self, question: Asked) -> LastCall | bool | None:
         reply = self.run(question)

@@ -1,7 +1,17 @@
 """A job keeps its identity and its store, whichever request a newcomer or a lost reply meets."""
 
 import pytest
-from scripted_jobs import C10D, ETCD, ETCD3, log_of, punctual_cluster, round_sizes, seconds_until_training, start
+from scripted_jobs import (
+    C10D,
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    log_of,
+    punctual_cluster,
+    round_sizes,
+    seconds_until_training,
+    start,
+)
 
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -229,3 +239,26 @@ def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
         cluster.inject(Fault(FaultKind.CUT_STORE, "B", 12))
         assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 500)
         assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2])
+
+
+@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+def test_a_node_whose_coordinator_dies_as_the_run_is_closed_does_not_wait_for_its_ranks(backend, monkeypatch):
+    def close_and_die(exchange):
+        handlers[current_process().name].set_closed()
+        cluster.world.call_later(0, cluster.inject, Fault(FaultKind.KILL, current_process().name))
+        module.time.sleep(1)
+
+    def attach_agent(handler, agent):
+        handlers[current_process().name] = handler
+        attach(handler, agent)
+
+    module, handlers = installed_program().module("rallypoint.impl.job.exchange"), {}
+    handler_class = installed_program().module("rallypoint.impl.core.handler").Handler
+    attach = handler_class.attach_agent
+    monkeypatch.setattr(handler_class, "attach_agent", attach_agent)
+    monkeypatch.setattr(module.RankExchange, "collect_offers", close_and_die)
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        for name in "AB":
+            cluster.start_node(name)
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 10), cluster.timeline()
+        assert "exits with 1: RendezvousClosedError" in cluster.timeline()

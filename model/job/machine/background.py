@@ -1,4 +1,4 @@
-"""The decisions of an agent's other threads, which act while the machine of ``life.py`` cannot make a step.
+"""The decisions that are made while the machine of ``life.py`` is blocked, mostly by the agent's other threads.
 
 A standby is blocked in its rendezvous. Meanwhile it watches the process of one member, as that member's neighbour does.
 The heartbeat's thread notices an agent that is blocked for no such reason, for example on a full log pipe.
@@ -14,6 +14,7 @@ from rallypoint.model.job.fencing import choose_watched_member
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Action, DismissSign, MarkDead, ReadRecord, ReadRound, WatchNeighbour
 from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRead
+from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Phase, Starting
 from rallypoint.model.job.machine.values import Witness
 from rallypoint.model.job.record import ACTIVE
 from rallypoint.model.job.rules import Rules
@@ -60,3 +61,12 @@ def decide_on_heartbeat(overdue_s: float, *, is_member: bool, has_guard_struck: 
     if overdue_s > Limits.unnoticed_s or not is_member or has_guard_struck:
         return Heartbeat.STOPS
     return Heartbeat.STOPS_IF_ROUND_IS_BROKEN
+
+
+def must_abort_wait(phase: Phase, *, is_stale: bool, is_member: bool) -> bool:
+    """Must the node stop waiting for a key that another node of its rendezvous is to write?
+
+    A node that has seen the run closed is no member any more. It may finish its work, but it is not told of lost nodes.
+    So it must not wait for ranks or an address.
+    """
+    return is_stale or (not is_member and isinstance(phase, Exchanging | Coordinating | Starting))
