@@ -101,8 +101,8 @@ class Batcher:
         while now < deadline and not batch.is_due(self._rules, seen, size, now - opened, now - grown):
             time.sleep(POLL_INTERVAL_S)
             seen = self._client.recent_view().document
-            if (seen.round, seen.complete) != (first.round, first.complete):
-                return  # The list is of a stage that has passed, so no more nodes will come.
+            if batch.has_stage_passed(first, seen):
+                return
             before, size, now = size, self._count(count), time.monotonic()
             grown = grown if size == before else now
 

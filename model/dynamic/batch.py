@@ -45,6 +45,11 @@ def list_name(rules: Rules, worker: Worker) -> str:
     return f"{document.round}-{phase}-{rules.min_workers}-{rules.max_workers}"
 
 
+def has_stage_passed(opened: Document, now: Document) -> bool:
+    """Return whether nodes now use another list than when the batch was opened, so that no more will come."""
+    return (now.round, now.complete) != (opened.round, opened.complete)
+
+
 def batch_members(now: Document, newcomers: Collection[str], named: Collection[str] = ()) -> frozenset[str]:
     """Return the nodes of a batch: those on its list, and those that are already waiting in the shared state.
 

@@ -281,3 +281,8 @@ def test_the_wait_of_a_plain_node_times_out_when_nothing_else_is_owed() -> None:
     for action in ("Sync", "Write", "TimesOut"):
         [state] = [step.state for _, step in fair.steps(config, state, True) if (step.slot, step.action) == (1, action)]
     assert state.workers == (start.workers[0], Worker("1.0" + docs.PYTORCH_SUFFIX, "sync", then="late"))
+
+
+def test_the_stage_of_a_batch_passes_when_its_round_is_completed_or_replaced() -> None:
+    later = Document(last_call=True), Document(complete=True), Document(round=1)
+    assert [batch.has_stage_passed(Document(), now) for now in later] == [False, True, True]
