@@ -81,7 +81,7 @@ Broken ==
 -----------------------------------------------------------------------------
 (* Steps *)
 
-\* The node on whose behalf a closing is.
+\* The node on whose behalf a closing is.  A trace does not show whether it has left, and so forgotten its round.
 Owner(e) ==
     LET own == {i \in Slots : w[i].id = e.id} IN IF own = {} THEN Me(e) ELSE w[CHOOSE i \in own : \A j \in own : i <= j]
 
@@ -90,7 +90,7 @@ Afterwards(e) ==
       [] e.kind = "told" -> {Noticed(e)}
       [] e.kind = "time" -> AsTimePasses(Me(e))
       [] e.kind = "attempt" -> {e.worker}
-      [] e.kind = "close" -> {StartClosing(Owner(e), e.outcome)}
+      [] e.kind = "close" -> {StartClosing(x, e.outcome) : x \in {Owner(e), Fresh(Owner(e).id)}}
       [] OTHER -> {Me(e)}
 
 Explain(e) ==

@@ -105,7 +105,8 @@ def _check_start(rules: Any, where: Where, before: Any, found: Any) -> Any:
     """Check that an attempt can start in the recorded state, and return that state."""
     protocol = of(rules)
     if found.pc in protocol.closing:
-        expected = [protocol.closer(before, found)]
+        # A trace does not show when a node leaves, and thereby forgets its round.
+        expected = [protocol.closer(state, found) for state in (before, protocol.worker(found.id))]
     else:
         expected = protocol.starts(rules, before, found.id, where[1] == 0)
     if found not in expected:
