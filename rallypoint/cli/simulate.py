@@ -55,6 +55,8 @@ def command(
     with multiprocessing.get_context("fork").Pool(processes, _leave_signals_to_parent) as pool:
         for result in pool.imap(play_batch, plan_batches(jobs, seed, backends or BACKEND_ORDER)):
             total += result
+            for violation in result.violations:  # An interrupted campaign keeps what it has found.
+                _save(violation, save / f"{_name(violation)}.json")
             if time.monotonic() > shown_at + PROGRESS_INTERVAL_S:
                 click.echo(f"  {total.counts['jobs']:,} jobs, {len(total.violations)} violated")
                 shown_at = time.monotonic()
