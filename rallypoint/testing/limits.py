@@ -12,6 +12,7 @@ EVIDENCE_WAIT_S = 2.0
 SAVE_WATCH_S = 1.0
 SIGNAL_SETTLE_S = 0.5
 DOUBT_TIMEOUT_S = 2.0
+IDLE_CHILD_S = 3.0
 
 REGISTRATION_S = 3
 """A node that has just started may be unknown to the others for this long."""

@@ -11,10 +11,12 @@ from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import CUTS_FROM_STORE, FAILURES, ROUND, Group, History, Incident, end_of, simulated
 from rallypoint.testing.log_lines import Says
-from rallypoint.testing.promises import Promises
+from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.simulation.training import Habit
 from rallypoint.testing.situations import (
     Reaction,
     Restart,
+    children_of,
     complete_rounds,
     is_undisturbed,
     next_event,
@@ -67,6 +69,8 @@ def leaving_node_stops_first(history: History, departure: Reaction) -> Iterator[
         if is_stopped and end_of(worker) < min(own_end, until, time + handler_s):
             yield f"the worker with rank {worker.rank} was stopped before those of {name}, which leaves"
     limit_s = node.spec.stop_s + limits.PROMPT_EXIT_S
+    if any(child.habit is Habit.IDLE_CHILD for child in children_of(history, name)):
+        limit_s += limits.IDLE_CHILD_S
     if time + limit_s < min(until, own_end if history.hosts_store(name) else node.exited_at) or node.exit_code == 0:
         yield f"{name} has not ended with an error {limit_s:g} s after its signal"
 
@@ -81,7 +85,14 @@ def signals_to_waiting_nodes(history: History) -> Iterator[Incident]:
             yield incident
 
 
-@REACTIONS.add("WaitingNodeObeysSignal", signals_to_waiting_nodes, unless=[store_was_lost], when=simulated)
+@excuse("guides/workers.md#other-processes", "Other descendants")
+def children_were_still_running(history: History, signal: Incident) -> bool:
+    return any(child.ends_at > signal.time for child in children_of(history, signal.fault.node))
+
+
+@REACTIONS.add(
+    "WaitingNodeObeysSignal", signals_to_waiting_nodes, [store_was_lost, children_were_still_running], simulated
+)
 def waiting_node_obeys_its_signal(history: History, signal: Incident) -> Iterator[str]:
     """A signalled node without workers exits at once."""
     if history.nodes[signal.fault.node].exited_at > signal.time + limits.PROMPT_EXIT_S:

@@ -55,16 +55,25 @@ def _was_announced(history: History, departure: Reaction) -> bool:
     return has_exited and not history.has_bench(departure.before)
 
 
-@RESTART_POLICIES.add(
-    "LeavingCostsNoRestart", changes_without_a_failure, [host_kept_losing_agents], simulated, once=True
-)
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "their restart count")
+def member_restored_a_lost_count(history: History, change: Change) -> bool:
+    """The earlier round has begun on an empty store, without a member that knew the count."""
+    losses = [loss.time for loss in history.store_losses() if loss.time < change.before.started_at]
+    returned = change.after.nodes.keys() - change.before.nodes.keys()
+    return any(each.started_at < time for time in losses for name in returned for each in history.workers_of(name))
+
+
+OTHER_COSTS = host_kept_losing_agents, member_restored_a_lost_count
+
+
+@RESTART_POLICIES.add("LeavingCostsNoRestart", changes_without_a_failure, OTHER_COSTS, simulated, once=True)
 def leaving_costs_no_restart(history: History, change: Change) -> Iterator[str]:
     """Nodes come and go without using up restarts."""
     if used := change.after.number(FAILURES) - change.before.number(FAILURES):
         yield f"no worker of {change.before} has failed, and {change.after} has used up {used} more restarts"
 
 
-@RESTART_POLICIES.add("FailureCountsOnce", changes_after_a_failure, [host_kept_losing_agents], simulated, once=True)
+@RESTART_POLICIES.add("FailureCountsOnce", changes_after_a_failure, OTHER_COSTS, simulated, once=True)
 def failure_counts_once(history: History, change: Change) -> Iterator[str]:
     """A failed round uses up one restart at most."""
     if (used := change.after.number(FAILURES) - change.before.number(FAILURES)) not in (0, 1):

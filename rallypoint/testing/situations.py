@@ -12,6 +12,7 @@ from rallypoint.testing.history import FATAL_FAULTS, Group, History, Incident
 from rallypoint.testing.limits import REGISTRATION_S, START_UP_S
 from rallypoint.testing.promises import excuse
 from rallypoint.testing.simulation import SimulatedCluster
+from rallypoint.testing.simulation.training import Activity, Habit
 
 _T = TypeVar("_T")
 
@@ -68,6 +69,12 @@ def whole_job(history: History) -> list[SimulatedCluster]:
 
 def workers(history: History) -> Sequence[Worker]:
     return history.cluster.workers()
+
+
+def children_of(history: History, node: str) -> list[Activity]:
+    """Return the processes that the workers of this node have left behind."""
+    own = (activity for activity in simulation_of(history).activities() if activity.worker.node == node)
+    return [activity for activity in own if activity.habit in (Habit.BUSY_CHILD, Habit.IDLE_CHILD)]
 
 
 def rounds(history: History) -> list[Group]:
