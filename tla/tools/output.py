@@ -219,7 +219,7 @@ class Output:
             partial=self._distributed,
             registered=self.registered,
             printed=tuple(self._printed),
-            version=self._last(_VERSION).removeprefix("TLC2 Version "),
+            version=read_version(self._last(_VERSION)),
         )
 
     def _coverage(self) -> dict[str, tuple[int, int]]:
@@ -336,3 +336,9 @@ def _progress(message: _Message) -> Progress | None:
 def _one_line(text: str, limit: int = 400) -> str:
     line = " ".join(text.split())
     return line if len(line) <= limit else line[: limit - 3] + "..."
+
+
+def read_version(text: str) -> str:
+    """Return the version that TLC has printed, or "". Leave out the placeholder that some builds have for a date."""
+    found = re.search(r"TLC2 Version (.*\S)", text)
+    return found[1].replace(" of Day Month 20??", "") if found else ""

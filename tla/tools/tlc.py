@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import selectors
 import shutil
 import signal
@@ -23,7 +22,7 @@ from typing import TypeAlias
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.graph import Graph, read_dot
-from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, with_transitions
+from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, read_version, with_transitions
 from rallypoint.tla.tools.toolchain import Jar, Java, class_archive, find_jar, find_java
 from rallypoint.tla.tools.values import UnreadableError
 
@@ -82,8 +81,7 @@ def ask_version(java: Java, jar: Jar) -> str:
         answer = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=15, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    found = re.search(r"TLC2 Version (.*\S)", answer.stdout.decode("utf-8", "replace"))
-    return found[1] if found else ""
+    return read_version(answer.stdout.decode("utf-8", "replace"))
 
 
 def run(job: Job, on_progress: OnProgress | None = None) -> TlcResult:

@@ -61,6 +61,7 @@ def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str], tm
     assert last.startswith("2 runs, 111 events: 2 holds")
     assert last.endswith(f"; TLC {version}")
     assert version[:1].isdigit()
+    assert "Day Month" not in version
 
 
 def test_off_there_is_nothing_on_the_way_of_a_request(
