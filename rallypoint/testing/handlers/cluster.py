@@ -19,6 +19,7 @@ from typing import Any
 
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.live.processes.fork_server import ForkServer
+from rallypoint.live.processes.tree import send_signal
 from rallypoint.live.proxies import proxy
 from rallypoint.live.proxies.gate import HeldRequest
 from rallypoint.live.traces.record import Met
@@ -153,7 +154,7 @@ class HandlerCluster(Cluster):
                 self.kill(node)
             case FaultKind.PAUSE if not node.is_paused:
                 node.is_paused = True
-                node.send_signal(signal.SIGSTOP)
+                send_signal([node.pid], signal.SIGSTOP)
                 self.counts["stops"] += 1
             case FaultKind.CUT_STORE:
                 node.is_cut_off = True
@@ -205,7 +206,7 @@ class HandlerCluster(Cluster):
     def recover(self, node: HandlerNode, kind: FaultKind) -> None:
         if kind is FaultKind.PAUSE and node.is_paused:
             node.is_paused = False
-            node.send_signal(signal.SIGCONT)
+            send_signal([node.pid], signal.SIGCONT)
         elif kind is FaultKind.CUT_STORE and node.is_cut_off:
             node.is_cut_off = False
             node.gate.admit()
@@ -216,7 +217,7 @@ class HandlerCluster(Cluster):
     def kill(self, node: HandlerNode) -> None:
         if node.is_alive:
             node.was_killed = True
-            node.send_signal(signal.SIGKILL)
+            send_signal([node.pid], signal.SIGKILL)
             self.wait_until(lambda: not node.is_alive, CALL_TIMEOUT_S)
 
     def call(self, nodes: Sequence[HandlerNode], method: str) -> None:

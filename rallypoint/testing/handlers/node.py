@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -155,10 +153,6 @@ class HandlerNode:
     def send(self, message: object) -> None:
         with suppress(OSError):  # The cluster notices the end of the process when it reads.
             self.pipe.send(message)
-
-    def send_signal(self, number: signal.Signals) -> None:
-        with suppress(ProcessLookupError):
-            os.kill(self.pid, number)
 
     def __str__(self) -> str:
         if not self.is_alive:
