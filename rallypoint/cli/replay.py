@@ -27,7 +27,7 @@ from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import replay_handlers
 from rallypoint.testing.real import RealCluster
-from rallypoint.testing.results import Result
+from rallypoint.testing.results import Result, describe_count
 from rallypoint.testing.run import Violation, replay
 from rallypoint.testing.schedule import Schedule, Start, load_schedule
 from rallypoint.testing.simulation import SimulatedCluster
@@ -81,14 +81,15 @@ def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster])
     except (ClusterError, ValueError) as error:
         raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
     click.echo(printable(run.cluster.timeline(), "\n"))
+    result = run.result()
     found = {
-        "verdict": _verdict(run.result(), schedule),
+        "verdict": _verdict(result, schedule),
         "failure": str(violation) if violation else None,
         "seconds": time.monotonic() - started,
     }
     traps = sum(incident.fault.at_request > 0 for incident in run.history.incidents)
     counts = {**run.counts, "events": len(run.history.incidents), "traps": traps}
-    return ", ".join(f"{count} {name}" for name, count in run.counts.items()), {**found, "counts": counts}
+    return result.size, {**found, "counts": counts}
 
 
 def _handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
@@ -124,7 +125,8 @@ def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
     if result.verdict == NOT_CHECKED:
         raise UnusableError("cannot run the walk", str(result.failure), "`rallypoint doctor` may help")
     found = {name: getattr(result, name) for name in ("verdict", "walks", "steps", "seconds", "failure")}
-    return f"{result.walks} walks, {result.steps} steps", {"schedule": asdict(walk), **found}
+    size = f"{describe_count(result.walks, 'walks')}, {describe_count(result.steps, 'steps')}"
+    return size, {"schedule": asdict(walk), **found}
 
 
 def read(file: Path) -> tuple[Any, Schedule | Walk | ModelPath]:

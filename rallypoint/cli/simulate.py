@@ -17,7 +17,7 @@ from rallypoint.cli.shared.options import json_option, number_option, write_json
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.campaign import BACKEND_ORDER, plan_batches, play_batch, shrink_simulated
-from rallypoint.testing.results import Result
+from rallypoint.testing.results import Result, describe_count
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program
@@ -48,7 +48,7 @@ def command(
     The exit code is 0 if all invariants hold, else 1.
     """
     seed = secrets.randbelow(10**9) if seed is None else seed
-    click.echo(f"{jobs:,} simulated jobs with --seed {seed}")
+    click.echo(f"{describe_count(jobs, 'simulated jobs')} with --seed {seed}")
     install_probes(installed_program())
     gc.freeze()
     total, shown_at = Result(), time.monotonic()
@@ -58,7 +58,7 @@ def command(
             for violation in result.violations:  # An interrupted campaign keeps what it has found.
                 _save(violation, save / f"{_name(violation)}.json")
             if time.monotonic() > shown_at + PROGRESS_INTERVAL_S:
-                click.echo(f"  {total.counts['jobs']:,} jobs, {len(total.violations)} violated")
+                click.echo(f"  {describe_count(total.counts['jobs'], 'jobs')}, {len(total.violations)} violated")
                 shown_at = time.monotonic()
         by_length = sorted(total.violations, key=lambda violation: len(violation.schedule.steps), reverse=True)
         shortest = {_name(violation): violation for violation in by_length}
@@ -66,7 +66,8 @@ def command(
         for violation in pool.imap(shrink_simulated, shortest.values()):
             file = save / f"{_name(violation)}.json"
             _save(violation, file)
-            where = f"{violation.invariant} on {violation.schedule.job.backend}, in {counts[_name(violation)]} jobs"
+            affected = describe_count(counts[_name(violation)], "jobs")
+            where = f"{violation.invariant} on {violation.schedule.job.backend}, in {affected}"
             click.echo(printable(f"{where}: {violation.evidence}\n  rallypoint replay {file}", "\n"))
     click.echo(f"reached: {total.coverage}")
     click.echo(total.tally)

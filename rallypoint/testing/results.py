@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,6 +18,14 @@ if TYPE_CHECKING:
     from rallypoint.tla.tools.trace_job import AgentTrace
 
 SHOWN_LOG_LINES = 40
+
+
+def describe_count(count: int, plural: str) -> str:
+    """Return "2 replies lost" or "1 reply lost". The noun is the first word that ends in "s"."""
+    if count != 1:
+        return f"{count:,} {plural}"
+    endings = {"ies": "y", "sses": "ss", "s": ""}
+    return "1 " + re.sub(r"(ies|sses|s)\b", lambda ending: endings[ending[0]], plural, count=1)
 
 
 @dataclass
@@ -76,7 +85,7 @@ class Result:
 
     @property
     def size(self) -> str:
-        parts = [f"{count:,} {name}" for name, count in self.counts.items()]
+        parts = [describe_count(count, name) for name, count in self.counts.items()]
         if self.largest_world:
             parts.append(f"world size up to {self.largest_world}")
         return ", ".join(parts) or "no jobs"

@@ -9,12 +9,15 @@ from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import Enum
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
+from rallypoint.impl.core.options import BACKENDS, parse_options
+from rallypoint.model.job.rules import Rules
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, KillPoint, NodeKind, NodeSpec
 
 FORMAT_VERSION = 2
 MAX_NODES = 64
 MAX_WORKERS = 16
 MAX_SECONDS = 100_000
+_BACKENDS_IN_OPTION_TABLE = {"rallypoint": "etcd", **{f"rallypoint-{name}": name for name in BACKENDS}}
 
 
 @dataclass(frozen=True)
@@ -176,6 +179,22 @@ def _validate(schedule: Schedule) -> None:
         _validate_agents(schedule)
     else:
         _validate_handlers(schedule)
+    if schedule.job.backend in _BACKENDS_IN_OPTION_TABLE:
+        _validate_options(schedule)
+
+
+def _validate_options(schedule: Schedule) -> None:
+    """A node with an invalid option exits at once, which would look like a job that does not recover."""
+    job = schedule.job
+    confs = {"job.conf": job.conf}
+    for index, step in enumerate(schedule.steps):
+        if isinstance(step, Start) and step.spec.conf:
+            confs[f"steps[{index}].start.spec.conf"] = {**job.conf, **step.spec.options}
+    for path, conf in confs.items():
+        try:
+            Rules(job.min_nodes, job.max_nodes, parse_options(conf, _BACKENDS_IN_OPTION_TABLE[job.backend]).node_unit)
+        except ValueError as error:
+            raise ValueError(f"{path}: {error}") from None
 
 
 def _validate_handlers(schedule: Schedule) -> None:

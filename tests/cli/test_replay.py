@@ -31,7 +31,7 @@ def _file(folder: Path, text: str) -> str:
 def test_a_saved_schedule_holds(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"
     assert main(["replay", _file(tmp_path, text), "--json", str(report)]) == 0
-    assert "3 processes, 1 kills" in capsys.readouterr().out
+    assert "3 processes, 1 kill," in capsys.readouterr().out
     found = json.loads(report.read_text(encoding="utf-8"))
     assert (found["verdict"], found["examples"], found["processes"], found["kills"]) == ("holds", 1, 3, 1)
     assert found["groups_formed"] == found["counts"]["groups"] >= 2

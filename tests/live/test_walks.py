@@ -161,7 +161,7 @@ def test_a_difference_is_played_again_from_its_file(tmp_path: Path, capsys: pyte
         assert main(["replay", str(file), "--json", str(report)]) == 1
         assert json.loads(report.read_text())["failure"] == result.failure
     assert main(["replay", str(file)]) == 0
-    assert "holds: 1 walks," in capsys.readouterr().out
+    assert "holds: 1 walk," in capsys.readouterr().out
 
 
 def test_a_walk_that_the_seed_does_not_draw(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

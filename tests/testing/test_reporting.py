@@ -16,6 +16,7 @@ from rallypoint.cli.shared import console
 from rallypoint.testing import Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
+from rallypoint.testing.results import describe_count
 from rallypoint.testing.schedule import Schedule, load_schedule
 
 
@@ -88,6 +89,24 @@ def test_an_error_in_a_schedule_names_its_field(old, new, field):
     text = Schedule(JobSpec("c10d", 1, 2, conf={"ports": "29500"}), steps).dumps()
     with pytest.raises(ValueError, match=re.escape(f"{field}: ")):
         load_schedule(text.replace(old, new))
+
+
+@pytest.mark.parametrize("conf", ["outage_timeout=soon", "outage_timeot=5", "hook", "node_unit=2"])
+def test_an_invalid_option_names_its_field_unless_the_backend_is_foreign(conf):
+    node = NodeSpec(conf=conf)
+    with pytest.raises(ValueError, match=re.escape("steps[1].start.spec.conf: ")):
+        load_schedule(Schedule(JobSpec("rallypoint-c10d", 1, 2), (Start("A"), Start("B", node))).dumps())
+    with pytest.raises(ValueError, match=re.escape("job.conf: ")):
+        load_schedule(Schedule(JobSpec("rallypoint", 1, 2, conf=node.options)).dumps())
+    foreign = Schedule(JobSpec("c10d", 1, 2, conf=node.options))
+    assert load_schedule(foreign.dumps()) == foreign
+
+
+def test_a_count_of_one_is_singular():
+    names = "jobs", "processes", "reuses", "replies lost", "kinds of steps", "cleared"
+    text = ", ".join(describe_count(1, name) for name in names)
+    assert text == "1 job, 1 process, 1 reuse, 1 reply lost, 1 kind of steps, 1 cleared"
+    assert describe_count(1000, "jobs") == "1,000 jobs"
 
 
 def test_a_long_task_shows_its_progress_in_a_log(monkeypatch):

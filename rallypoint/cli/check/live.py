@@ -16,7 +16,7 @@ from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
 from rallypoint.testing.campaign import search
 from rallypoint.testing.handlers.target import HandlerTarget
-from rallypoint.testing.results import Result
+from rallypoint.testing.results import Result, describe_count
 from rallypoint.testing.target import Target
 from rallypoint.testing.validation import model_coverage
 
@@ -81,9 +81,10 @@ def check_live(backends: Sequence[str], examples: int, whole_jobs: int, seed: in
 
 def _handler_row(backend: str, result: Result, devices: Devices) -> Row:
     counts = result.counts
+    faults = ", ".join(describe_count(counts[name], name) for name in ("replies lost", "cuts", "stops", "restarts"))
     size = (
-        f"{counts['examples']} jobs, {counts['processes']} processes, {counts['kills']} killed, "
-        f"{', '.join(f'{counts[fault]} {fault}' for fault in ('replies lost', 'cuts', 'stops', 'restarts'))}, "
+        f"{describe_count(counts['examples'], 'jobs')}, {describe_count(counts['processes'], 'processes')}, "
+        f"{counts['kills']} killed, {faults}, "
         f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests, "
         f"{result.tally.size}"
     )

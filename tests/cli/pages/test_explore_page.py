@@ -174,7 +174,7 @@ def test_a_path_is_played_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureF
     file = tmp_path / "path.json"
     file.write_text(found["text"], encoding="utf-8")
     assert main(["replay", str(file)]) == 0
-    assert f"holds: 1 walks, {len(path)} steps" in capsys.readouterr().out
+    assert f"holds: 1 walk, {len(path)} steps" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
