@@ -4,16 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
+from rallypoint.testing.costs import has_budget
 from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
+from rallypoint.testing.history import simulated, simulated_to_its_end
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.policies import POLICIES_BY_TOPIC
 from rallypoint.testing.promises import Promise
+from rallypoint.testing.requests import recorded_to_its_end
 
 TOPICS = {"Every rendezvous": INVARIANTS, **POLICIES_BY_TOPIC, "Bare handlers": HANDLER_INVARIANTS}
+SIMULATION_CONDITIONS = (simulated, simulated_to_its_end, has_budget, recorded_to_its_end)
 INTRODUCTION = """\
 # Invariants
 
-An invariant that never applied is "not checked", as most are on real agents.
+The property tests check these invariants on whole jobs, and those of the last section on
+[handlers without an agent](tests.md#jobs-of-handlers). A *group* is the workers that have formed one process group.
+Invariants marked † are checked only [under simulation](simulation.md), never on real agents.
+
+An invariant that never applied is reported as "not checked".
 `rallypoint simulate --json FILE` counts checked and excused situations,
 and `rallypoint check` demands a minimum.
 Raised numbers link to exceptions. `python -m rallypoint.testing.definitions` generates this page.
@@ -24,7 +32,8 @@ def _define(promise: Promise[Any, Any]) -> str:
     sentence = (promise.find_violations.__doc__ or "").partition("\n")[0].replace("``", "`")
     sections = dict.fromkeys(excuse.section for excuse in promise.unless)
     links = ",".join(f"[{number}](../{section})" for number, section in enumerate(sections, 1))
-    return f"* `{promise.name}`: {sentence}" + (f"<sup>{links}</sup>" if links else "")
+    mark = "†" if promise.when in SIMULATION_CONDITIONS else ""
+    return f"* `{promise.name}`{mark}: {sentence}" + (f"<sup>{links}</sup>" if links else "")
 
 
 def as_markdown() -> str:
