@@ -13,21 +13,17 @@ from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.evidence import (
-    ABORT_CODES,
     HUNG,
     MAX_MESSAGE_LENGTH,
-    PEER,
     WAITED,
     Evidence,
     Failure,
-    Progress,
 )
+from rallypoint.model.workers import outcome
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
 from rallypoint.model.workers.failures import (
     Symptom,
     classify_failure,
-    describe_progress,
-    has_waited_to_the_end,
     is_failing,
     killing_signal,
     most_telling,
@@ -66,9 +62,7 @@ class LocalWorkers:
 
     @property
     def has_failed(self) -> bool:
-        return (
-            bool(self._failed_exits() or self._forewarned & self.processes.exit_codes.keys()) or self._hang is not None
-        )
+        return outcome.have_failed(self.processes.exit_codes, self._signalled, self._forewarned, self._hang)
 
     @property
     def was_killed(self) -> bool:
@@ -79,7 +73,7 @@ class LocalWorkers:
         """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""
         self.processes.wait(seconds, alarms)
         self._log_failures()
-        is_ending = is_job_ending or bool(self.processes.exit_codes or self._forewarned)
+        is_ending = outcome.are_ending(self.processes.exit_codes, self._forewarned, is_job_ending=is_job_ending)
         if not self.has_failed and (hang := self._watch.sample_when_due(is_ending=is_ending)) is not None:
             local_rank, seconds = hang
             message = f"no collective has advanced for {seconds:.1f} s"
@@ -99,15 +93,8 @@ class LocalWorkers:
         workers = self.processes.read_status()
         failures = [self._describe_exit(local_rank, workers) for local_rank in self._failed_exits()]
         failures += self._failures_in_progress(workers)
-        if self._hang is not None:
-            failures.append(self._hang)
-        failures += [Failure(PEER, self._first_rank + rank) for rank in self._forewarned - self.processes.running]
-        victims = {failure.rank for failure in failures if failure.kind in (PEER, WAITED) and failure != self._hang}
-        collectives: list[Progress] = []
-        for local_rank, status in workers.items():
-            rank, track = self._first_rank + local_rank, self._watch.tracks.get(local_rank)
-            collectives += describe_progress(rank, status, track, is_victim=rank in victims)
-        return Evidence(most_telling(failures), tuple(collectives))
+        ended = self._forewarned - self.processes.running
+        return outcome.sum_up_evidence(self._first_rank, failures, self._hang, ended, workers, self._watch.tracks)
 
     def first_failure(self) -> Failure | None:
         """Return the most telling failure of a worker that has ended by itself, or else the hang."""
@@ -126,10 +113,9 @@ class LocalWorkers:
         return is_saving
 
     def forward_signal(self, number: int) -> None:
-        """Signal the workers that have a handler. The others would die, and break the collectives of a save."""
-        local_ranks = {
-            rank for rank in self.processes.running - self._signalled if self.processes.catches(rank, number)
-        }
+        local_ranks = outcome.choose_forewarned(
+            self.processes.running, self._signalled, lambda rank: self.processes.catches(rank, number)
+        )
         self._forewarned |= local_ranks
         self._send(local_ranks, number)
 
@@ -166,7 +152,7 @@ class LocalWorkers:
         workers, statuses = [], {} if stop.is_forwarded else self.processes.read_status()
         for local_rank in sorted(self.processes.running):
             status = statuses.get(local_rank, WorkerStatus())
-            is_victim = self._describe(local_rank, None, status).kind in (PEER, WAITED)
+            is_victim = outcome.is_victim(self._describe(local_rank, None, status))
             has_handler = self.processes.catches(local_rank, stop.number)
             has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
             workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection))
@@ -196,8 +182,7 @@ class LocalWorkers:
                 tell(f"waiting up to {stop.timeout_s:g} s for {awaited}{offer}")
 
     def _failed_exits(self) -> dict[int, int]:
-        exit_codes = self.processes.exit_codes.items()
-        return {local_rank: code for local_rank, code in exit_codes if code and local_rank not in self._signalled}
+        return outcome.find_failed_exits(self.processes.exit_codes, self._signalled)
 
     def _describe_exit(self, local_rank: int, workers: Mapping[int, WorkerStatus]) -> Failure:
         status = workers.get(local_rank, WorkerStatus())
@@ -206,9 +191,8 @@ class LocalWorkers:
         return self._describe(local_rank, self.processes.exit_codes[local_rank], status)
 
     def _describe(self, local_rank: int, exit_code: int | None, status: WorkerStatus) -> Failure:
-        may_have_waited = has_waited_to_the_end(self._watch.tracks.get(local_rank), status)
-        if exit_code in ABORT_CODES and not may_have_waited:
-            may_have_waited = self._watch.has_watchdog_fired()
+        track = self._watch.tracks.get(local_rank)
+        may_have_waited = outcome.may_have_waited(exit_code, status, track, self._watch.has_watchdog_fired)
         kind = classify_failure(exit_code, read_symptom(status.errors), status, may_have_waited=may_have_waited)
         message = status.errors[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if status.errors else ""
         return Failure(kind, self._first_rank + local_rank, exit_code, message)

@@ -111,7 +111,7 @@ def describe_coverage(watch: HangWatch, tracks: Mapping[int, Track], complete_at
     if complete_at == now and is_training(tracks):
         return Log(f"hangs are watched from now on, with a timeout of {watch.timeout_s:g} s")
     if now > complete_at + Limits.missing_hook_s:
-        return Log("hangs are not watched, because a worker's hook is off (hook=false), missing or failing", "WARNING")
+        return Log("hangs are not watched while a worker's hook is off (hook=false), not loaded or failing", "WARNING")
     if tracks and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values()):
         return Log("hangs are not watched while no process group counts the workers' collectives", "WARNING")
     return None
