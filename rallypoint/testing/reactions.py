@@ -11,7 +11,7 @@ from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.history import CUTS_FROM_STORE, FAILURES, ROUND, Group, History, Incident, end_of, simulated
 from rallypoint.testing.log_lines import Says
-from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.promises import Promises
 from rallypoint.testing.simulation.training import Habit
 from rallypoint.testing.situations import (
     Reaction,
@@ -69,15 +69,22 @@ def leaving_node_stops_first(history: History, departure: Reaction) -> Iterator[
         if is_stopped and end_of(worker) < min(own_end, until, time + handler_s):
             yield f"the worker with rank {worker.rank} was stopped before those of {name}, which leaves"
     limit_s = node.spec.stop_s + limits.PROMPT_EXIT_S
-    if any(child.habit is Habit.IDLE_CHILD for child in children_of(history, name)):
+    if any(child.habit is Habit.IDLE_CHILD and child.ends_at > time for child in children_of(history, name)):
         limit_s += limits.IDLE_CHILD_S
     if time + limit_s < min(until, own_end if history.hosts_store(name) else node.exited_at) or node.exit_code == 0:
         yield f"{name} has not ended with an error {limit_s:g} s after its signal"
 
 
+def _exit_limit_s(history: History, signal: Incident) -> float:
+    name = signal.fault.node
+    habits = {child.habit for child in children_of(history, name) if child.ends_at > signal.time}
+    busy_s = history.nodes[name].spec.stop_s if Habit.BUSY_CHILD in habits else 0
+    return limits.PROMPT_EXIT_S + busy_s + (limits.IDLE_CHILD_S if Habit.IDLE_CHILD in habits else 0)
+
+
 def signals_to_waiting_nodes(history: History) -> Iterator[Incident]:
     for incident in history.faults_of({FaultKind.TERMINATE}):
-        name, deadline = incident.fault.node, incident.time + limits.PROMPT_EXIT_S
+        name, deadline = incident.fault.node, incident.time + _exit_limit_s(history, incident)
         is_waiting = all(end_of(worker) < incident.time for worker in history.workers_of(name))
         is_alone = not any(other.fault.seconds for other in history.faults_affecting(incident.time, deadline))
         is_due = deadline < min(history.cluster.now, history.finishing_since)
@@ -85,18 +92,11 @@ def signals_to_waiting_nodes(history: History) -> Iterator[Incident]:
             yield incident
 
 
-@excuse("guides/workers.md#other-processes", "Other descendants")
-def children_were_still_running(history: History, signal: Incident) -> bool:
-    return any(child.ends_at > signal.time for child in children_of(history, signal.fault.node))
-
-
-@REACTIONS.add(
-    "WaitingNodeObeysSignal", signals_to_waiting_nodes, [store_was_lost, children_were_still_running], simulated
-)
+@REACTIONS.add("WaitingNodeObeysSignal", signals_to_waiting_nodes, unless=[store_was_lost], when=simulated)
 def waiting_node_obeys_its_signal(history: History, signal: Incident) -> Iterator[str]:
-    """A signalled node without workers exits at once."""
-    if history.nodes[signal.fault.node].exited_at > signal.time + limits.PROMPT_EXIT_S:
-        yield f"{signal.fault.node} has no workers, and still runs {limits.PROMPT_EXIT_S:g} s after its signal"
+    """A signalled node without workers exits as soon as their children have had their time."""
+    if history.nodes[signal.fault.node].exited_at > signal.time + (limit_s := _exit_limit_s(history, signal)):
+        yield f"{signal.fault.node} has no workers, and still runs {limit_s:g} s after its signal"
 
 
 def watched_hangs(history: History) -> list[Reaction]:

@@ -60,7 +60,12 @@ def member_restored_a_lost_count(history: History, change: Change) -> bool:
     """The earlier round has begun on an empty store, without a member that knew the count."""
     losses = [loss.time for loss in history.store_losses() if loss.time < change.before.started_at]
     returned = change.after.nodes.keys() - change.before.nodes.keys()
-    return any(each.started_at < time for time in losses for name in returned for each in history.workers_of(name))
+    earlier = (
+        each for name in returned for each in history.workers_of(name) if each.started_at < max(losses, default=0)
+    )
+    known = max((int(worker.environment.get(FAILURES, 0)) for worker in earlier), default=0)
+    allowed = known + 1 if _has_failed(history, change) else known
+    return change.before.number(FAILURES) < known <= change.after.number(FAILURES) <= allowed
 
 
 OTHER_COSTS = host_kept_losing_agents, member_restored_a_lost_count
