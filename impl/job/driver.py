@@ -106,6 +106,7 @@ class Driver:
         self._job = JobStore(rendezvous.job_store(), bell, self._trace)
         self._announcer = Announcer(self._job)
         self._ready = life.begin(setup)
+        self._closed_at: float | None = None
         self.watchdog = Watchdog(setup.limits.blocked_s, self._must_stop_heartbeat)
         handler.attach_agent(self)
 
@@ -262,7 +263,11 @@ class Driver:
         return bool(self._ask(Asked(Topic.GIVING_WAY)))
 
     def must_abort_wait(self, *, is_stale: bool) -> bool:
-        return must_abort_wait(self._ready.phase, is_stale=is_stale, is_member=self._rendezvous.is_member)
+        closed_s = 0.0
+        if not self._rendezvous.is_member:
+            self._closed_at = self._closed_at or time.monotonic()
+            closed_s = time.monotonic() - self._closed_at
+        return must_abort_wait(self._ready.phase, closed_s, is_stale=is_stale)
 
     def _ask(self, question: Asked) -> LastCall | bool | None:
         reply = self.run(question)

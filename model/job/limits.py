@@ -21,7 +21,10 @@ POLLS_PER_SECOND = 200  # The whole job reads its record this often, within the 
 
 @dataclass(frozen=True)
 class Limits:
-    """All values are in seconds. Those with a default depend on no option, and can also be read from the class."""
+    """All values are in seconds. Those with a default depend on no option, and can also be read from the class.
+
+    Traces store the values by their position, so a new limit goes last.
+    """
 
     join_s: float
     """A node waits for a round, or for an unreachable store (``join_timeout``)."""
@@ -109,6 +112,8 @@ class Limits:
     """New workers wait for the NPU of a killed process, as CANN demands."""
     device_wait_s: float = 50.0
     """New workers wait for their devices at most."""
+    closed_run_s: float = 60.0
+    """A node goes on waiting for its ranks after somebody has closed the run."""
 
     def takeover_s(self, members: Iterable[Member]) -> float:
         """Return how long a doubt must last until the workers of all these members have ended.

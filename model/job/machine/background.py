@@ -63,10 +63,10 @@ def decide_on_heartbeat(overdue_s: float, *, is_member: bool, has_guard_struck: 
     return Heartbeat.STOPS_IF_ROUND_IS_BROKEN
 
 
-def must_abort_wait(phase: Phase, *, is_stale: bool, is_member: bool) -> bool:
+def must_abort_wait(phase: Phase, closed_s: float, *, is_stale: bool) -> bool:
     """Must the node stop waiting for a key that another node of its rendezvous is to write?
 
-    A node that has seen the run closed is no member any more. It may finish its work, but it is not told of lost nodes.
-    So it must not wait for ranks or an address.
+    ``closed_s`` says for how long it has seen the run closed. Its round may still start and finish, but nobody tells it
+    of lost nodes any more.
     """
-    return is_stale or (not is_member and isinstance(phase, Exchanging | Coordinating | Starting))
+    return is_stale or (closed_s > Limits.closed_run_s and isinstance(phase, Exchanging | Coordinating | Starting))
