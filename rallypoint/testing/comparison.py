@@ -76,6 +76,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
         "",
         f"`{command}` makes this page, here with {_versions()}.",
         "Real agents ran fixed and random jobs with a last call of 1 s, and workers that fail when a peer dies.",
+        "The nodes of a random job differ in their numbers of workers, which a launcher may not support.",
         '"holds" means that no job violated the [invariant](../invariants.md), which is no proof.',
         "The other backends do not make rallypoint's promises, so there a violation is only a difference.",
     ]
@@ -93,6 +94,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
         "",
         "`rallypoint replay FILE` repeats a linked schedule; real timing may need several tries.",
         "N1 and N2 are nodes, R1 and R2 replace lost ones, and `N1:0/2` is N1's worker with rank 0 of 2.",
+        "A node is healthy if its agent still runs, and it trains if its workers are in a process group.",
         "",
     ]
     for backend, result in results.items():
