@@ -66,9 +66,7 @@ class Launcher:
         from torch.distributed.elastic.rendezvous import RendezvousParameters
         from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
-        config: dict[str, Any] = {"c10d": {"is_host": number == 0}, "static": {"rank": number}}.get(
-            self.backend.removeprefix("rallypoint-"), {}
-        )
+        config: dict[str, Any] = {"is_host": number == 0} if "c10d" in self.backend else {}
         if self.is_ft:
             _ft_launcher_in_fork()._register_ft_rdzv_handler()
             config["is_store_host"] = number == 0
@@ -91,7 +89,6 @@ def _ft_launcher_in_fork() -> Any:
 
 
 UNSHARED_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-STATIC = Launcher("static", "static")
 C10D = Launcher("c10d", "c10d")
 C10D_TUNED = Launcher(
     "c10d, tuned", "c10d", conf="last_call_timeout=1,keep_alive_interval=1", environment=UNSHARED_STORE

@@ -43,19 +43,3 @@ def is_running(pid: int) -> bool:
 def anonymous_mib(pid: int) -> float:
     """Return the resident memory without the pages of files, which all processes of a machine share."""
     return int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]) / 1024
-
-
-class CpuLoad:
-    """Measures which share of all cores has been busy since it was created."""
-
-    def __init__(self) -> None:
-        self._idle, self._total = self._ticks()
-
-    def share(self) -> float:
-        idle, total = self._ticks()
-        return 1 - (idle - self._idle) / max(1, total - self._total)
-
-    @staticmethod
-    def _ticks() -> tuple[int, int]:
-        ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
-        return ticks[3] + ticks[4], sum(ticks)

@@ -8,7 +8,7 @@ import platform
 import re
 import subprocess
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from datetime import datetime, timezone
 from importlib.metadata import distributions, version
 from pathlib import Path
@@ -16,20 +16,13 @@ from typing import NamedTuple
 
 from rallypoint.impl.etcd_server import find_etcd
 
-RESULTS = Path(__file__).parent / "results" / "rendezvous.json"
-RUNS = 5
-RECIPE_FAULTS = {"trainer": 3, "accelerate": 1, "lightning": 1}
-"""The recipes of examples/ that are measured. They take long to import, so they suffer fewer faults."""
-ALONE, OWN_CORE, STAGGERED, SIDE_BY_SIDE = "alone", "on a core of its own", "staggered", "side by side"
+ROOT = Path(__file__).resolve().parents[1]
+RESULTS = ROOT / "benchmarks/results/rendezvous.json"
 Values = dict[str, float]
 
 
 class NotReachedError(Exception):
-    """The job did not get to what was to be measured. That is a result, and ``values`` were measured before."""
-
-    def __init__(self, problem: str, values: Values | None = None) -> None:
-        super().__init__(problem)
-        self.values = values or {}
+    """The job did not get to what was to be measured. That is a result."""
 
 
 def today() -> str:
@@ -37,7 +30,7 @@ def today() -> str:
 
 
 class Origin(NamedTuple):
-    """Runs are summed up in one figure only if they agree in this."""
+    """All figures that are shown together agree in this."""
 
     commit: str
     cpu: str
@@ -46,7 +39,7 @@ class Origin(NamedTuple):
 def current_origin() -> Origin:
     command = ["git", "log", "-1", "--format=%H", "--", "impl", "model"]
     try:
-        commit = subprocess.run(command, cwd=RESULTS.parents[2], capture_output=True, text=True, check=False).stdout
+        commit = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
     except OSError:
         commit = ""
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
@@ -66,9 +59,7 @@ class Record:
     repetition: int
     took: float
     values: Values
-    date: str = field(default_factory=today)
     problem: str = ""
-    mode: str = ALONE
     commit: str = ""
     cpu: str = ""
 
@@ -77,13 +68,14 @@ class Record:
         return Origin(self.commit, self.cpu)
 
     @property
-    def key(self) -> tuple[str, str, int, int]:
-        return self.part, self.backend, self.size, self.repetition
+    def key(self) -> tuple[str, str, int]:
+        return self.part, self.backend, self.size
 
 
 def surroundings() -> dict[str, dict[str, str | int]]:
     """Return what a figure depends on, besides the code."""
-    packages = ("torch", "python-etcd", "urllib3", "rallypoint")
+    packages = ("torch", "python-etcd", "urllib3")
+    ours = re.findall(r'(?m)^version = "(.*)"', (ROOT / "pyproject.toml").read_text(encoding="utf-8"))[0]
     peer = next(iter(distributions(name="nvidia-resiliency-ext")), None)
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return {
@@ -92,6 +84,7 @@ def surroundings() -> dict[str, dict[str, str | int]]:
             "python": platform.python_version(),
             "etcd": find_etcd().version,
             **{package: version(package) for package in packages},
+            "rallypoint": ours,  # An editable installation keeps the number that it was made with.
             **({"ft_launcher": peer.version} if peer else {}),
         },
     }
@@ -111,7 +104,9 @@ class Results:
         """Raises OSError, and ValueError for a file of another kind."""
         try:
             data = json.loads(file.read_text(encoding="utf-8"))
-            return cls(**{**data, "records": [Record(**{"date": data["date"], **one}) for one in data["records"]]})
+            names = {known.name for known in fields(Record)}  # Earlier releases stored more.
+            records = [Record(**{name: one[name] for name in names if name in one}) for one in data["records"]]
+            return cls(**{**data, "records": records})
         except (KeyError, TypeError, json.JSONDecodeError) as error:
             raise ValueError(f"{file}: not a result file of these benchmarks: {error}") from error
 
@@ -127,19 +122,16 @@ class Results:
         unfinished.replace(file)
 
     def runs(self, part: str, backend: str, size: int) -> list[Record]:
-        return [record for record in self.records if record.key[:3] == (part, backend, size)]
+        return [record for record in self.records if record.key == (part, backend, size)]
 
     def add(self, records: Sequence[Record]) -> None:
-        """A new run replaces its predecessor, and all runs of its kind that have another origin."""
-        for new in records:
-            rivals = self.runs(*new.key[:3])
-            outdated = [old for old in rivals if old.key == new.key or old.origin != new.origin]
-            self.records = [*(record for record in self.records if record not in outdated), new]
+        """The records of a run replace those of its predecessor."""
+        keys = {record.key for record in records}
+        self.records = [*(record for record in self.records if record.key not in keys), *records]
 
-    @property
-    def latest(self) -> Record | None:
-        """The last run whose origin is known."""
-        return next((record for record in reversed(self.records) if record.commit), None)
-
-    def is_earlier(self, record: Record) -> bool:
-        return self.latest is None or record.origin != self.latest.origin
+    def origin(self) -> Origin:
+        """Raises ValueError unless all records have the same one."""
+        origins = {record.origin for record in self.records}
+        if len(origins) != 1 or not self.records[0].commit:
+            raise ValueError("the results are not all of one commit and one processor")
+        return origins.pop()

@@ -19,9 +19,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from agents import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, START_TIMEOUT_S, Job
 from launchers import Launcher
 from machine import anonymous_mib, cpu_seconds, is_running, process_tree
-from recovery import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, START_TIMEOUT_S, Job
 from results import NotReachedError, Values
 
 from rallypoint.impl.workers.spares import REFILL_DELAY_S

@@ -19,15 +19,16 @@ from rallypoint.live.processes.network import isolated
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
-import recovery  # noqa: E402
+import agents  # noqa: E402
+import machine  # noqa: E402
 import report  # noqa: E402
 import scale  # noqa: E402
-import simulation  # noqa: E402
 import training  # noqa: E402
-from launchers import FT, OUR_C10D, OUR_ETCD3, OUR_HANG_TIMEOUT, OUR_PRELOAD, STATIC, Launcher  # noqa: E402
-from results import RESULTS, SIDE_BY_SIDE, NotReachedError, Record, Results, current_origin, surroundings  # noqa: E402
+from launchers import OUR_C10D, OUR_ETCD3, OUR_HANG_TIMEOUT, OUR_PRELOAD, Launcher  # noqa: E402
+from plan import AT_SCALE, KILL, PLAN, RENDEZVOUS  # noqa: E402
+from results import RESULTS, NotReachedError, Record, Results, current_origin, surroundings  # noqa: E402
 
-COSTS = simulation.Costs(first=0.0, request=0.001, request_byte=0.0, read=0.0001, write=0.0002, byte=0.0)
+MACHINE = {"cores": 2, "architecture": "x86_64", "system": "Linux"}
 
 
 @pytest.fixture(scope="module")
@@ -39,55 +40,38 @@ def run() -> ModuleType:
 
 
 def record(repetition: int = 0, problem: str = "", **values: float) -> Record:
-    return Record("standby", OUR_C10D.name, 3, repetition, 1.0, values, problem=problem, commit="new")
+    return Record(KILL, OUR_C10D.name, 2, repetition, 1.0, values, problem=problem, commit="new")
 
 
 @pytest.mark.ci
 def test_a_measurement_is_stored_and_resumed(tmp_path: Path) -> None:
     file = tmp_path / "results.json"
-    command = [sys.executable, str(BENCHMARKS / "run.py"), "--parts=failure", "--runs=1", f"--out={file}", "--resume"]
-    origin = current_origin()._asdict()
-    kept = [Record("failure", peer.name, 3, 0, 1.0, {"seconds": 99}, **origin) for peer in report.AGENTS[:-2]]
-    outdated = Record("failure", OUR_C10D.name, 3, 0, 1.0, {"seconds": -1})
-    Results(**surroundings(), records=[*kept, outdated]).save(file)
+    options = ["--parts=rendezvous", "--sizes=16", f"--out={file}", "--resume"]
+    command = [sys.executable, str(BENCHMARKS / "run.py"), *options]
+    kept = [Record(RENDEZVOUS, peer.name, 16, 0, 1.0, {}, "", *current_origin()) for peer in AT_SCALE[:-2]]
+    Results(**surroundings(), records=kept).save(file)
     ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     *old, c10d, etcd3 = Results.load(file).records
     assert old == kept
     assert [(one.backend, one.problem) for one in (c10d, etcd3)] == [(OUR_C10D.name, ""), (OUR_ETCD3.name, "")]
-    assert min(c10d.values["seconds"], etcd3.values["seconds"]) > 0
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("event", [recovery.replace_node, recovery.shrink])
-@isolated(200)
-def test_a_job_recovers_from_an_event(event: Any) -> None:
-    assert event(OUR_C10D, 3)["seconds"] > 0
+    assert min(c10d.values["rendezvous_s"], etcd3.values["rendezvous_s"]) > 0
 
 
 @pytest.mark.ci
 @isolated(200)
-def test_the_round_before_an_event_is_no_recovery() -> None:
-    recovery.RECOVERY_TIMEOUT_S = 2
-    touch = recovery.Job.touch
-    recovery.Job.touch = lambda job, name: None if name.startswith("fail-") else touch(job, name)
-    with pytest.raises(NotReachedError, match="not in 2 s"):
-        recovery.fail_worker(OUR_C10D, 2)
+def test_the_heartbeats_of_idle_agents_are_counted() -> None:
+    machine.IDLE_S = 3
+    assert agents.idle_agents(dataclasses.replace(OUR_C10D, conf="keep_alive_interval=1"), 2)["idle_kb_s"] > 0
 
 
-@pytest.mark.ci
-@isolated(200)
-def test_a_job_that_fails_is_no_recovery() -> None:
-    without_restarts = dataclasses.replace(OUR_C10D, options=("--max-restarts=0",))
-    with pytest.raises(NotReachedError, match="the job fails"):
-        recovery.fail_worker(without_restarts, 2)
-
-
-@pytest.mark.ci
-@isolated(200)
-def test_handlers_join_lose_a_node_and_join_again() -> None:
-    values = scale.join_and_recover(OUR_C10D, 4)
-    assert 0 < values["first_noticed_s"] < values["recovered_s"]
+@pytest.mark.parametrize(("exit_codes", "problem"), [({}, "not in 1 s"), ({"A": 1}, "the job fails")])
+def test_neither_the_round_before_a_fault_nor_a_failed_job_is_a_recovery(exit_codes: Any, problem: str) -> None:
+    notes = [training.Note("A", 1, step, step) for step in range(100)]
+    job = mock.Mock(members="A", exit_codes=lambda: exit_codes, latest_workers=lambda: [notes])
+    clock = mock.Mock(monotonic=iter([50, 51]).__next__)
+    with mock.patch.object(training, "time", clock), pytest.raises(NotReachedError, match=problem):
+        training.Training.wait_for_step(job, 50, 1)
 
 
 @isolated(200)
@@ -101,8 +85,8 @@ def test_wrong_ranks_are_not_timed() -> None:
         return handler
 
     with mock.patch.object(Launcher, "create_handler", create_with_rank_0), pytest.raises(NotReachedError) as raised:
-        scale.join(STATIC, 2)
-    assert (str(raised.value), raised.value.values) == ("wrong ranks", {})
+        scale.join(OUR_C10D, 2)
+    assert str(raised.value) == "wrong ranks"
 
 
 @pytest.mark.ci
@@ -125,69 +109,35 @@ def test_the_time_lost_counts_the_pause_and_repeated_and_slow_steps() -> None:
     assert lost((11, 11), (12, 12), (15, 13), (16, 14)) == 2
 
 
-@pytest.mark.parametrize("site", [simulation.CLUSTER, simulation.Site(shared_cores=2)])
-def test_the_simulated_job_replaces_its_lost_node_with_a_linear_number_of_requests(site: simulation.Site) -> None:
-    for size in (4, 40):
-        job = simulation.Simulation(size, COSTS, site)
-        job.join()
-        assert job.requests == 4 * size + 3
-        lost = next(number for number, node in job.nodes.items() if node.rank == 1)
-        first = job.nodes[0].version
-        job.replace_node()
-        assert job.nodes.keys() == set(range(size + 1)) - {lost}
-        assert job.nodes[size].version > first
-        assert job.requests == 5 * size + 3
-
-
 def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
-    runs = [record(number, seconds=seconds) for number, seconds in enumerate((1, 2, 3, 4, 50))]
-    results = Results({}, {}, records=runs)
+    def cell(*records: Record) -> str:
+        return report.cell(Results({}, {}, records=list(records)), report.planned(KILL, OUR_C10D))
+
     stalled = record(problem="not in 60 s")
-    assert report.cell(results, runs, "seconds") == "3.0 (1.0–50.0)"
-    assert report.cell(results, [*runs[:4], stalled], "seconds", brief=True) == "2.5; 1 of 5: not in 60 s"
-    assert report.cell(results, [stalled] * 5, "seconds") == "not in 60 s"
-    assert report.cell(results, [dataclasses.replace(runs[0], mode=SIDE_BY_SIDE)], "seconds") == "1.0; 1 run †"
-    assert report.cell(results, [], "seconds") == "not measured"
-
-
-def test_the_plan_measures_every_figure_and_those_of_the_readme_without_load(run: ModuleType) -> None:
-    names = ("seconds", "restart_s", "lost_s", "rendezvous_s", "idle_kb_s", "first_noticed_s", "rejoin_s")
-    values = dict.fromkeys((*names, "requests", "etcd_cpu_s", "mb", "cpu_share", "worker_mib", "warm_mib"), 3.0)
-    records = [
-        Record(*one.key[:3], one.repetition + fault, 1.0, values, mode=one.mode, commit="new")
-        for one in run.PLAN
-        for fault in range(one.faults)
-    ]
-    results = Results({"cores": 2, "architecture": "", "system": ""}, {}, records=records)
-    for size in report.SIZES:
-        assert [len(report.handler_runs(results, one, size, "rendezvous_s")) for one in (FT, OUR_C10D)] == [5, 5]
-    assert "not measured" not in report.page(results)
-    summary = report.summary(results, report.ENGLISH)
-    assert [text for text in ("†", "‡", "not measured", "; ") if text in summary] == []
-    assert "| 90.0 | 90.0 | 90.0 | 90.0 |" in summary
-    assert "| Trainer: a node is killed | 3.0 | 3.0 | 3.0 | 3.0 |" in summary
+    assert cell(record(seconds=1), record(seconds=3), record(seconds=50)) == "3.0 (1.0–50.0)"
+    assert cell(record(seconds=1), stalled) == "1.0; 1 of 2: not in 60 s"
+    assert cell(stalled) == "not in 60 s"
+    assert cell(record(seconds=1)) == "1.0; only 1 of 3 faults"
+    assert cell() == "not measured"
 
 
 def test_a_run_replaces_only_its_predecessor() -> None:
-    results = Results({}, {}, records=[record(0, seconds=1), record(1, seconds=2)])
+    other = dataclasses.replace(record(seconds=7), part="other")
+    results = Results({}, {}, records=[other, record(0, seconds=1), record(1, seconds=2)])
     results.add([record(0, seconds=3)])
-    assert results.records == [record(1, seconds=2), record(0, seconds=3)]
+    assert results.records == [other, record(0, seconds=3)]
 
 
-@pytest.mark.parametrize("change", [{"commit": "newer"}, {"cpu": "faster"}])
-def test_figures_of_another_origin_are_marked_and_never_mixed(change: dict[str, Any]) -> None:
-    shrink = dataclasses.replace(record(seconds=7), part="shrink")
-    results = Results({}, {}, records=[shrink, record(0, seconds=1), record(1, seconds=2)])
-    assert report.event_cell(results, "shrink", OUR_C10D) == "7.0; 1 run"
-    results.add([dataclasses.replace(record(0, seconds=3), **change)])
-    assert report.event_cell(results, "standby", OUR_C10D) == "3.0; 1 run"
-    assert report.event_cell(results, "shrink", OUR_C10D) == "7.0; 1 run ‡"
-
-
-def test_stored_runs_stay_until_new_ones_have_ended(run: ModuleType, tmp_path: Path) -> None:
-    file, records = tmp_path / "results.json", [record(0, seconds=1), record(1, seconds=2)]
-    Results(**surroundings(), records=records).save(file)
-    assert run.open_results(file, run.PLAN).records == records
+@pytest.mark.parametrize("change", [{"commit": "another"}, {"cpu": "faster"}])
+def test_figures_of_two_origins_are_never_mixed(run: ModuleType, change: dict[str, Any], tmp_path: Path) -> None:
+    file, ours = tmp_path / "results.json", dataclasses.replace(record(seconds=1), **current_origin()._asdict())
+    results = Results(**surroundings(), records=[ours, dataclasses.replace(ours, **change)])
+    results.save(file)
+    with pytest.raises(ValueError, match="not all of one commit"):
+        report.page(results)
+    with pytest.raises(ValueError, match="measure everything"):
+        run.open_results(file, is_partial=True)
+    assert run.open_results(file, is_partial=False).records == []
 
 
 @pytest.mark.parametrize("is_result", [False, True])
@@ -206,16 +156,17 @@ def test_a_foreign_file_is_refused_and_stays(
 
 def test_the_documentation_shows_the_stored_figures() -> None:
     results, advice = Results.load(RESULTS), "run python benchmarks/report.py"
+    assert {one.key for one in results.records} == {one.key for one in PLAN}, "run make figures, with ft_launcher"
     assert report.PAGE.read_text() == report.page(results), advice
     for readme, words in report.READMES.items():
         assert report.summary(results, words) in readme.read_text(), advice
 
 
 def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_path: Path) -> None:
-    old = {"part": "again", "backend": "rallypoint-etcd", "size": 16, "repetition": 0, "took": 1.0}
-    machine = {"cores": 2, "architecture": "x86_64", "system": "Linux"}
-    data = {"machine": machine, "versions": {}, "date": "2026-12-17", "records": [{**old, "values": {"seconds": 0.05}}]}
+    old = {"part": "again", "backend": "rallypoint-etcd", "size": 16, "repetition": 0, "took": 1.0, "mode": "alone"}
+    data = {"machine": MACHINE, "versions": {}, "date": "2026-12-17", "records": [{**old, "values": {"seconds": 0.05}}]}
     (tmp_path / "old.json").write_text(json.dumps(data))
     results = Results.load(tmp_path / "old.json")
-    assert results.records[0].date == "2026-12-17"
-    assert report.page(results) == report.page(Results(machine, {}))
+    assert results.records[0].values == {"seconds": 0.05}
+    with pytest.raises(ValueError, match="not all of one commit"):
+        report.page(results)

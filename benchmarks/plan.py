@@ -1,0 +1,57 @@
+"""What ``run.py`` measures and ``report.py`` shows."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from launchers import (
+    C10D,
+    C10D_TUNED,
+    FT,
+    FT_HEARTBEATS,
+    OUR_C10D,
+    OUR_HANG_TIMEOUT,
+    OUR_HEARTBEATS,
+    OUR_PRELOAD,
+    OURS,
+    Launcher,
+)
+
+MINUTES = 15
+FAULTS = 3
+TRAINING_NODES, IDLE_NODES = 2, 16
+SIZES = (16, 64, 256, 1024)
+KILL, SILENT, HANG = "training-kill", "training-silent", "training-hang"
+TRAINER, RENDEZVOUS, IDLE = "trainer", "rendezvous", "idle-agents"
+RECIPES = {TRAINER: FAULTS, "accelerate": 1, "lightning": 1}
+"""The recipes of examples/, and how many faults each suffers."""
+TRAININGS: dict[str, tuple[Launcher | None, ...]] = {
+    **dict.fromkeys((*RECIPES, KILL), (C10D_TUNED, FT, OUR_C10D, OUR_PRELOAD)),
+    SILENT: (C10D_TUNED, FT_HEARTBEATS, OUR_HEARTBEATS, None),
+    HANG: (None, FT_HEARTBEATS, OUR_HANG_TIMEOUT, None),
+}
+"""The launchers of each training, in the order of the README's columns."""
+AT_SCALE = (C10D, FT, *OURS)
+
+
+class Run(NamedTuple):
+    part: str
+    launcher: Launcher
+    size: int
+    faults: int = 1
+    """A training suffers several faults in one run, and each gives a record."""
+
+    @property
+    def key(self) -> tuple[str, str, int]:
+        return self.part, self.launcher.name, self.size
+
+
+PLAN = (
+    *(
+        Run(part, launcher, TRAINING_NODES, RECIPES.get(part, FAULTS))
+        for part, launchers in TRAININGS.items()
+        for launcher in filter(None, launchers)
+    ),
+    *(Run(IDLE, launcher, IDLE_NODES) for launcher in AT_SCALE),
+    *(Run(RENDEZVOUS, launcher, size) for size in SIZES for launcher in (OURS if size == SIZES[-1] else AT_SCALE)),
+)
