@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import socket
+import subprocess
 import tempfile
 from dataclasses import replace
 from pathlib import Path
@@ -45,6 +48,23 @@ def test_several_workers_find_what_one_process_finds_and_leave_nothing(place: Pa
     assert violated.trace[-1].state["count"] == LAST
     assert processes_in(place) == []
     assert list(place.iterdir()) == []
+
+
+@pytest.mark.ci
+def test_nobody_can_take_the_servers_port_while_java_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    start, ports = subprocess.Popen, []
+
+    def start_after_a_stranger(command, **options):
+        if found := re.search(r"TLCServer\.port=(\d+) .*\.TLCServer ", " ".join(map(str, command))):
+            ports.append(int(found[1]))
+            for address in "127.0.0.1", "127.0.0.2":
+                with socket.socket() as stranger, pytest.raises(OSError, match="in use"):
+                    stranger.bind((address, ports[0]))
+        return start(command, **options)
+
+    monkeypatch.setattr(subprocess, "Popen", start_after_a_stranger)
+    assert run(replace(HOLDS, processes=1)).verdict == "holds"
+    assert len(ports) == 1
 
 
 @pytest.mark.slow

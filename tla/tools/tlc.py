@@ -248,9 +248,17 @@ class _Run:
 class _DistributedRun(_Run):
     """TLC's distributed server, and its worker processes as soon as it is ready for them."""
 
+    def __init__(self, index: int, job: Job, java: Java, jar: Jar) -> None:
+        self._reservation = _reserve_port()
+        try:
+            super().__init__(index, job, java, jar)
+        except BaseException:
+            self._reservation.close()
+            raise
+
     def _main(self) -> list[str]:
         self._network = (
-            f"-Dtlc2.tool.distributed.TLCServer.port={_free_port()}",
+            f"-Dtlc2.tool.distributed.TLCServer.port={self._reservation.getsockname()[1]}",
             "-Dtlc2.tool.distributed.TLCWorker.threadCount=1",
             "-Djava.rmi.server.hostname=127.0.0.1",
         )
@@ -288,6 +296,7 @@ class _DistributedRun(_Run):
         for worker in self._workers:
             _end(worker)
         super().kill()
+        self._reservation.close()
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
@@ -307,11 +316,18 @@ def _without_statistics(home: Path) -> str:
     return f"-Duser.home={home}"
 
 
-def _free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
+def _reserve_port() -> socket.socket:
+    """Return a socket that holds a free port on all addresses, as TLC's server needs it seconds later.
+
+    Linux gives that port to nobody else meanwhile. Java can listen on it, because both set SO_REUSEADDR.
+    """
+    has_ipv6 = socket.has_dualstack_ipv6()
+    reservation = socket.socket(socket.AF_INET6 if has_ipv6 else socket.AF_INET)
+    if has_ipv6:
+        reservation.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("", 0))
+    return reservation
 
 
 def _working_copy(job: Job, place: Path) -> Path:
