@@ -62,6 +62,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
     client: StateClient
     batcher: Batcher | None = None
     trace: Trace | None = None
+    stepped_incarnation = 0
+    """The incarnation of the state in which it has made its last step, or 0."""
+    closable_incarnation = 0
+    """The only incarnation that it may close, or 0 for any. Its request to close is lost together with that state."""
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
@@ -100,6 +104,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self.client.has_withdrawn = True
 
     def _send_next_request(self, worker: Worker, until: float) -> Any:
+        if worker.seen is not None and self.closable_incarnation not in (0, self.client.incarnation):
+            raise RendezvousConnectionError("the store of this job is gone, and another one has its address")
         if self.batcher is not None:
             with contextlib.nullcontext() if self.trace is None else self.trace.outside_machine():
                 self.batcher.submit(worker, until)
@@ -149,7 +155,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         return None
 
     def _enter_state(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
-        self.worker = worker
+        self.worker, self.stepped_incarnation = worker, self.client.incarnation
         if worker.pc == machine.MEMBER:
             self._former_size = worker.world or 0
             self._former_incarnation = self.client.incarnation
@@ -168,6 +174,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
     """The dynamic rendezvous of a run at ``place``. ``register`` creates the client for a node's name."""
 
     _driver: Driver
+    _side_driver: Driver
 
     def __init__(
         self,
@@ -341,6 +348,12 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def should_abort_wait(self) -> bool:
         with self._translated_errors():
             return machine.should_abort_wait(self.rules, self._driver.worker, self._driver.evict_expired_nodes())
+
+    def close_run(self, outcome: str) -> bool:
+        """An agent that was held up may find the store of the next job, which must not get this job's outcome."""
+        may_be_replaced = self.policy is not None and not self.hosts_store
+        self._side_driver.closable_incarnation = self._driver.stepped_incarnation if may_be_replaced else 0
+        return super().close_run(outcome)
 
     def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(self._worker, outcome)

@@ -5,7 +5,6 @@ from scripted_jobs import (
     C10D,
     ETCD,
     ETCD3,
-    ETCD_V2,
     log_of,
     punctual_cluster,
     round_sizes,
@@ -239,35 +238,3 @@ def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
         cluster.inject(Fault(FaultKind.CUT_STORE, "B", 12))
         assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 500)
         assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2])
-
-
-def start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, fault_kind, seconds=0):
-    """The fault strikes it before it has published the ranks."""
-    module = installed_program().module("rallypoint.impl.job.driver")
-    perform = module.Driver._perform_action
-
-    def close_and_perform(driver, phase, action):
-        if type(action).__name__ == "PublishAssignments":
-            driver._handler.set_closed()
-            cluster.world.call_later(0, cluster.inject, Fault(fault_kind, current_process().name, seconds))
-            module.time.sleep(0.1)
-        return perform(driver, phase, action)
-
-    monkeypatch.setattr(module.Driver, "_perform_action", close_and_perform)
-    for name in "AB":
-        cluster.start_node(name)
-
-
-@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
-def test_a_node_of_a_closed_run_gives_up_on_a_dead_coordinator(backend, monkeypatch):
-    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
-        start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, FaultKind.KILL)
-        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 70), cluster.timeline()
-        assert "exits with 1: RendezvousClosedError" in cluster.timeline()
-
-
-@pytest.mark.parametrize("backend", [C10D, ETCD3, ETCD, ETCD_V2])
-def test_a_node_of_a_closed_run_waits_for_a_slow_coordinator(backend, monkeypatch):
-    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
-        start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, FaultKind.BLOCK, 5)
-        assert seconds_until_training(cluster, "AB") > 5

@@ -95,7 +95,7 @@ from rallypoint.model.job.node import (
     succeeds_without_store,
 )
 from rallypoint.model.job.node import Action as Decision
-from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, RUNNING, SUSPECTED, Record, RollCall
+from rallypoint.model.job.record import ACTIVE, FINISHING, PRESENT, RUNNING, SUSPECTED, Member, Record, RollCall
 from rallypoint.model.job.state import STOPPED
 
 FINISHING_PROBES = 2  # They are spread over the grace period, so that no short outage hits them all.
@@ -127,8 +127,8 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
             seen = observe_saves(phase.seen, event, node, now)
             return explain_wait(_take_roll_call(replace(phase, seen=seen), node, now, call), seen, event)
         case RoundRead(_, roster, living):
-            if not node.link.is_member:  # The run was closed from outside. Its members send no more heartbeats.
-                living = frozenset(member.rendezvous_id for member in roster.members)
+            if not node.link.is_member:
+                living = _assume_living(phase, node, now, roster.members)
             return perform(phase, node, CallRoll(roster.members, living))
         case RollCalled(RollCall() as call) if can_restart_wait(phase.seen, call):
             return perform(phase, node, ReadSaveStatuses(call))
@@ -202,6 +202,17 @@ def _is_suspect(round: Round) -> bool:
 
 def _is_barrier_over(phase: Running, node: NodeState, now: float) -> bool:
     return _elapsed(phase.timers.finished, now) > node.limits.barrier_s
+
+
+def _assume_living(phase: Running, node: NodeState, now: float, members: tuple[Member, ...]) -> frozenset[str]:
+    """The members of a run that was closed from outside send no heartbeats, so they count as living.
+
+    A finished node that serves a store would then wait forever for a lost one. After the exit barrier it takes the
+    others for missing, which makes it ask them for a sign of life.
+    """
+    if phase.round.me.serves and phase.round.record.phase == FINISHING and _is_barrier_over(phase, node, now):
+        return frozenset()
+    return frozenset(member.rendezvous_id for member in members)
 
 
 def _take_news(phase: Running, news: News, node: NodeState, now: float) -> Ready:
@@ -318,7 +329,7 @@ def _take_roll_call(phase: Running, node: NodeState, now: float, call: RollCall)
     decision = decide(node.rules, me, seen)
     ready = _act(phase, node, now, decision)
     goes_on_alone = decision.kind == WAIT and not is_suspected and not node.rules.can_form_round(call)
-    if is_new_loss and goes_on_alone and me.rank not in call.missing:
+    if is_new_loss and goes_on_alone and me.rank not in call.missing and node.link.is_member:
         lost = messages.list_nodes([call.members[rank] for rank in call.missing])
         line = f"lost {lost}, and too few nodes remain for a new round; the workers go on for {grace_s:g} s"
         ready = ready.after(Log(line))

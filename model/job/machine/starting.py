@@ -20,6 +20,7 @@ from rallypoint.model.job.fencing import (
 )
 from rallypoint.model.job.machine.actions import (
     AwaitAddress,
+    CallRoll,
     CheckDevices,
     CloseWorkerStore,
     CollectOffers,
@@ -32,6 +33,7 @@ from rallypoint.model.job.machine.actions import (
     ReadMembership,
     ReadPorts,
     ReadRecord,
+    ReadRound,
     ReplacePorts,
     StartWorkers,
     Trace,
@@ -62,6 +64,8 @@ from rallypoint.model.job.machine.events import (
     RecordRead,
     RecordUpdated,
     Returned,
+    RollCalled,
+    RoundRead,
     Woken,
     WorkerStoreOpened,
 )
@@ -78,7 +82,7 @@ from rallypoint.model.job.machine.phases import (
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, finish, perform, sleep
 from rallypoint.model.job.machine.updates import NoteWrongAddress
 from rallypoint.model.job.machine.values import Problem, SignOfLife, Trouble, WorkerStart
-from rallypoint.model.job.record import ENDED, FINISHING, RUNNING
+from rallypoint.model.job.record import ENDED, FINISHING, RUNNING, RollCall
 
 PORT_POLL_INTERVAL_S = 0.5
 DEVICE_POLL_INTERVAL_S = 0.25
@@ -116,7 +120,13 @@ def step_starting(phase: Starting, event: Event, node: NodeState, now: float) ->
             return perform(phase, node, ReadMembership())
         case MembershipRead(is_stale=True):
             return fail(phase, node, Trouble.INTERRUPTED, ENDED_BEFORE_START)
-        case MembershipRead() | Confirmed():
+        case MembershipRead() | Confirmed() if not node.link.is_member:
+            return perform(phase, node, ReadRound(phase.round.record), reason="a closed run tells of no losses")
+        case RoundRead(roster=roster):
+            return perform(phase, node, CallRoll(roster.members, frozenset()))
+        case RollCalled(RollCall() as call) if call.withdrawn:
+            return fail(phase, node, Trouble.INTERRUPTED, ENDED_BEFORE_START)
+        case MembershipRead() | Confirmed() | RollCalled():
             return _start_workers(phase, node)
         case Done(StartWorkers()):
             return enter(Running(phase.round, changed_at=now), node, "its workers have started")

@@ -1,0 +1,106 @@
+"""Nobody has a heartbeat in a run that was closed from outside. A late node never closes the run of the next job."""
+
+import pytest
+from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
+
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.simulation import BACKENDS
+from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.kernel import current_process
+
+pytestmark = pytest.mark.ci
+
+
+def close_the_run_before(action_name, monkeypatch, afterwards=lambda: None):
+    """The first node that comes to this action closes the run, as a program with the handler can."""
+    driver_class = installed_program().module("rallypoint.impl.job.driver").Driver
+    perform, is_closed = driver_class._perform_action, False
+
+    def close_and_perform(driver, phase, action):
+        nonlocal is_closed
+        if type(action).__name__ == action_name and not is_closed:
+            is_closed = True
+            driver._handler.set_closed()
+            afterwards()
+        return perform(driver, phase, action)
+
+    monkeypatch.setattr(driver_class, "_perform_action", close_and_perform)
+
+
+def start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, fault_kind, seconds=0):
+    """The fault strikes it before it has published the ranks."""
+
+    def inject():
+        cluster.world.call_later(0, cluster.inject, Fault(fault_kind, current_process().name, seconds))
+        installed_program().module("rallypoint.impl.job.driver").time.sleep(0.1)
+
+    close_the_run_before("PublishAssignments", monkeypatch, inject)
+    for name in "AB":
+        cluster.start_node(name)
+
+
+@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+def test_a_node_of_a_closed_run_gives_up_on_a_dead_coordinator(backend, monkeypatch):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, FaultKind.KILL)
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 70), cluster.timeline()
+        assert "exits with 1: RendezvousClosedError" in cluster.timeline()
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_node_of_a_closed_run_waits_for_a_slow_coordinator(backend, monkeypatch):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, FaultKind.BLOCK, 5)
+        assert seconds_until_training(cluster, "AB") > 5
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_coordinator_of_a_closed_run_starts_no_workers_after_the_others_have_given_up(backend, monkeypatch):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, FaultKind.BLOCK, 70)
+        assert cluster.wait_until(lambda: cluster.exit_codes() == {"A": 1, "B": 1}, 70 + 70), cluster.timeline()
+        assert not cluster.workers()
+
+
+def finish_a_in_a_closed_run(cluster, monkeypatch):
+    """A has rank 0, so it serves the store of B's workers, which go on for 600 s."""
+    start(cluster, "AB", B=NodeSpec(finish_s=600))
+    close_the_run_before("AwaitNews", monkeypatch)
+    cluster.advance(15)
+    cluster.finish_training()
+    cluster.advance(10)
+
+
+@pytest.mark.parametrize("kind", [FaultKind.KILL, FaultKind.POWER_OFF])
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_finished_node_of_a_closed_run_gives_up_on_a_lost_member(backend, kind, monkeypatch):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        finish_a_in_a_closed_run(cluster, monkeypatch)
+        cluster.inject(Fault(kind, "B"))
+        assert cluster.wait_until(lambda: cluster.exit_codes().get("A") == 1, 400), cluster.timeline()
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_finished_node_of_a_closed_run_waits_for_a_member_that_works(backend, monkeypatch):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        finish_a_in_a_closed_run(cluster, monkeypatch)
+        assert cluster.wait_until(lambda: cluster.exit_codes() == {"A": 0, "B": 0}, 600), cluster.timeline()
+        assert "lost" not in log_of(cluster, "A")
+
+
+@pytest.mark.parametrize("request_number", [1, 2, 3])
+@pytest.mark.parametrize("outcome", ["success", "failure"])
+def test_a_node_that_is_held_up_at_the_end_does_not_close_the_next_job(outcome, request_number):
+    with punctual_cluster(JobSpec(C10D, 2, 2)) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(FaultKind.PAUSE, "B", 50, at_request=request_number, within="Concluding"))
+        if outcome == "success":
+            cluster.finish_training()
+        else:
+            cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 45)
+        cluster.start_node("C", NodeSpec(host="A"))
+        assert cluster.wait_until(lambda: "B" in cluster.exit_codes(), 60), cluster.timeline()
+        assert cluster.exit_codes()["B"] == cluster.exit_codes()["A"]
+        cluster.start_node("D")
+        seconds_until_training(cluster, "CD")
