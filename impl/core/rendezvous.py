@@ -30,6 +30,7 @@ from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job.admission import extend_join_timeout
 from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.text import list_names, printable
 
@@ -321,9 +322,9 @@ class Rendezvous(ABC, Generic[W]):
         while (ended := self._join_in_turn()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
             if self._waits_as_standby:
                 self._waits_as_standby, self._was_standby_at = False, self._last_contact
-            if not self._was_standby_at or time.monotonic() >= self._was_standby_at + self._timeout:
+            if (deadline := extend_join_timeout(self._was_standby_at, self._timeout, time.monotonic())) is None:
                 break
-            self._deadline = self._was_standby_at + self._timeout
+            self._deadline = deadline
         return ended
 
     def _join_in_turn(self) -> W:

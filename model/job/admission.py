@@ -111,6 +111,14 @@ def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
     return LastCall.AS_CONFIGURED
 
 
+def extend_join_timeout(standby_until: float, join_s: float, now: float) -> float | None:
+    """Return the new deadline of a node whose attempt to join has timed out, or None if it gives up.
+
+    The time as a standby does not count. ``standby_until`` is 0 if the node has never been one.
+    """
+    return standby_until + join_s if standby_until and now < standby_until + join_s else None
+
+
 def awaits_members(record: Record, joined: int) -> bool:
     """Would a round of so many nodes stop healthy workers, only because some members are back sooner than others?"""
     return record.phase == REGROUPING and joined < record.expected
@@ -137,6 +145,15 @@ def has_job_ended(record: Record, known_job_id: str, predecessor: str) -> bool:
 def are_places_needed(owners: Set[str], living: Set[str], max_nodes: int) -> bool:
     """Do the nodes for which the places are reserved still seem to be there? No other node can stand in for them."""
     return len(owners & living) >= max_nodes
+
+
+def find_standbys_ahead(standbys: Set[str], process: str) -> set[str]:
+    """Return those of the living ``standbys`` that get a vacant place before this process does.
+
+    A place can become vacant after all were reserved. If every standby came for it, one could displace a member.
+    A standby without a lease comes last, because the others cannot see it.
+    """
+    return {standby for standby in standbys if standby < process or process not in standbys}
 
 
 def displaces_member(record: Record, owners: Set[str], living: Set[str], process: str, max_nodes: int) -> bool:

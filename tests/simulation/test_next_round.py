@@ -398,3 +398,17 @@ def test_a_member_that_has_a_heartbeat_and_misses_the_round_is_not_called_silent
     absent = group_by_fate(Record(), members[1:], Fates(), living={"A", "B"})
     changes = describe_changes(Record(), Roster(tuple(members)), members[:1], absent)
     assert changes == ("lost B (not back in time)", "lost C (no heartbeat)")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("backend", [C10D, ETCD3, ETCD_V2])
+def test_only_one_standby_comes_for_a_place_that_becomes_vacant_during_the_restart(backend, seed):
+    """On rallypoint-etcd, standbys have no lease between two rounds, so they cannot see each other."""
+    with SimulatedCluster(JobSpec(backend, 3, 3, 1, seed=seed)) as cluster:
+        start(cluster, "ABC", standbys="ST", B=NodeSpec(stop_s=8))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(2)
+        cluster.inject(Fault(FaultKind.TERMINATE, "C"))
+        assert cluster.wait_until(lambda: len(cluster.training_nodes()) == 3, 12), cluster.timeline()
+        assert {"A", "B"} < set(cluster.training_nodes()), cluster.timeline()

@@ -103,6 +103,8 @@ class StandingAside(Errand):
     seconds: float
     deadline: float
     limit: float
+    members: frozenset[str] = frozenset()
+    """The processes of the recorded round, with or without a place."""
 
 
 @dataclass(frozen=True)

@@ -115,7 +115,8 @@ def stand_aside(
 ) -> Ready:
     """Wait for another record for so many seconds, and longer while these ``members`` have time to return."""
     limit = now + node.limits.rejoin_s(members, node.link.slack_s) if members else now
-    phase = StandingAside(caller, record, admission.find_place_owners(record, members), seconds, now + seconds, limit)
+    owners, processes = admission.find_place_owners(record, members), (process_of(it.rendezvous_id) for it in members)
+    phase = StandingAside(caller, record, owners, seconds, now + seconds, limit, frozenset(processes))
     return enter(phase, node, "the members may need all places")
 
 
@@ -133,7 +134,9 @@ def step_standing_aside(phase: StandingAside, event: Event, node: NodeState, now
                 return finish(phase, node, WaitEnded(record))
             return perform(phase, node, ReadLiving())
         case LivingRead(living):
-            if admission.are_places_needed(phase.owners, set(map(process_of, living)), node.rules.max_nodes):
+            processes = set(map(process_of, living))
+            ahead = admission.find_standbys_ahead(processes - phase.members, process_of(node.link.node_id))
+            if admission.are_places_needed(phase.owners | ahead, processes, node.rules.max_nodes):
                 phase = replace(phase, deadline=max(phase.deadline, min(now + phase.seconds, phase.limit)))
             return perform(phase, node, AwaitNotification(min(LEASE_POLL_INTERVAL_S, max(0.0, phase.deadline - now))))
         case Failed(Problem(Trouble.UNREACHABLE | Trouble.INTERRUPTED)):
