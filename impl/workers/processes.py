@@ -127,10 +127,12 @@ class WorkerProcesses:
                 with suppress(OSError):
                     os.kill(pid, number)
             return
-        others = [it for it in guard.list_processes() if it.group == worker != it.pid]
+        everyone = list(guard.list_processes())
+        others = [it for it in everyone if it.group == worker != it.pid]
         relayed = {it.pid for it in others if number in RELAYED_SIGNALS and _has_relay(it, RELAY_BASE + number)}
         self._signalled |= {it.pid for it in others} - relayed
         self._shielded |= relayed
+        self._known |= {it.pid for it in everyone if it.parent in self._signalled}
         if not relayed:
             guard.send_signal(worker, number)
             return
