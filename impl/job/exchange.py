@@ -19,10 +19,9 @@ from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousInfo
 
 from rallypoint.impl.job.record import decode_stored
-from rallypoint.model.job.assignments import Address, Application, Assignment
+from rallypoint.model.job.assignments import Address, Application, Assignment, is_of_other_exchange, must_prove_origin
 from rallypoint.model.job.codec import encode
 from rallypoint.model.job.fencing import GivenPort
-from rallypoint.model.job.planning import REFUSE
 from rallypoint.model.job.refusal import NOTICE
 
 _KEYS = "rallypoint/job"
@@ -86,7 +85,7 @@ class RankExchange:
 
     def wait_for_assignment(self) -> Assignment:
         assignment = decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
-        if assignment.ticket or assignment.action != REFUSE:  # A refused node that exits ends the round.
+        if must_prove_origin(assignment):
             self._check_origin(assignment.ticket, self._ticket)
         return assignment
 
@@ -103,6 +102,5 @@ class RankExchange:
         return Address(announced.host, announced.port), announced.ports
 
     def _check_origin(self, found: str, expected: str) -> None:
-        """Raise DistStoreError unless what was read is of this exchange. ``found`` is empty if it does not say."""
-        if found != expected and (found or self._is_round_over()):
+        if is_of_other_exchange(found, expected, self._is_round_over):
             raise DistStoreError("the round ended while this node was held up")

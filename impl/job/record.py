@@ -5,7 +5,7 @@ roster/ROUND_ID     the members of that round and the job's history; written bef
 report/TICKET       what one member has reported in its round
 evidence/TICKET     how that member's workers had failed when it answered the roll call
 saving/TICKET       while newcomers wait: whether that member's workers write a checkpoint
-dead/TICKET         that member's workers have stopped, its process has ended with them, or it refuses connections
+dead/TICKET         what is known about that member's end (``model/job/marks.py``)
 ports               the ports of the workers' stores that a worker may still connect to
 """
 
@@ -23,23 +23,21 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.impl.job.trace import JobTrace
+from rallypoint.model.job import marks
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
-from rallypoint.model.job.fates import Fates
+from rallypoint.model.job.fates import Fates, find_fates, infer_evidence
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.machine.values import SaveStatus
 from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import FINISHED, LEFT, Member, Record, RollCall, roll_call
+from rallypoint.model.job.record import Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
 
 POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no notification tells of its changes.
 
 _T = TypeVar("_T")
 _NEVER_STORED = b"?"
-_REFUSED = b"1"  # This is only a hint. Earlier releases write it for every loss of a process.
-_PROCESS_ENDED = b"ended"
-_WORKERS_STOPPED = b"stopped"
 
 
 class _Ports(NamedTuple):
@@ -142,20 +140,21 @@ class JobStore:
         """Record that the process of this member is gone. A hint never replaces proof."""
         with _connection_errors():
             if is_proved:
-                self._store.set(f"dead/{ticket}", _PROCESS_ENDED)
+                self._store.set(f"dead/{ticket}", marks.PROCESS_ENDED)
             else:
-                self._store.compare_set(f"dead/{ticket}", b"", _REFUSED)
+                self._store.compare_set(f"dead/{ticket}", b"", marks.REFUSED)
 
     def mark_stopped(self, ticket: str) -> None:
         """Record that the workers of this member have stopped, unless its process is known to have ended."""
         with _connection_errors():
-            if self._store.compare_set(f"dead/{ticket}", b"", _WORKERS_STOPPED) == _REFUSED:
-                self._store.set(f"dead/{ticket}", _PROCESS_ENDED)
+            stored = bytes(self._store.compare_set(f"dead/{ticket}", b"", marks.WORKERS_STOPPED))
+            if (mark := marks.with_stopped_workers(stored)) != stored:
+                self._store.set(f"dead/{ticket}", mark)
 
     def find_marked(self, tickets: Sequence[str], *, with_hints: bool = True) -> set[str]:
         """Return those of the tickets that are marked as dead or as stopped."""
-        marks = zip(tickets, self._read_many([f"dead/{ticket}" for ticket in tickets]), strict=True)
-        return {ticket for ticket, mark in marks if mark and (with_hints or mark != _REFUSED)}
+        found = zip(tickets, self._read_many([f"dead/{ticket}" for ticket in tickets]), strict=True)
+        return {ticket for ticket, mark in found if marks.proves_stop(mark) or (mark and with_hints)}
 
     def find_stopped(self, record: Record, roster: Roster, offers: Sequence[Offer] = ()) -> tuple[int, ...]:
         """Return the ranks of the members that are known to have stopped. Those with offers cost no request."""
@@ -173,17 +172,12 @@ class JobStore:
                 self._store.set(f"evidence/{ticket}", encode(evidence))
 
     def read_evidence(self, members: Sequence[Member]) -> tuple[Evidence | None, ...]:
-        """Return the evidence of the members of the last roll call. Finished ones and older agents give none."""
+        """Return the evidence of the members of the last roll call."""
         texts = self._read_many([f"evidence/{member.ticket}" for member in members])
-        found: list[Evidence | None] = []
-        for member, text in zip(members, texts, strict=True):
-            if text:
-                found.append(decode_stored(Evidence, text))
-            elif member.lifetime and self._reports.get(member.ticket) != FINISHED:
-                found.append(Evidence())
-            else:
-                found.append(None)
-        return tuple(found)
+        return tuple(
+            decode_stored(Evidence, text) if text else infer_evidence(member, self._reports.get(member.ticket, ""))
+            for member, text in zip(members, texts, strict=True)
+        )
 
     def write_save_status(self, ticket: str, status: SaveStatus) -> None:
         with _connection_errors():
@@ -210,11 +204,8 @@ class JobStore:
     def read_fates(self, members: Sequence[Member]) -> Fates:
         tickets = [member.ticket for member in members]
         values = self._read_many([f"{kind}/{ticket}" for ticket in tickets for kind in ("report", "dead")])
-        reports, marks = zip(tickets, values[::2], strict=True), zip(tickets, values[1::2], strict=True)
-        return Fates(
-            frozenset(ticket for ticket, report in reports if report.decode(errors="replace") in (LEFT, FINISHED)),
-            frozenset(ticket for ticket, mark in marks if mark in (_PROCESS_ENDED, _REFUSED)),
-        )
+        reports = (report.decode(errors="replace") for report in values[::2])
+        return find_fates(dict(zip(tickets, reports, strict=True)), dict(zip(tickets, values[1::2], strict=True)))
 
     def delete_reports(self, tickets: Sequence[str]) -> None:
         """Delete what is stored about these members of earlier rounds."""

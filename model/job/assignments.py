@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.job import messages
@@ -189,3 +189,16 @@ def assign(
     for offer in offers:
         assignments.setdefault(offer.member.node, outsider._replace(action=plan.action_of(offer)))
     return tuple(assignments[offer.member.node]._replace(ticket=offer.member.ticket) for offer in offers)
+
+
+def is_of_other_exchange(found: str, expected: str, is_round_over: Callable[[], bool]) -> bool:
+    """A node that was held up can read the keys of a later exchange, if the store has been lost meanwhile.
+
+    ``found`` is the ticket or round that the value names. Earlier releases name none, and then the store is asked.
+    """
+    return found != expected and (bool(found) or is_round_over())
+
+
+def must_prove_origin(assignment: Assignment) -> bool:
+    """A refused node that exits ends the round, so the store cannot vouch for the refusal of an earlier release."""
+    return bool(assignment.ticket) or assignment.action != REFUSE

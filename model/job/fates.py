@@ -1,13 +1,15 @@
-"""What has become of the members that a round has lost."""
+"""What has become of the members of a round, by what they and others have stored about them."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple
 
+from rallypoint.model.job.evidence import Evidence
+from rallypoint.model.job.marks import suggests_death
 from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.record import Member, Record
+from rallypoint.model.job.record import FINISHED, LEFT, Member, Record
 from rallypoint.model.job.roster import Roster
 
 
@@ -28,6 +30,22 @@ class Fates(NamedTuple):
 
 
 NO_FATES = Fates()
+
+
+def find_fates(reports: Mapping[str, str], marks: Mapping[str, bytes]) -> Fates:
+    """Both arguments are by ticket."""
+    return Fates(
+        frozenset(ticket for ticket, report in reports.items() if report in (LEFT, FINISHED)),
+        frozenset(ticket for ticket, mark in marks.items() if suggests_death(mark)),
+    )
+
+
+def infer_evidence(member: Member, report: str) -> Evidence | None:
+    """A member that has answered the roll call without storing evidence has workers that still run.
+
+    That does not follow if it has finished, or if its agent is of an early release, which states no lifetime.
+    """
+    return Evidence() if member.lifetime and report != FINISHED else None
 
 
 def group_by_fate(
