@@ -77,9 +77,10 @@ def leaving_node_stops_first(history: History, departure: Reaction) -> Iterator[
 
 def _exit_limit_s(history: History, signal: Incident) -> float:
     name = signal.fault.node
-    habits = {child.habit for child in children_of(history, name) if child.ends_at > signal.time}
-    busy_s = history.nodes[name].spec.stop_s if Habit.BUSY_CHILD in habits else 0
-    return limits.PROMPT_EXIT_S + busy_s + (limits.IDLE_CHILD_S if Habit.IDLE_CHILD in habits else 0)
+    children = [child for child in children_of(history, name) if child.ends_at > signal.time]
+    busy_s = max((child.ends_at - signal.time for child in children if child.habit is Habit.BUSY_CHILD), default=0)
+    idle_s = limits.IDLE_CHILD_S if any(child.habit is Habit.IDLE_CHILD for child in children) else 0
+    return limits.PROMPT_EXIT_S + min(busy_s, history.nodes[name].spec.stop_s) + idle_s
 
 
 def signals_to_waiting_nodes(history: History) -> Iterator[Incident]:

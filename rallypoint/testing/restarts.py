@@ -55,7 +55,7 @@ def _was_announced(history: History, departure: Reaction) -> bool:
     return has_exited and not history.has_bench(departure.before)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "their restart count")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store", "their restart count rises")
 def member_restored_a_lost_count(history: History, change: Change) -> bool:
     """The earlier round has begun on an empty store, without a member that knew the count."""
     losses = [loss.time for loss in history.store_losses() if loss.time < change.before.started_at]
