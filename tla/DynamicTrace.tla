@@ -26,6 +26,13 @@ Noticed(e) ==
     LET x == IF e.let_go THEN LetGo(Me(e)) ELSE Me(e)
     IN  IF x.pc = "member" /\ MayFinish(x, e.view.document) THEN [x EXCEPT !.pc = "closed"] ELSE x
 
+\* The node on whose behalf a closing is.
+Owner(e) ==
+    LET own == {i \in Slots : w[i].id = e.id} IN IF own = {} THEN Me(e) ELSE w[CHOOSE i \in own : \A j \in own : i <= j]
+
+\* A node that has left may have forgotten its round.
+Closings(e) == {StartClosing(x, e.outcome) : x \in {Owner(e)} \cup IF e.has_left THEN {Fresh(e.id)} ELSE {}}
+
 AsTimePasses(x) ==
     {Deadline(x)} \cup (IF OwnsLastCall(x) THEN {[x EXCEPT !.pc = "complete"]} ELSE {})
                   \cup (IF AwaitsOthers(x) THEN {GivingUp(x, "mismatch")} ELSE {})
@@ -64,6 +71,7 @@ Wrong(e) ==
           [] e.kind = "look" -> Unless(e.ask.what = "await", "request")
           [] e.kind = "told" -> Unless(MembershipStatus(Noticed(e), e.view) = e.waiting, "number of waiting nodes")
           [] e.kind = "attempt" -> Unless(e.worker \in {Reenter(x), Deadline(Fresh(x.id))}, "start")
+          [] e.kind = "close" -> Unless(e.outcome = "" \/ \E y \in Closings(e) : y.version = e.worker.version, "start")
           [] e.kind = "met" ->
                  IF x.pc # "member" THEN {"return before the end"}
                  ELSE Unless(x.version = e.version, "returned version") \cup Unless(x.rank = e.rank, "returned rank")
@@ -81,16 +89,12 @@ Broken ==
 -----------------------------------------------------------------------------
 (* Steps *)
 
-\* The node on whose behalf a closing is.  A trace does not show whether it has left, and so forgotten its round.
-Owner(e) ==
-    LET own == {i \in Slots : w[i].id = e.id} IN IF own = {} THEN Me(e) ELSE w[CHOOSE i \in own : \A j \in own : i <= j]
-
 Afterwards(e) ==
     CASE e.kind = "meet" -> {Step(Me(e), e)}
       [] e.kind = "told" -> {Noticed(e)}
       [] e.kind = "time" -> AsTimePasses(Me(e))
       [] e.kind = "attempt" -> {e.worker}
-      [] e.kind = "close" -> {StartClosing(x, e.outcome) : x \in {Owner(e), Fresh(Owner(e).id)}}
+      [] e.kind = "close" -> Closings(e)
       [] OTHER -> {Me(e)}
 
 Explain(e) ==

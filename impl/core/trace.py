@@ -84,6 +84,7 @@ class Trace:
         self._lock = threading.Lock()
         self._meets = threading.local()
         self._heard: dict[Any, Any] = {}
+        self._attempts: set[tuple[int, str]] = set()  # By process and id, because a fork has a file of its own.
         self._file: int | None = None
         self._open()
 
@@ -142,6 +143,7 @@ class Trace:
     def record_attempt(self, worker: Any) -> None:
         """Record that the machine starts."""
         self._meets.worker = worker
+        self._attempts.add((os.getpid(), worker.id))
         self.line("attempt", worker=asdict(worker))
 
     def record_step(self, worker: Any) -> None:
@@ -188,6 +190,7 @@ class Trace:
         for driver in drivers:
             driver.run = functools.partial(self._run, driver.run)
             driver.request = functools.partial(self._request, driver.request)
+            driver.resign = functools.partial(self._resign, driver, driver.resign)
 
     def _perform(self, client: Any, perform: Callable[..., Any], request: Any, deadline: float) -> Any:
         if isinstance(request, self._form.questions) and self.kind() == ASK:
@@ -207,6 +210,13 @@ class Trace:
         """The agent also asks between two steps of the machine, when the driver calls its ``JoinPolicy``."""
         with self.outside_machine(ASK):
             return request(question, deadline)
+
+    def _resign(self, driver: Any, resign: Callable[[], Any]) -> Any:
+        """If the node leaves in the middle of an attempt, ``record_end`` writes the line."""
+        worker = driver.worker
+        if worker.pc in self._form.machine.ENDED and (os.getpid(), worker.id) in self._attempts:
+            self.line("left", by=worker.id, at=worker.pc)
+        return resign()
 
     def _renew(self, renew: Callable[[Any, float], bool], lease: Any, deadline: float) -> bool:
         with self.outside_machine():

@@ -86,10 +86,11 @@ class _Translation:
             "found": value is not None,
             "address": _address(self._address(*address)),
             "let_go": getattr(request, "let_go", False),
+            "has_left": item.has_left,
             "waiting": getattr(item.reply, "waiting", 0),
             "version": item.met[0],
         }
-        start = show(_worker(self._start(item.worker)) if item.kind == "attempt" else ())
+        start = show(_worker(self._start(item.worker)) if item.kind in ("attempt", "close") else ())
         shown = {"ask": self._ask(request), "view": self._view(view_of(item.reply)), "worker": start}
         return shown | {name: show(canonical(it)) for name, it in values.items()}
 

@@ -187,6 +187,7 @@ class _Reading:
         self._attempts: dict[str, Any] = {}
         self._answered: dict[str, int] = {}  # By attempt: the position of the record that still lacks its step.
         self._records = 0
+        self._has_left = False
 
     def take(self, line: int, event: dict[str, Any]) -> None:
         """Add the event in this line of the file. Raises ValueError if it does not fit the events before it."""
@@ -196,7 +197,9 @@ class _Reading:
             case "attempt":
                 worker = self._worker(event["worker"])
                 self._attempts[worker.id] = worker
-                self._add(line, Attempt(self._records, worker))
+                self._add(line, Attempt(self._records, worker, self._has_left))
+                if worker.pc not in self._protocol.closing:
+                    self._has_left = False
             case "request":
                 event["request"] = self._decoded(self._protocol.request, event["request"])
                 self.asked[event["number"]] = line, {**event, "items before": len(self.source.history)}
@@ -224,8 +227,11 @@ class _Reading:
             case "met":
                 met = Met(self._records, event["version"], event["rank"], event["world"], event["address"])
                 self._add(line, met)
+            case "left" if event["at"] in self._protocol.machine.ENDED:
+                self._has_left = True
             case "left":  # To the other nodes this is a crash, because the attempt never continues.
                 if self._attempts[event["by"]].pc not in self._protocol.closing:
+                    self._has_left = True
                     self._add(line, Killed(self._records))
             case "open":
                 raise ValueError("a second opening line")

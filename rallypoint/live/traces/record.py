@@ -56,6 +56,8 @@ class Attempt:
 
     number: int
     worker: Any
+    has_left: bool = False
+    """Whether the node has left since it last began to join, and has thereby forgotten its round."""
 
 
 @dataclass(frozen=True, slots=True)

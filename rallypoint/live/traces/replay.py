@@ -74,7 +74,7 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
         if item.number != len(events):
             raise RejectedError(where, f": expected record {len(events)}; records are missing or out of order", "order")
         if isinstance(item, Attempt):
-            started = _check_start(rules, where, worker, item.worker)
+            started = _check_start(rules, where, worker, item)
             if started.pc in protocol.closing:
                 closing = started
             else:
@@ -101,12 +101,14 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
     return events
 
 
-def _check_start(rules: Any, where: Where, before: Any, found: Any) -> Any:
+def _check_start(rules: Any, where: Where, before: Any, attempt: Attempt) -> Any:
     """Check that an attempt can start in the recorded state, and return that state."""
     protocol = of(rules)
+    found = attempt.worker
     if found.pc in protocol.closing:
-        # A trace does not show when a node leaves, and thereby forgets its round.
-        expected = [protocol.closer(state, found) for state in (before, protocol.worker(found.id))]
+        expected = [protocol.closer(before, found)]
+        if attempt.has_left:  # The old round remains possible, because another thread may have begun to close before.
+            expected.append(protocol.closer(protocol.worker(found.id), found))
     else:
         expected = protocol.starts(rules, before, found.id, where[1] == 0)
     if found not in expected:

@@ -149,7 +149,7 @@ def _entries(rules: Any, history: History, slots: list[Any], names: dict[str, tu
                 kind = "close" if closes else "attempt"
                 met = (start.version or 0, 0, 0) if closes else (0, 0, 0)
                 shown = Item(attempt_slot, kind, None, None, met, start.pc, start.outcome, 0, by, start)
-                yield _Entry(latest, True, source, shown)
+                yield _Entry(latest, True, source, replace(shown, has_left=item.has_left))
         elif isinstance(item, Met):
             met = item.version, item.rank, item.world
             yield _Entry(latest, True, source, Item(node_slot, "met", met=met, by=by, address=item.address))

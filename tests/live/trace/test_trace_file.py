@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -123,6 +124,21 @@ def test_a_fork_goes_on_in_a_file_of_its_own(tmp_path: Path) -> None:
     os.waitpid(pid, 0)
     sources = [read(path) for path in tmp_path.iterdir()]
     assert sorted(item.worker.id for source in sources for item in source.history) == ["child", "parent"]  # type: ignore[union-attr]
+
+
+def test_a_fork_does_not_record_that_its_parent_leaves(tmp_path: Path) -> None:
+    one = trace.Trace(str(tmp_path), Rules(1, 1), TRACE_FORMAT)
+    driver = Mock(worker=Worker("parent", "member"))
+    one.attach(driver)
+    one.record_attempt(Worker("parent"))
+    pid = os.fork()
+    if pid == 0:
+        driver.resign()
+        os._exit(0)
+    os.waitpid(pid, 0)
+    driver.resign()
+    [path] = tmp_path.iterdir()
+    assert path.read_text().count('"event":"left"') == 1
 
 
 def test_every_line_of_a_recorded_job_is_read(job: Run) -> None:

@@ -1,0 +1,70 @@
+"""A trace may show that a node closes the run without its round only if it also shows that the node has left."""
+
+from pathlib import Path
+
+import pytest
+from scripted_jobs import C10D, ETCD, ETCD3, punctual_cluster, start
+
+from rallypoint.live.traces.files import Run, parse
+from rallypoint.live.traces.record import Attempt
+from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.live.traces.timeline import timeline
+from rallypoint.live.traces.validation import judge_by_tlc
+from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.simulation.cluster import installed_program
+
+PROTOCOLS = [C10D, ETCD3, ETCD]
+
+
+def leave(rendezvous):
+    rendezvous.leave()
+
+
+def forget_round(rendezvous):
+    """This is the planted bug: a member without a round can never be overruled."""
+    rendezvous._driver.worker = rendezvous._driver._idle_state
+
+
+def record_job(backend, before_closing):
+    """Return the run of a job that succeeds, and whose nodes call this function before they close the run."""
+    rendezvous_class = installed_program().module("rallypoint.impl.core.rendezvous").Rendezvous
+    close_run = rendezvous_class.close_run
+
+    def close_afterwards(rendezvous, outcome):
+        before_closing(rendezvous)
+        return close_run(rendezvous, outcome)
+
+    with pytest.MonkeyPatch.context() as patch, punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        patch.setattr(rendezvous_class, "close_run", close_afterwards)
+        traces = cluster.record_requests()
+        start(cluster, "AB")
+        cluster.finish_training()
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 60)
+        sources = [parse(Path(name), "\n".join(lines).encode()) for name, lines in traces]
+    starts = [item.worker for source in sources for item in source.history if isinstance(item, Attempt)]
+    assert any(worker.outcome and worker.version is None for worker in starts)
+    return Run(sources[0].rules, sources)
+
+
+@pytest.mark.parametrize("backend", PROTOCOLS)
+def test_the_model_accepts_a_node_that_closes_the_run_after_it_has_left(backend):
+    run = record_job(backend, leave)
+    assert replay(run.rules, run.histories).requests > 0
+
+
+@pytest.mark.parametrize("backend", PROTOCOLS)
+def test_the_model_rejects_a_member_that_forgets_its_round_when_it_closes_the_run(backend):
+    run = record_job(backend, forget_round)
+    with pytest.raises(RejectedError, match="expected the attempt to start as"):
+        replay(run.rules, run.histories)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("backend", "before_closing", "verdict"),
+    [*((backend, leave, "holds") for backend in PROTOCOLS), (C10D, forget_round, "violated")],
+)
+def test_tlc_validates_a_node_that_closes_the_run_without_its_round(backend, before_closing, verdict):
+    run = record_job(backend, before_closing)
+    [judgement] = judge_by_tlc([timeline(run.rules, run.histories)])
+    assert judgement.verdict == verdict, judgement
