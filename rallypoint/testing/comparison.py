@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import platform
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -74,7 +76,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
     lines = [
         "# Backends compared",
         "",
-        f"`{command}` makes this page, here with {_versions()}.",
+        f"`{command}` makes this page, here with {_versions()}, on {os.cpu_count()} cores of {platform.machine()}.",
         "Real agents ran fixed and random jobs with a last call of 1 s, and workers that fail when a peer dies.",
         "The nodes of a random job differ in their numbers of workers, which a launcher may not support.",
         '"holds" means that no job violated the [invariant](../invariants.md), which is no proof.',
@@ -94,7 +96,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
         "",
         "`rallypoint replay FILE` repeats a linked schedule; real timing may need several tries.",
         "N1 and N2 are nodes, R1 and R2 replace lost ones, and `N1:0/2` is N1's worker with rank 0 of 2.",
-        "A node is healthy if its agent still runs, and it trains if its workers are in a process group.",
+        "Workers train if they are in a process group.",
         "",
     ]
     for backend, result in results.items():

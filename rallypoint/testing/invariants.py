@@ -101,13 +101,17 @@ def trains_on_healthy_nodes(history: History) -> bool:
 
 def describe_standstill(history: History, quiet_s: float) -> str:
     healthy, training = " ".join(history.healthy_nodes()), " ".join(history.cluster.training_nodes())
-    return f"{quiet_s:.0f} s after the last fault, {healthy} are healthy, and {training or 'none'} train"
+    return (
+        f"{quiet_s:.0f} s after the last fault, agents run on {healthy or 'no node'}, "
+        f"but workers train on {training or 'no node'}"
+    )
 
 
 @INVARIANTS.add("JobRecovers", chances_to_train)
 def job_recovers(history: History, quiet_s: float) -> Iterator[str]:
     """After its faults, a job with enough nodes trains or ends."""
     if history.has_ended and not history.groups:
-        yield f"no fault has struck, and the job has ended without a group: {dict(history.cluster.exit_codes())}"
+        exits = ", ".join(f"{name} with {code}" for name, code in sorted(history.cluster.exit_codes().items()))
+        yield f"no fault has struck, and the job has ended without a group ({exits})"
     if not history.has_ended and not trains_on_healthy_nodes(history):
         yield describe_standstill(history, quiet_s)
