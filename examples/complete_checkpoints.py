@@ -26,6 +26,8 @@ def find_checkpoint(folder: Path) -> Path | None:
     """Return the newest complete checkpoint. Call this once on every rank, before the training starts."""
     for checkpoint in sorted(folder.glob("checkpoint-*"), key=step_of, reverse=True):
         if is_complete(checkpoint):
+            if RANK == 0:
+                print(f"resuming from {checkpoint}", flush=True)
             return checkpoint
         if RANK == 0:  # This step will be saved again, and the old marks must not count then.
             for mark in checkpoint.glob("saved-by-*"):

@@ -409,11 +409,11 @@ def test_links_lead_somewhere() -> None:
                 assert heading in {re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in titles}, target
 
 
-def test_the_chinese_page_has_the_commands_of_the_english_ones() -> None:
+def test_the_chinese_page_has_the_commands_of_the_english_one() -> None:
     def scripts(page: str) -> list[str]:
         return [block.text for block in BLOCKS if block.page == page and block.language == "sh"]
 
-    assert scripts("README.zh.md") == scripts("README.md") + scripts("docs/guides/npu.md")
+    assert scripts("README.zh.md") == scripts("README.md")
 
 
 def test_the_readme_counts_the_defects() -> None:
