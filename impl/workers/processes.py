@@ -130,9 +130,10 @@ class WorkerProcesses:
         everyone = list(guard.list_processes())
         others = [it for it in everyone if it.group == worker != it.pid]
         relayed = {it.pid for it in others if number in RELAYED_SIGNALS and _has_relay(it, RELAY_BASE + number)}
-        self._signalled |= {it.pid for it in others} - relayed
+        newly_signalled = {it.pid for it in others} - relayed - self._signalled
+        self._signalled |= newly_signalled
         self._shielded |= relayed
-        self._known |= {it.pid for it in everyone if it.parent in self._signalled}
+        self._known |= {it.pid for it in everyone if it.parent in newly_signalled}
         if not relayed:
             guard.send_signal(worker, number)
             return

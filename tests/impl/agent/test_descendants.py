@@ -4,12 +4,17 @@ import os
 import resource
 import signal
 import subprocess
+import sys
+from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 from scripts import ScriptJob
 from test_processes import is_alive
 
+from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.guard import RLIMIT_LOCKS
+from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
@@ -95,3 +100,27 @@ def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
     job.send_signal("A", signal.SIGTERM)
     job.ends(A=1)
     assert job.said("saved")
+
+
+def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signalled():
+    script = """if True:
+        import os, signal, time
+        def start_child(*_):
+            print(os.posix_spawnp("sleep", ["sleep", "100"], os.environ, setsid=True), flush=True)
+        signal.signal(signal.SIGTERM, start_child)
+        start_child()
+        time.sleep(100)
+    """
+    command = ["sh", "-c", '"$0" -S -c "$1"; true', sys.executable, script]
+    with ExitStack() as stack:
+        processes = WorkerProcesses(stack.enter_context(closing(Guard())))
+        start = partial(subprocess.Popen, command, stdout=subprocess.PIPE, start_new_session=True)
+        workers = [stack.enter_context(start(env=os.environ | processes.environment(rank))) for rank in range(2)]
+        stack.callback(processes.close)
+        processes.watch({rank: worker.pid for rank, worker in enumerate(workers)}, {})
+        daemons, helpers = [int(worker.stdout.readline()) for worker in workers], []
+        for rank, worker in enumerate(workers):
+            processes.send_signal(rank, signal.SIGTERM)
+            helpers.append(int(worker.stdout.readline()))
+        was_signalled = {leftover.pid: leftover.was_signalled for leftover in processes.list_leftovers()}
+    assert [was_signalled[pid] for pid in daemons + helpers] == [False, False, True, True]
