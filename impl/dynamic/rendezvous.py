@@ -53,6 +53,10 @@ STORE_LINGER_S = (
 )  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
 
 
+class _StateReplacedError(Exception):
+    """The state that a node was to close is gone."""
+
+
 class Driver(ProtocolDriver[Rules, Worker]):
     """Drives a node of this protocol, including the duties that it has as a member.
 
@@ -65,7 +69,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
     stepped_incarnation = 0
     """The incarnation of the state in which it has made its last step, or 0."""
     closable_incarnation = 0
-    """The only incarnation that it may close, or 0 for any. Its request to close is lost together with that state."""
+    """The only incarnation that it may close, or 0 for any."""
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
@@ -105,7 +109,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     def _send_next_request(self, worker: Worker, until: float) -> Any:
         if worker.seen is not None and self.closable_incarnation not in (0, self.client.incarnation):
-            raise RendezvousConnectionError("the store of this job is gone, and another one has its address")
+            raise _StateReplacedError
         if self.batcher is not None:
             with contextlib.nullcontext() if self.trace is None else self.trace.outside_machine():
                 self.batcher.submit(worker, until)
@@ -353,7 +357,9 @@ class DynamicRendezvous(Rendezvous[Worker]):
         """An agent that was held up may find the store of the next job, which must not get this job's outcome."""
         may_be_replaced = self.policy is not None and not self.hosts_store
         self._side_driver.closable_incarnation = self._driver.stepped_incarnation if may_be_replaced else 0
-        return super().close_run(outcome)
+        with contextlib.suppress(_StateReplacedError):
+            return super().close_run(outcome)
+        return False
 
     def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(self._worker, outcome)

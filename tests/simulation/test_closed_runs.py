@@ -9,6 +9,7 @@ from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.kernel import current_process
 
 pytestmark = pytest.mark.ci
+EXIT_BARRIER_S, LIFETIME_S = 300, 155
 
 
 def close_the_run_before(action_name, monkeypatch, afterwards=lambda: None):
@@ -63,8 +64,8 @@ def test_a_coordinator_of_a_closed_run_starts_no_workers_after_the_others_have_g
 
 
 def finish_a_in_a_closed_run(cluster, monkeypatch):
-    """A has rank 0, so it serves the store of B's workers, which go on for 600 s."""
-    start(cluster, "AB", B=NodeSpec(finish_s=600))
+    """A has rank 0, so it serves the store of B's workers, which go on for 800 s."""
+    start(cluster, "AB", B=NodeSpec(finish_s=800))
     close_the_run_before("AwaitNews", monkeypatch)
     cluster.advance(15)
     cluster.finish_training()
@@ -77,15 +78,20 @@ def test_a_finished_node_of_a_closed_run_gives_up_on_a_lost_member(backend, kind
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         finish_a_in_a_closed_run(cluster, monkeypatch)
         cluster.inject(Fault(kind, "B"))
-        assert cluster.wait_until(lambda: cluster.exit_codes().get("A") == 1, 400), cluster.timeline()
+        assert cluster.wait_until(lambda: cluster.exit_codes().get("A") == 1, EXIT_BARRIER_S + 2 * LIFETIME_S + 30), (
+            cluster.timeline()
+        )
 
 
+@pytest.mark.parametrize("cut_after_s", [10, LIFETIME_S - 30])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_finished_node_of_a_closed_run_waits_for_a_member_that_works(backend, monkeypatch):
+def test_a_finished_node_of_a_closed_run_waits_for_a_member_through_an_outage(backend, cut_after_s, monkeypatch):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         finish_a_in_a_closed_run(cluster, monkeypatch)
+        cluster.advance(EXIT_BARRIER_S + cut_after_s)
+        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 100))
         assert cluster.wait_until(lambda: cluster.exit_codes() == {"A": 0, "B": 0}, 600), cluster.timeline()
-        assert "lost" not in log_of(cluster, "A")
+        assert "too few nodes" not in log_of(cluster, "A")
 
 
 @pytest.mark.parametrize("request_number", [1, 2, 3])
@@ -102,5 +108,21 @@ def test_a_node_that_is_held_up_at_the_end_does_not_close_the_next_job(outcome, 
         cluster.start_node("C", NodeSpec(host="A"))
         assert cluster.wait_until(lambda: "B" in cluster.exit_codes(), 60), cluster.timeline()
         assert cluster.exit_codes()["B"] == cluster.exit_codes()["A"]
+        cluster.start_node("D")
+        seconds_until_training(cluster, "CD")
+
+
+def test_a_newcomer_that_is_held_up_at_the_end_does_not_close_the_next_job():
+    with punctual_cluster(JobSpec(C10D, 2, 2, 1)) as cluster:
+        start(cluster, "AB", B=NodeSpec(stop_s=20))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(4)
+        cluster.start_node("S")
+        cluster.advance(3)
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 50, at_request=1, within="ShutOut"))
+        cluster.inject(Fault(FaultKind.TERMINATE, "A"))
+        assert cluster.wait_until(lambda: {"A", "B"} <= cluster.exit_codes().keys(), 30), cluster.timeline()
+        cluster.start_node("C", NodeSpec(host="A"))
+        assert cluster.wait_until(lambda: "S" in cluster.exit_codes(), 60), cluster.timeline()
         cluster.start_node("D")
         seconds_until_training(cluster, "CD")

@@ -92,7 +92,8 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         return perform(phase, node, Retried(action, node.limits.join_s) if is_worth_waiting else RetriedOnce(action))
 
     match event:
-        case Entered() if phase.problem.kind is Trouble.JOB_ENDED:  # The members may have failed to close the run.
+        case Entered() if phase.problem.kind is Trouble.JOB_ENDED and _knows_own_store(node):
+            # The members may have failed to close the run.
             return perform(phase, node, close_run(node, phase.problem.outcome))
         case Entered() | Done():
             return read(ReadRecord() if node.final_record is None else ReadRound(node.final_record, fates=True))
@@ -105,6 +106,11 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "the job's outcome is unknown")
     return None
+
+
+def _knows_own_store(node: NodeState) -> bool:
+    """A node that has never tried to join cannot tell its job's TCPStore from that of the next job."""
+    return node.setup.store_outlives_job or node.link.hosts_store or node.link.has_joined is not None
 
 
 def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> Ready:

@@ -307,6 +307,9 @@ def _call_roll_when_due(phase: Running, node: NodeState, now: float) -> Ready:
 
 def _take_roll_call(phase: Running, node: NodeState, now: float, call: RollCall) -> Ready:
     me, record, grace_s = phase.round.me, phase.seen.record, node.limits.grace_s
+    if record.phase == FINISHING and not node.link.is_member:
+        # No heartbeat vouches for a member of a closed run, so no fault that its workers survive may span two probes.
+        grace_s = max(grace_s, FINISHING_PROBES * node.limits.lifetime_s)
     is_suspected, is_new_loss = record.phase == SUSPECTED, bool(call.missing) and phase.timers.missing is None
     if is_suspected and node.rules.is_worker_failure(call) and not call.evidence:
         return perform(phase, node, ReadEvidence(call))
