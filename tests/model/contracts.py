@@ -7,23 +7,23 @@ import dynamic_contracts
 import etcd3_contracts
 import etcd_contracts
 import etcd_plants
-import job_contracts
+import job_plants
 import worker_plants
 
-from rallypoint.testing.contracts import workers
+from rallypoint.testing.contracts import job, workers
 
 CONTRACTS = {
     "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
     "etcd3": etcd3_contracts.CONTRACTS,
     "dynamic": dynamic_contracts.CONTRACTS,
-    "job": job_contracts.CONTRACTS,
+    "job": job.CONTRACTS,
     "workers": workers.CONTRACTS,
 }
 PLANTS = {
     "etcd": etcd_plants.PLANTS,
     "etcd3": etcd3_contracts.PLANTS,
     "dynamic": dynamic_contracts.PLANTS,
-    "job": job_contracts.PLANTS,
+    "job": job_plants.PLANTS,
     "workers": worker_plants.PLANTS,
 }
 COVERED = {

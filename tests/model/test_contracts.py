@@ -6,6 +6,7 @@ Crosshair is a finder, not a proof: its budget is small, and what it did is coun
 from __future__ import annotations
 
 import importlib.util
+import math
 import time
 
 import pytest
@@ -13,6 +14,8 @@ from contract import Contract, Plant
 from contracts import CONTRACTS, COVERED, PLANTS
 from hypothesis import settings
 from running import judge
+
+from rallypoint.testing.contracts.contract import for_all
 
 EXAMPLES_IN_CI = 150
 CROSSHAIR_BUDGET_S = 10.0  # of the processor, for each protocol
@@ -35,11 +38,27 @@ needs_crosshair = pytest.mark.skipif(
 
 @pytest.mark.parametrize("contract", EVERY_CONTRACT)
 def test_the_contract_holds(contract: Contract) -> None:
+    if contract.choices is not None:
+        assert contract.try_cases(100, seed=0) == math.prod(map(len, contract.choices.values()))
+        return
     least = EXAMPLES_IN_CI if settings.get_current_profile_name() == "ci" else 0
     verdict = judge(contract, examples=max(least, settings().max_examples), shrink=True)
     if verdict.failure is not None:
         raise verdict.failure  # with the smallest arguments
     assert verdict.tried > 1
+
+
+def test_too_many_combinations_are_sampled_by_the_seed() -> None:
+    tried = []
+    contract = for_all(number=range(1000))(lambda number, flag: tried.append((number, flag)))
+    count, *_ = [contract.try_cases(1, seed) for seed in (1, 1, 2)]
+    assert tried[:count] == tried[count : 2 * count] != tried[2 * count :]
+
+
+def test_a_failed_combination_is_named() -> None:
+    with pytest.raises(ZeroDivisionError) as caught:
+        for_all(number=(1, 0))(lambda number: 1 / number).try_cases(1, seed=0)
+    assert caught.value.__notes__ == ["Arguments: {'number': 0}"]
 
 
 @pytest.mark.ci

@@ -1,4 +1,4 @@
-"""The part of ``rallypoint check`` that tries the rules for workers and the time limits with random arguments."""
+"""The part of ``rallypoint check`` that tries the contracts of the job's rules, the workers' rules and the limits."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CASES_PER_EXAMPLE = 5
 
 
 def check_contracts(examples: int, seed: int) -> Checked:
-    what = "the rules for stopping workers, for hangs and blame, and the time limits keep their contracts"
+    what = "the rules for jobs, for stopping workers, for hangs and blame, and the time limits keep their contracts"
     if not __debug__:
         return Checked(
             [Row("simulation", what, "", NOT_CHECKED, 0, "Python's -O turns their assertions off", JOB.title)]

@@ -1,5 +1,5 @@
-"""Properties of the rules for workers and of the time limits. No process runs here, and no simulation."""
+"""Properties of the rules for jobs and workers, and of the time limits. No process runs here, and no simulation."""
 
-from rallypoint.testing.contracts import limits, workers
+from rallypoint.testing.contracts import job, limits, workers
 
-CONTRACTS = (*workers.CONTRACTS, *limits.CONTRACTS)
+CONTRACTS = (*workers.CONTRACTS, *limits.CONTRACTS, *job.CONTRACTS)

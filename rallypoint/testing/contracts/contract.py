@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+import itertools
+import math
+import random
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import hypothesis
 from hypothesis import HealthCheck, Phase
 from hypothesis import strategies as st
+
+COMBINATIONS_PER_CASE = 50  # Hypothesis takes far longer to draw arguments than a pure function takes to run.
 
 
 @dataclass(frozen=True)
@@ -19,6 +25,8 @@ class Contract:
     about: tuple[str, ...]
     arguments: dict[str, st.SearchStrategy[Any]]
     symbolic: bool = True
+    choices: Mapping[str, Sequence[object]] | None = None
+    """All values of each argument, if they are few. ``try_cases`` then combines them without hypothesis."""
 
     @property
     def name(self) -> str:
@@ -26,6 +34,8 @@ class Contract:
 
     def try_cases(self, count: int, seed: int, *, shrinks: bool = True) -> int:
         """Return how many cases were tried, or raise the property's error with its arguments as a note."""
+        if self.choices is not None:
+            return self._try_combinations(self.choices, COMBINATIONS_PER_CASE * count, seed)
         tried = 0
         phases = [Phase.generate, Phase.shrink] if shrinks else [Phase.generate]
 
@@ -46,3 +56,29 @@ class Contract:
 
         try_case()
         return tried
+
+    def _try_combinations(self, choices: Mapping[str, Sequence[object]], limit: int, seed: int) -> int:
+        """Try all combinations, or a random sample if there are more than ``limit``."""
+        total, generator = math.prod(map(len, choices.values())), random.Random(seed)
+        combinations: Iterable[Sequence[object]] = itertools.product(*choices.values())
+        if total > limit:
+            combinations = ([generator.choice(values) for values in choices.values()] for _ in range(limit))
+        for combination in combinations:
+            arguments = dict(zip(choices, combination, strict=True))
+            try:
+                self.check(**arguments)
+            except Exception as error:
+                vars(error).setdefault("__notes__", []).append(f"Arguments: {arguments}")
+                raise
+        return min(total, limit)
+
+
+def for_all(**values: Sequence[object]) -> Callable[[Callable[..., None]], Contract]:
+    """Make a contract of a function, for all combinations of these values. Its other arguments are False or True."""
+
+    def make_contract(check: Callable[..., None]) -> Contract:
+        choices = {**dict.fromkeys(inspect.signature(check).parameters, (False, True)), **values}
+        arguments = {name: st.sampled_from(some) for name, some in choices.items()}
+        return Contract(check, (), arguments, symbolic=False, choices=choices)
+
+    return make_contract

@@ -1,0 +1,370 @@
+"""What happens between a rendezvous and the start of the workers: the exchange, the port and the address."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rallypoint.model.job import FAILED, SUCCEEDED, planning
+from rallypoint.model.job.assignments import Address, Application, Assignment, LastRound
+from rallypoint.model.job.evidence import Evidence, Failure
+from rallypoint.model.job.fates import Fates
+from rallypoint.model.job.fencing import GivenPort
+from rallypoint.model.job.machine import actions as do
+from rallypoint.model.job.machine import events, life, phases
+from rallypoint.model.job.machine.events import Assigned, Failed
+from rallypoint.model.job.machine.state import NodeState
+from rallypoint.model.job.machine.values import Meeting, Problem, Trouble
+from rallypoint.model.job.ranks import Offer, Ranks
+from rallypoint.model.job.record import (
+    ADDRESS_UNREACHABLE,
+    FINISHING,
+    INTERRUPTED,
+    REGROUPING,
+    RUNNING,
+    SUSPECTED,
+    WITHDRAWN,
+    Record,
+    roll_call,
+)
+from rallypoint.model.job.rules import Rules
+from rallypoint.testing.contracts.contract import for_all
+from rallypoint.testing.contracts.job.scripted import (
+    ADDRESS,
+    LIMITS,
+    MEMBER_IDS,
+    MEMBERS,
+    OUTAGE,
+    RECORD,
+    ROSTER,
+    START_TIME,
+    Play,
+    make_assignment,
+    make_member,
+    make_node,
+    make_round,
+)
+from rallypoint.testing.contracts.job.waiting import FULL, start_regrouping
+
+RANKS = Ranks(1, 3, 1, 3, 1, 3)
+INTERRUPTION = Problem(Trouble.INTERRUPTED)
+EXCHANGE: dict[type[do.Action], events.Event] = {
+    do.OpenExchange: events.ExchangeOpened("new ticket", "a"),
+    do.ExchangeAsPyTorch: events.RanksExchanged(RANKS),
+    do.CheckOffers: events.OffersChecked(are_present=True),
+}
+
+
+def meet(rank: int) -> Meeting:
+    return Meeting(7, rank, 3, ADDRESS)
+
+
+def enter(node: NodeState, rank: int = 1, **script: Any) -> Play:
+    return Play(phases.Entering(phases.Joining(), meet(rank)), node, answers=dict(EXCHANGE), **script)
+
+
+def start(node: NodeState, assignment: Assignment, meeting_rank: int = 1, **script: Any) -> Play:
+    assert assignment.ranks is not None
+    round = make_round(assignment.ranks.group_rank, assignment.record)
+    entering = phases.Entering(phases.Joining(), meet(meeting_rank))
+    return Play(phases.Starting(round, entering, assignment), node, record=assignment.record, **script)
+
+
+def apply_as_members(**fields: Any) -> tuple[Application, ...]:
+    offers = (Offer(member, known=RECORD, last_rank=rank, **fields) for rank, member in enumerate(MEMBERS))
+    return tuple(Application(offer, 1, offer.member.host, offer.member.liveness_port, 0.0) for offer in offers)
+
+
+@for_all(name=("a", "x"), phase=(RUNNING, INTERRUPTED, FAILED), store=("answers", "lacks a member", "is away"))
+def a_newcomer_gives_a_members_place_back_once(name: str, phase: str, store: str, is_outside: bool) -> None:
+    node = make_node(name)._replace(job_id="job").with_place(may_have_to_give_way=is_outside)
+    play = enter(node, record=RECORD._replace(phase=phase), is_reachable=store != "is away")
+    play.script.living = MEMBER_IDS - {"id-c"} if store == "lacks a member" else MEMBER_IDS
+    play.run(phases.Queuing, do.PublishOffer, phases.ShutOut)
+    gives_back = (name, phase, store) == ("x", RUNNING, "answers") and is_outside
+    assert play.did(do.Leave) == gives_back
+    assert isinstance(play.phase, phases.ShutOut) == (phase == FAILED and is_outside and store != "is away")
+    if gives_back:
+        assert play.phase == phases.Queuing(phases.Joining(), is_standby=True)
+        assert play.has_waited(LIMITS.rejoin_s(MEMBERS, 0))
+        assert enter(play.node).run(phases.Queuing).did(do.PublishOffer)
+
+
+@for_all(rank=(0, 1), down_s=(None, 4.0))
+def an_offer_says_how_the_node_stands(rank: int, down_s: float | None, are_present: bool, regroups: bool) -> None:
+    """Only the coordinator looks at all offers, so only it may say that the round is not mixed."""
+    node = make_member()._replace(down_since=down_s and START_TIME - down_s, joining_since=START_TIME - 3)
+    play = start_regrouping(node) if regroups else enter(node, rank)
+    play.script.answers = {**EXCHANGE, do.CheckOffers: events.OffersChecked(are_present)}
+    play.run(do.CollectOffers, event=events.Joined(meet(rank)) if regroups else None)
+    application = play.one(do.PublishOffer).application
+    assert play.one(do.OpenExchange).ticket == ("ticket-a" if regroups else "")
+    assert application.offer.member.ticket == ("ticket-a" if regroups else "new ticket")
+    assert (application.offer.workers_running, application.down_s, application.joining_s) == (regroups, down_s or 0, 3)
+    assert play.one(do.CheckOffers).count == (1 if rank else None)
+    assert play.one(do.AgreeWhetherMixed).proposal == (None if rank and are_present else not are_present)
+    assert play.did(do.CollectOffers) == (rank == 0)
+
+
+@for_all()
+def only_a_regrouping_repeats_a_request_whose_reply_is_lost(regroups: bool) -> None:
+    phase = phases.Exchanging(phases.Joining(), is_coordinator=False, regroup_until=START_TIME if regroups else None)
+    [action] = life.step(phase, events.Returned(), make_member(), START_TIME).actions
+    assert action == (do.RetriedOnce(do.AwaitAssignment(), START_TIME) if regroups else do.AwaitAssignment())
+
+
+@for_all(
+    case=("start", "without a member", "first", "resume", "retry", "lost node", "outsider", "member unawares"),
+    own=(0, 1),
+)
+def the_coordinator_records_its_plan_before_it_tells_anybody(case: str, own: int, is_written: bool) -> None:
+    resumes = case == "resume"
+    applications = apply_as_members(workers_running=case in ("resume", "retry"))
+    applications = (applications[own], applications[1 - own], *applications[2 : 2 if case == "without a member" else 3])
+    record = {"first": Record(), "resume": RECORD._replace(phase=REGROUPING)}.get(case, FULL)
+    living = MEMBER_IDS - {"id-c"} if case == "lost node" else MEMBER_IDS
+    last = LastRound(record, ROSTER, living, roll_call(MEMBERS, living, {}) if resumes else None, (0, 1), Fates())
+    node = {"outsider": make_node(), "member unawares": make_node("a")}.get(case, make_member(own))
+    exchanging = phases.Exchanging(phases.Joining(), True, START_TIME if resumes else None)
+    play = Play(phases.Coordinating(exchanging, applications), node, record=record if is_written else RECORD)
+    play.run(phases.Exchanging, event=events.LastRoundRead(last, "next", 0.0))
+    kinds = [type(action) for _, action in play.performed]
+    assert play.node.place.may_have_to_give_way == (case in ("outsider", "member unawares"))
+    if case in ("lost node", "outsider"):
+        assert kinds == []
+    elif case == "retry":
+        assert not play.did(do.ReplaceRecord, do.WriteRoster, do.DeleteRound)
+        assert {it.action for it in play.one(do.PublishAssignments).assignments} == {planning.RETRY}
+    elif not is_written:
+        assert kinds[-2:] == [do.ReplaceRecord, do.ReadLastRound]
+    else:
+        assert kinds.index(do.WriteRoster) < kinds.index(do.ReplaceRecord) < kinds.index(do.PublishAssignments)
+        assert {it.record for it in play.one(do.PublishAssignments).assignments} == {play.script.record}
+        gone = ("ticket-c",) if case == "without a member" else ()
+        assert play.all(do.DeleteRound) == ([] if case in ("first", "resume") else [do.DeleteRound("round", gone)])
+        assert play.did(do.CloseWorkerStore) == (own != 0 and not resumes)
+
+
+@for_all(
+    action=(planning.START, planning.BENCH, planning.RETRY, planning.REFUSE, planning.EXIT),
+    rank=(0, 1),
+)
+def a_node_follows_its_assignment(
+    action: str, rank: int, runs_other_command: bool, hosts_store: bool, serves_worker_store: bool
+) -> None:
+    record = RECORD._replace(phase=FAILED) if action == planning.EXIT else RECORD
+    assignment = make_assignment(rank) if action == planning.START else Assignment(action, record)
+    node = make_node(link={"hosts_store": hosts_store}, serves_worker_store=serves_worker_store)
+    play = enter(node._replace(tickets=("first", "second")), record=record).run()
+    goals = phases.Starting, phases.Benched, phases.Withdrawing, phases.ShutOut
+    play.run(*goals, event=Assigned(assignment._replace(runs_other_command=runs_other_command)))
+    ends = {planning.BENCH: phases.Benched, planning.RETRY: phases.Withdrawing, planning.EXIT: phases.ShutOut}
+    if action == planning.REFUSE:
+        assert play.trouble is (Trouble.OTHER_COMMAND if runs_other_command else Trouble.INVALID)
+    elif action in ends:
+        assert isinstance(play.phase, ends[action])
+    else:
+        assert isinstance(play.phase, phases.Starting)
+        assert play.phase.round.me.serves == (hosts_store or (rank == 0 and serves_worker_store))
+        assert play.node.member_ticket == "new ticket"
+    if action == planning.BENCH:
+        assert (play.one(do.ForgetEarlierRounds).tickets, play.node.tickets) == (("first", "second"), ("new ticket",))
+
+
+@for_all(standby_s=(0.0, 200.0), problem=(OUTAGE, INTERRUPTION))
+def an_interrupted_exchange_is_repeated_until_join_timeout(standby_s: float, problem: Problem) -> None:
+    """The time as a standby does not count. Each attempt is withdrawn, and the pauses grow."""
+    play = enter(make_node()._replace(tickets=("old ticket",)))
+    play.script.answers[do.AwaitAssignment] = Failed(problem)
+    play.run().wait(standby_s)
+    play.node = play.node._replace(link=play.node.link._replace(standby_until=START_TIME + standby_s))
+    play.script.answers[do.Join] = events.Joined(meet(1))
+    assert play.run(event=events.Joined(meet(1)), until_s=1000).trouble is Trouble.TIMED_OUT
+    assert play.has_waited(standby_s + LIMITS.join_s)
+    assert play.script.reports == {"new ticket": WITHDRAWN}
+    assert len(play.all(do.WriteReport)) == len(play.all(do.PublishOffer)) < LIMITS.join_s
+
+
+@for_all(spent_s=(0.0, 40.0))
+def a_withdrawal_waits_for_the_store_until_the_same_deadline(spent_s: float, has_deadline: bool) -> None:
+    joining = phases.Joining(START_TIME + LIMITS.join_s - spent_s if has_deadline else None)
+    play = Play(phases.Withdrawing(joining, OUTAGE), make_member(), is_reachable=False).run()
+    assert (play.trouble, play.elapsed_s) == (Trouble.UNREACHABLE, LIMITS.join_s - spent_s * has_deadline)
+
+
+@for_all(result=("mixed", 2, 3), unit=(1, 2), job=("has units", "has none", "has ended", "is dead"))
+def a_round_that_breaks_the_unit_starts_no_workers(
+    result: str | int, unit: int, job: str, is_member: bool, does_misfit_exit: bool
+) -> None:
+    """Only a member posts the refusal. A newcomer waits only beside a living job with its own unit."""
+    node = (make_member if is_member else make_node)(rules=Rules(2, 4, unit), link={"is_member": True})
+    node = node._replace(predecessor=RECORD if job == "is dead" else Record())
+    record = RECORD._replace(phase=FAILED) if job == "has ended" else RECORD
+    play = enter(node, record=record, roster=ROSTER._replace(node_unit=1 if job == "has none" else 2)).run()
+    play.script.answers[do.ReadMembership] = events.MembershipRead(does_misfit_exit, has_waiting_nodes=False)
+    event = Assigned(make_assignment(1, result)) if isinstance(result, int) else events.FoundMixed(RANKS)
+    play.run(phases.Starting, phases.Mixed, phases.Withdrawing, phases.Stopping, event=event)
+    is_broken, may_wait = unit == 2 and result != 2, is_member or job == "has units"
+    assert isinstance(play.phase, phases.Starting | phases.Mixed) != is_broken
+    assert isinstance(play.phase, phases.Withdrawing) == (is_broken and (is_member or (may_wait and does_misfit_exit)))
+    assert play.has_waited(LIMITS.grace_s if is_broken and may_wait and not does_misfit_exit else 0)
+    assert len(play.all(do.PostRefusal)) == (len(play.all(do.ReadMembership)) if is_member else 0)
+    assert play.did(do.RefuseAddress) == (is_broken and is_member)
+
+
+@for_all(change=("none", "closed", "broken", "a finished member has left", "all have left", "outage"))
+def a_benched_node_waits_until_the_round_is_over(change: str) -> None:
+    play = Play(phases.Benched(), make_member()).run(until_s=1)
+    script = play.script
+    script.is_closed, script.is_reachable = change == "closed", change != "outage"
+    if change.endswith("left"):
+        script.record = RECORD._replace(phase=FINISHING)
+    if change.endswith(("left", "broken")):
+        script.living = frozenset() if change == "all have left" else MEMBER_IDS - {"id-c"}
+    play.run(phases.Queuing, until_s=3 * LIMITS.join_s if change == "outage" else 2)
+    is_over = change in ("closed", "broken", "all have left")
+    assert (play.phase == phases.Queuing(phases.Joining(), is_standby=True)) == is_over
+    assert [watch.is_on for watch in play.all(do.WatchAsStandby)] == ([True, False] if is_over else [True])
+    assert play.node.place.round_id == ""
+    assert change != "outage" or (play.trouble is Trouble.UNREACHABLE and play.has_waited(1 + LIMITS.join_s))
+
+
+@for_all(
+    problem=(OUTAGE, INTERRUPTION, Problem(Trouble.TIMED_OUT)),
+    obstacle=("none", "the join has failed", "finished", "failed workers", "round is over", "outage"),
+)
+def a_regrouping_is_repeated_while_the_workers_are_well(problem: Problem, obstacle: str) -> None:
+    node = make_member()._replace(known=RECORD)
+    play = Play(phases.Regrouping(SUCCEEDED if obstacle == "finished" else RUNNING), node).run()
+    play.script.record = RECORD._replace(phase=INTERRUPTED if obstacle == "round is over" else REGROUPING)
+    play.script.is_reachable = obstacle != "outage"
+    if obstacle == "failed workers":
+        play.script.answers[do.ExamineWorkers] = events.WorkersExamined(Evidence(Failure()), was_killed=False)
+    play.wait(5)
+    failed = Failed(problem, do.Rejoin(1) if obstacle == "the join has failed" else do.AwaitAssignment())
+    play.run(do.RestartWorkers, event=failed)
+    may_pass = problem.kind is not Trouble.TIMED_OUT
+    assert play.has_waited(LIMITS.grace_s if may_pass and obstacle == "outage" else 5)
+    if may_pass and obstacle == "none":
+        assert play.all(do.Rejoin)[1:] == [do.Rejoin(LIMITS.grace_s - 5)]
+    else:
+        assert play.did(do.RestartWorkers)
+        play.script.is_reachable = True
+        assert play.run().script.reports == {"ticket-a": WITHDRAWN}
+
+
+@for_all(action=(planning.RESUME, planning.RETRY, planning.START))
+def only_a_resumption_keeps_the_workers(action: str, exits_fatally: bool) -> None:
+    play = start_regrouping(make_member())
+    play.script.answers[do.RestartWorkers] = events.WorkersStopped(True, Failure() if exits_fatally else None)
+    play.run(phases.Running, event=Assigned(make_assignment(action=action)))
+    assert isinstance(play.phase, phases.Running) == (action == planning.RESUME) != play.did(do.RestartWorkers)
+    assert play.script.record.is_fatal == (exits_fatally and action != planning.RESUME)
+
+
+@for_all(phase=(RUNNING, FINISHING, SUSPECTED, FAILED), delay=("none", "long", "devices"), attempt=(None, 4))
+def workers_start_only_in_a_round_that_goes_on(
+    phase: str, delay: str, attempt: int | None, is_stale: bool, serves_worker_store: bool
+) -> None:
+    """After any delay the node reads the record again, which also renews the lifetime."""
+    node = make_member(1, serves_worker_store=serves_worker_store)
+    assignment = make_assignment(1, record=RECORD._replace(restarts=1), attempt=attempt)
+    play = start(node, assignment, living=MEMBER_IDS - {"id-c"} if is_stale else MEMBER_IDS)
+    play.script.record = RECORD._replace(phase=phase)
+    play.wait(0.6 * LIMITS.outage_s if delay == "long" else 0.4 * LIMITS.outage_s)
+    goals = phases.Running, phases.Withdrawing, phases.ShutOut
+    if delay == "devices":
+        play.script.answers[do.CheckDevices] = events.DevicesChecked("a device is busy")
+        play.run(*goals, until_s=LIMITS.outage_s).script.answers.clear()
+        assert play.count_lines("a device is busy") == 1
+    if not isinstance(play.phase, goals):
+        play.run(*goals)
+    goes_on = not is_stale and (delay == "none" or phase in (RUNNING, FINISHING))
+    assert play.did(do.StartWorkers) == play.node.has_had_workers == goes_on
+    assert isinstance(play.phase, phases.ShutOut) == (phase == FAILED and delay != "none")
+    assert play.did(do.Connect) == serves_worker_store
+    for started in play.all(do.StartWorkers):
+        assert (started.start.attempt, started.start.failures, started.start.address) == (attempt or 1, 1, ADDRESS)
+        assert started.start.kill_time == play.node.renewed_at + LIMITS.kill_s
+        assert play.node.stop_time > START_TIME + play.elapsed_s + LIMITS.outage_s / 2
+
+
+@for_all(
+    proof=("none", "all have stopped", "all had stopped", "all are back"),
+    listed_by=("the store", "the offers", "nobody"),
+    meeting_rank=(0, 1),
+)
+def a_single_port_is_used_again_only_when_no_worker_can_connect(
+    proof: str, listed_by: str, meeting_rank: int, states_lifetime: bool
+) -> None:
+    old = GivenPort(1, "earlier", "a", ADDRESS.port, 4.0, 3)
+    node = make_member()
+    stopped_rounds = ("earlier", "") if proof == "all had stopped" else ()
+    assignment = make_assignment(
+        stopped_round="earlier" * (proof == "all have stopped"), lifetime=7.0 * states_lifetime
+    )
+    play = start(node._replace(ports=node.ports._replace(stopped_rounds=stopped_rounds)), assignment, meeting_rank)
+    known = Record(round_id="earlier" if proof == "all are back" else "")
+    applications = tuple(
+        it._replace(offer=it.offer._replace(known=known), ports=(old,) if listed_by == "the offers" else ())
+        for it in apply_as_members()
+    )
+    play.script.ports = (old,) if listed_by == "the store" else ()
+    play.script.answers[do.CollectOffers] = events.OffersCollected(applications)
+    play.script.allowed_ports = (ADDRESS.port,)
+    play.run(do.PublishAddress)
+    waits = proof == "none" and listed_by != "nobody"
+    assert play.has_waited(old.lifetime if waits else 0)
+    assert play.count_lines("allow more ports") == play.did(do.CloseWorkerStore) == waits
+    assert play.all(do.OpenWorkerStore)[0].opened == (ADDRESS.port if meeting_rank == 0 else None)
+    lifetime_s = 1.01 * (7.0 if states_lifetime else LIMITS.lifetime_s)
+    assert play.script.ports == (GivenPort(2, "round", "a", ADDRESS.port, lifetime_s, 3),)
+
+
+@for_all(round=(1, 2))
+def rank_0_lists_its_port_before_it_publishes_it(round: int, is_listed: bool, loses_race: bool) -> None:
+    """The offers are read only if the list of a later round is lost."""
+    listed = (GivenPort(1, "earlier", "b", ADDRESS.port, 4.0),) if is_listed else ()
+    play = start(make_member(), make_assignment(record=RECORD._replace(round=round)), ports=listed)
+    play.script.answers[do.CollectOffers] = events.OffersCollected(apply_as_members())
+    if loses_race:
+        play.script.answers[do.ReplacePorts] = events.PortsReplaced(listed, is_written=False)
+        del play.run(do.ReplacePorts).script.answers[do.ReplacePorts]
+    published = play.run(do.PublishAddress).one(do.PublishAddress)
+    assert published.address == Address("a", ADDRESS.port + is_listed)
+    assert published.ports == play.script.ports == play.node.ports.in_use
+    assert published.ports[:-1] == listed
+    assert play.did(do.CollectOffers) == (round > 1 and not is_listed)
+
+
+@for_all(rank=(0, 1), low=(2, 3))
+def only_a_node_that_has_never_reached_a_living_rank_0_blames_the_address(
+    rank: int, low: int, has_had_workers: bool, does_rank_0_answer: bool
+) -> None:
+    node = make_member(rank, rules=Rules(low, 3))._replace(has_had_workers=has_had_workers)
+    play = start(node, make_assignment(rank, record=RECORD._replace(job_id="round")))
+    play.script.answers[do.Connect] = events.ConnectionFailed("refused")
+    goals = phases.Stopping, phases.Withdrawing
+    play.run(*goals, event=events.AddressKnown(ADDRESS, ()), until_s=LIMITS.connect_s - 0.5)
+    assert not play.did(do.Log)
+    if isinstance(play.run(*goals, do.UpdateRecord).phase, phases.Probing):
+        assert play.script.record.probed == 0
+        play.script.record = play.script.record._replace(probed=None if does_rank_0_answer else 0)
+    if not isinstance(play.phase, goals):
+        play.run(*goals)
+    is_blamed = not has_had_workers and (rank == 0 or does_rank_0_answer)
+    assert isinstance(play.phase, phases.Stopping) == is_blamed
+    assert play.has_waited((LIMITS.partition_s if rank else LIMITS.own_address_s) if is_blamed else LIMITS.join_s)
+    assert (play.script.record.cause == ADDRESS_UNREACHABLE) == (is_blamed and low == 3)
+    assert play.count_lines("--local-addr") == 1
+
+
+@for_all()
+def a_resumption_is_written_again_even_after_the_deadline(resumes: bool) -> None:
+    """After a lost reply, a second plan would find that the round has resumed, and would stop its workers."""
+    record = RECORD._replace(phase=REGROUPING)
+    last = LastRound(record, ROSTER, MEMBER_IDS, roll_call(MEMBERS, MEMBER_IDS, {}), (), Fates())
+    exchanging = phases.Exchanging(phases.Joining(), is_coordinator=True, regroup_until=START_TIME)
+    phase = phases.Coordinating(exchanging, apply_as_members(workers_running=resumes))
+    write = life.step(phase, events.LastRoundRead(last, "next", 0.0), make_member(), START_TIME).actions[-1]
+    assert isinstance(write, do.RetriedOnce)
+    assert (write.until > START_TIME) == resumes

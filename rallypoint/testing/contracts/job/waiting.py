@@ -1,0 +1,393 @@
+"""What a node without workers does from its arrival to a rendezvous, and what it tells the rendezvous."""
+
+from __future__ import annotations
+
+import math
+
+from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.admission import LastCall
+from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.machine import actions as do
+from rallypoint.model.job.machine import events, phases
+from rallypoint.model.job.machine.events import Asked
+from rallypoint.model.job.machine.state import NodeState
+from rallypoint.model.job.machine.values import Problem, Topic, Trouble, Witness
+from rallypoint.model.job.record import (
+    ENDED,
+    FINISHED,
+    FINISHING,
+    INTERRUPTED,
+    MEMBERSHIP_CHANGE,
+    REGROUPING,
+    RUNNING,
+    Record,
+)
+from rallypoint.model.job.roster import Loss, Roster
+from rallypoint.model.job.rules import Rules
+from rallypoint.testing.contracts.contract import for_all
+from rallypoint.testing.contracts.job.scripted import (
+    LIMITS,
+    MEMBER_IDS,
+    MEMBERS,
+    RECORD,
+    ROSTER,
+    START_TIME,
+    Play,
+    make_member,
+    make_node,
+    with_limits,
+)
+
+NOBODY: frozenset[str] = frozenset()
+FULL = RECORD._replace(phase=INTERRUPTED, expected=3, admitted=())
+TIMEOUT = Problem(Trouble.TIMED_OUT)
+
+
+def lease(rank: int, attempt: int) -> str:
+    """Return an id of the form that nodes have on etcd, where it changes with each attempt to join."""
+    return f"host-{rank}-{attempt:020}"
+
+
+LEASED = Roster(tuple(member._replace(rendezvous_id=lease(rank, 0)) for rank, member in enumerate(MEMBERS)))
+
+
+def ask(play: Play, topic: Topic, joined: int = 0, joined_ids: frozenset[str] | None = None) -> object:
+    return play.run(event=Asked(topic, joined, joined_ids)).all(do.Reply)[-1].answer
+
+
+def await_end_of_last_call(play: Play, joined: int, joined_ids: frozenset[str] | None = None) -> object:
+    """Ask as the rendezvous does, for as long as the node extends the last call."""
+    while (answer := ask(play, Topic.LAST_CALL, joined, joined_ids)) is LastCall.EXTEND:
+        assert play.elapsed_s < LIMITS.join_s
+        play.wait(0.25)
+    return answer
+
+
+@for_all(phase=("", RUNNING, FINISHING, SUCCEEDED, FAILED), living=(NOBODY, frozenset({"id-y"}), MEMBER_IDS))
+def a_new_node_finds_out_whether_it_follows_another_job(phase: str, living: frozenset[str], is_closed: bool) -> None:
+    """It has come late if the run is closed, or if members that have succeeded are about to close it."""
+    record = RECORD._replace(phase=phase) if phase else Record()
+    play = Play(phases.Arriving(), make_node(), record=record, living=living, is_closed=is_closed).run(phases.Queuing)
+    assert play.node.predecessor == (record if phase in ENDED or not living else Record())
+    assert play.node.came_late == (is_closed or (phase == SUCCEEDED and living == MEMBER_IDS))
+    assert (play.node.has_inspected_machine, play.node.finished_before, play.elapsed_s) == (True, False, 0)
+    assert play.did(do.InspectMachine) == (phase in (RUNNING, FINISHING))
+    assert phase or not play.did(do.ReadRound)
+    assert play.phase == phases.Queuing(phases.Joining(), is_standby=False)
+
+
+@for_all()
+def without_the_store_a_second_call_counts_as_late(ran_before: bool, store_outlives_job: bool) -> None:
+    node = make_node(ran_before=ran_before, store_outlives_job=store_outlives_job)
+    play = Play(phases.Arriving(), node, is_reachable=False).run()
+    assert (play.node.came_late, play.node.has_inspected_machine) == (ran_before and store_outlives_job, False)
+    assert play.one(do.Join)
+
+
+@for_all(phase=(RUNNING, FINISHING, INTERRUPTED), fault=("none", "command", "argument", "losses", "has finished"))
+def a_running_job_turns_a_misfit_away_before_it_joins(phase: str, fault: str) -> None:
+    command = {"command": ("other", "a"), "argument": ("train", "b")}.get(fault, ("train", "a"))
+    node = make_node(launch=Launch("r", command), label="host-c" if fault == "has finished" else "host-x")
+    losses = tuple(Loss("host-x", f"x{age}", -age) for age in range(3 if fault == "losses" else 2))
+    roster = Roster(MEMBERS, (Launch("r", ("train", "a")),), losses=losses)
+    play = Play(phases.Arriving(), node, record=RECORD._replace(phase=phase, restarts=1), roster=roster)
+    play.script.reports, play.script.living = {"ticket-c": FINISHED}, MEMBER_IDS - {"id-c"}
+    troubles = {"command": Trouble.OTHER_COMMAND, "losses": Trouble.INVALID} if phase == RUNNING else {}
+    assert play.run().trouble is troubles.get(fault)
+    assert play.did(do.Join) == (play.trouble is None)
+    assert play.node.finished_before == (fault == "has finished" and phase == FINISHING)
+
+
+@for_all(options=((2, 3, 1), (2, 4, 1), (2, 3, 3), (0, 0, None)), job=("lives", "was killed", "is dead", "has ended"))
+def other_options_are_an_error_only_beside_a_living_job(options: tuple[int, int, int | None], job: str) -> None:
+    roster = ROSTER._replace(min_nodes=options[0], max_nodes=options[1], node_unit=options[2])
+    record = RECORD._replace(phase=FAILED) if job == "has ended" else RECORD
+    play = Play(phases.Arriving(), make_node(link={"slack_s": 1.0}), record=record, roster=roster)
+    play.script.living = NOBODY if job == "is dead" else MEMBER_IDS
+    settle_s = LIMITS.settle_s + 1
+    differs = options[2] is not None and options != (2, 3, 1) and job != "has ended"
+    if job == "was killed" and differs:
+        play.run(until_s=LIMITS.heartbeat_s / 2).script.living = NOBODY
+    play.run()
+    assert play.trouble is (Trouble.INVALID if differs and job == "lives" else None)
+    waits_s = {"lives": LIMITS.heartbeat_s, "was killed": LIMITS.heartbeat_s / 2 - 0.25}
+    assert play.has_waited(waits_s.get(job, 0) + settle_s if differs else 0)
+    assert (play.node.predecessor == record) == (job in ("is dead", "has ended") or (differs and job == "was killed"))
+
+
+@for_all(
+    label=("host-a", "host-x", "127.0.0.2"),
+    address=("10.0.0.1", "10.0.0.2", "127.0.0.1"),
+    port=("held", "free", "mine", "unknown"),
+)
+def only_a_free_port_on_the_same_machine_proves_an_end(label: str, address: str, port: str, is_itself: bool) -> None:
+    """The machine is the same if both its name and its address are, or if both nodes are on the loopback."""
+    member = MEMBERS[0]._replace(host=address, liveness_port=0 if port == "unknown" else 7000)
+    node = make_node("a" if is_itself else "x", label=label, liveness_port=7000 if port == "mine" else 7001)
+    play = Play(phases.Arriving(), node, roster=Roster((member,)))
+    play.script.addresses, play.script.free_ports = frozenset({"10.0.0.1"}), frozenset({0, 7000 * (port == "free")})
+    is_local = (label, address) in (("host-a", "10.0.0.1"), ("127.0.0.2", "127.0.0.1"))
+    has_ended = is_local and port in ("free", "mine") and not is_itself
+    assert play.run().all(do.MarkDead) == ([do.MarkDead("ticket-a", is_proved=True)] if has_ended else [])
+
+
+@for_all(members=(2, 3), health_check_s=(0.0, 5.0))
+def the_health_command_runs_before_a_round_unless_that_would_miss_it(
+    members: int, health_check_s: float, is_standby: bool, is_reachable: bool, is_healthy: bool
+) -> None:
+    node = with_limits(make_node(), health_check_s=health_check_s)
+    play = Play(phases.Queuing(phases.Joining(), is_standby), node, is_reachable=is_reachable)
+    if is_reachable:
+        play.script.answers[do.CountMembers] = events.MembersCounted(members)
+    if not is_healthy:
+        play.script.answers[do.CheckHealth] = events.Failed(Problem(Trouble.UNHEALTHY))
+    is_checked = health_check_s > 0 and not (is_standby and is_reachable and members < 3)
+    assert len(play.run().all(do.CheckHealth)) == is_checked
+    assert play.trouble is (Trouble.UNHEALTHY if is_checked and not is_healthy else None)
+    assert play.has_waited(LIMITS.settle_s if is_standby and not is_reachable and play.trouble is None else 0)
+
+
+@for_all(
+    who=("member", "admitted", "outsider", "outsider without a lease"),
+    phase=(RUNNING, INTERRUPTED, REGROUPING),
+    slack_s=(0.0, 3.0),
+)
+def a_node_stays_out_while_the_members_may_need_all_places(
+    who: str, phase: str, slack_s: float, is_standby: bool, do_members_live: bool
+) -> None:
+    link = {"slack_s": slack_s}
+    node = make_member(link=link) if who == "member" else make_node(link=link)
+    record = FULL._replace(phase=phase, admitted=("id-x",) if who == "admitted" else ())
+    living = (MEMBER_IDS if do_members_live else NOBODY) | ({"id-x"} if who != "outsider without a lease" else NOBODY)
+    play = Play(phases.Queuing(phases.Joining(), is_standby), node, record=record, living=living).run()
+    waits_s = 0.0
+    if who.startswith("outsider") and phase != RUNNING:
+        rejoin_s = LIMITS.rejoin_s(MEMBERS, 0) if do_members_live else LIMITS.settle_s
+        waits_s = (LIMITS.return_s if phase == REGROUPING else rejoin_s) + slack_s
+    elif who == "outsider" and is_standby:
+        waits_s = LIMITS.settle_s + slack_s
+    assert play.has_waited(waits_s)
+    assert play.count_lines("places are reserved") == (waits_s > 0 and phase == INTERRUPTED and not is_standby)
+    assert (play.node.place.seen_alive == "round") == is_standby
+    assert ask(play, Topic.GIVING_WAY) is False
+
+
+@for_all(change=("a vacancy", "the next round", "the end", "an outage"))
+def a_node_that_stays_out_follows_the_record(change: str, is_standby: bool) -> None:
+    play = Play(phases.Queuing(phases.Joining(), is_standby), make_node(), record=FULL, living=MEMBER_IDS | {"id-x"})
+    changed_s = play.run(until_s=1).elapsed_s
+    records = {"a vacancy": FULL._replace(admitted=None), "the next round": RECORD._replace(round_id="next")}
+    play.script.record = records.get(change, RECORD._replace(phase=FAILED))
+    play.script.is_reachable = change != "an outage"
+    play.run()
+    assert play.trouble is (Trouble.CLOSED if change == "the end" else None)
+    is_patient = change == "an outage" or (change == "the next round" and is_standby)
+    assert play.has_waited(changed_s + LIMITS.settle_s - 0.25) if is_patient else play.elapsed_s == changed_s
+
+
+@for_all(slack_s=(0.0, 5.0))
+def a_standby_lets_the_members_be_first_on_a_new_store(
+    slack_s: float, is_empty: bool, has_outlived_store: bool, is_standby: bool
+) -> None:
+    node = make_node(link={"has_outlived_store": has_outlived_store, "slack_s": slack_s})
+    play = Play(phases.Queuing(phases.Joining(), is_standby), node, record=Record() if is_empty else RECORD).run()
+    assert play.has_waited(LIMITS.return_s + slack_s if is_empty and has_outlived_store and is_standby else 0)
+
+
+@for_all(name=("a", "x"), first=(RECORD, Record()), later=(RECORD, FULL, RECORD._replace(phase=SUCCEEDED)))
+def a_joining_node_gives_way_if_the_places_are_reserved_meanwhile(name: str, first: Record, later: Record) -> None:
+    """Node a is a member without knowing it. A node that has found no job asks the store no more."""
+    play = Play(phases.Queuing(phases.Joining(), is_standby=False), make_node(name), record=first).run()
+    assert ask(play, Topic.GIVING_WAY) is False
+    play.script.record = later
+    answer = ask(play, Topic.GIVING_WAY)
+    if first == RECORD and later.phase in ENDED:
+        assert isinstance(answer, Problem)
+        assert (answer.kind, answer.outcome) == (Trouble.JOB_ENDED, later.phase)
+    else:
+        assert answer is (first == RECORD and later == FULL and name == "x")
+
+
+@for_all()
+def a_standby_queues_again_when_its_turn_comes(is_full: bool) -> None:
+    play = Play(phases.Joining(), make_node(), record=FULL if is_full else FULL._replace(admitted=None))
+    assert ask(play, Topic.TURN) is None
+    assert play.has_waited(LIMITS.rejoin_s(MEMBERS, 0) if is_full else 0)
+    assert not play.did(do.Log)
+
+
+@for_all(end=("lifetime", "proof", "itself", "no roster", "answer", "another node", "outage"))
+def a_takeover_needs_proof_or_the_whole_lifetime(end: str, is_predecessor: bool, has_inspected: bool) -> None:
+    """A member that answers shows that its job is not the predecessor of this node's."""
+    doubted = RECORD._replace(doubt="token")
+    node = make_node("a" if end == "itself" else "x")
+    node = node._replace(predecessor=RECORD if is_predecessor else Record(), has_inspected_machine=has_inspected)
+    play = Play(phases.Joining(), node, record=doubted, roster=Roster() if end == "no roster" else ROSTER)
+    script, first_s = play.script, play.run(phases.Queuing, until_s=1).elapsed_s
+    assert play.did(do.InspectMachine) != has_inspected
+    if isinstance(play.phase, phases.Doubting):
+        script.stopped = (1,) if end in ("proof", "another node") else ()
+        script.record = RECORD if end in ("answer", "another node") else doubted
+        script.is_reachable = end != "outage"
+        play.run(phases.Queuing)
+    waits_s = {"lifetime": 1.01 * LIMITS.lifetime_s, "outage": 1 + LIMITS.join_s, "itself": 0, "no roster": 0}
+    assert play.has_waited(waits_s.get(end, first_s))
+    marked = {"lifetime": [member.ticket for member in MEMBERS], "itself": ["ticket-a"]}
+    assert [mark.ticket for mark in play.all(do.MarkStopped)] == marked.get(end, [])
+    assert len(play.all(do.Leave)) == play.count_lines("may still be running") == (first_s > 0)
+    assert (play.node.predecessor == RECORD) == (is_predecessor and end != "answer")
+    if end == "outage":
+        assert (play.trouble, script.record) == (Trouble.UNREACHABLE, doubted)
+    else:
+        assert (play.phase, script.record) == (phases.Queuing(phases.Joining(), is_standby=True), RECORD)
+
+
+@for_all(waited_s=(1.0, LIMITS.lifetime_s, 1.02 * LIMITS.lifetime_s))
+def a_standby_remembers_a_round_that_the_store_has_lost_for_its_lifetime(
+    waited_s: float, is_empty: bool, has_witnessed: bool
+) -> None:
+    witness = Witness("round", MEMBERS, START_TIME - 500) if has_witnessed else Witness()
+    play = Play(phases.Joining(), make_node(link={"witness": witness}), record=Record() if is_empty else RECORD).run()
+    play.wait(waited_s)
+    play.run(event=events.Entered())
+    is_forgotten = is_empty and waited_s > 1.01 * LIMITS.lifetime_s
+    assert play.node.witnessed_round == ("round" if has_witnessed and not is_forgotten else "")
+
+
+@for_all(restarts=(0, 1), living=(None, 1, 2), join_s=(50.0, 100.0))
+def a_job_without_a_restart_waits_only_for_its_survivors(restarts: int, living: int | None, join_s: float) -> None:
+    known = RECORD._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, expected=2, restarts=restarts)
+    play = Play(phases.Joining(), with_limits(make_member(), join_s=join_s)._replace(known=known))
+    play.script.answers[do.JoinBriefly] = events.JoinAbandoned(living)
+    is_brief = restarts == 1 and LIMITS.survivors_s < join_s
+    assert play.run().did(do.JoinBriefly) == is_brief
+    assert all(0 < it.count_after_s < it.seconds == LIMITS.survivors_s for it in play.all(do.JoinBriefly))
+    assert play.trouble is (Trouble.TIMED_OUT if is_brief and living == 1 else None)
+
+
+@for_all(phase=(RUNNING, FAILED))
+def a_timeout_counts_unless_a_takeover_has_kept_the_others_away(phase: str, is_doubted: bool) -> None:
+    play = Play(phases.Joining(), make_node()).run()
+    play.script.record = RECORD._replace(phase=phase, doubt="token" if is_doubted else "")
+    play.run(phases.Doubting, event=events.Failed(TIMEOUT, do.Join()))
+    assert play.trouble is (None if is_doubted and phase == RUNNING else Trouble.TIMED_OUT)
+
+
+@for_all(
+    third=("is here", "still stops", "has a new lease", "has no lease", "was lost"),
+    owner=("member", "member after an outage", "stranger"),
+    slack_s=(0.0, 2.0),
+)
+def a_last_call_waits_for_every_member_that_lives(third: str, owner: str, slack_s: float, has_ids: bool) -> None:
+    """Only a node that knows the round and has had no outage takes a member without a lease for lost."""
+    link = {"node_id": lease(0, 1), "slack_s": slack_s, "had_outage": owner == "member after an outage"}
+    node = make_node(link=link) if owner == "stranger" else make_member(link=link)
+    joined = frozenset(lease(rank, 1) for rank in range(3 if third == "is here" else 2))
+    leases = {"still stops": {lease(2, 0)}, "has a new lease": {lease(2, 1)}}
+    record = RECORD._replace(
+        phase=INTERRUPTED, missing=(2,) * (third == "was lost"), expected=3 - (third == "was lost")
+    )
+    record = record._replace(admitted=(lease(0, 1),))
+    play = Play(phases.Joining(), node, record=record, roster=LEASED, living=joined | leases.get(third, set()))
+    answer = await_end_of_last_call(play, len(joined), joined if has_ids else None)
+    if third in ("is here", "was lost"):
+        assert (answer, play.elapsed_s) == (LastCall.END, 0)
+    else:
+        is_stopping = third == "still stops" or (third == "has a new lease" and has_ids)
+        assert play.has_waited((LIMITS.rejoin_s(MEMBERS, 0) if is_stopping else LIMITS.settle_s) + slack_s)
+        assert answer is (LastCall.END if (third, owner) == ("has no lease", "member") else LastCall.AS_CONFIGURED)
+    assert (play.node.place.seen_alive == "round") == (third == "still stops")
+    assert len(play.all(do.ReadRound)) == 1
+
+
+def start_regrouping(node: NodeState, **script: object) -> Play:
+    return Play(phases.Regrouping(RUNNING), node._replace(known=RECORD, last_rank=0), **script).run()
+
+
+@for_all(joined=(2, 3), expected=(3, 4), lifetime_left_s=(10.0, 17.0), slack_s=(0.0, 1.0))
+def a_regrouping_waits_for_members_and_gives_up_on_newcomers_in_time(
+    joined: int, expected: int, lifetime_left_s: float, slack_s: float, has_ids: bool
+) -> None:
+    node = make_member(link={"slack_s": slack_s})._replace(renewed_at=START_TIME + lifetime_left_s - LIMITS.outage_s)
+    ids = frozenset(lease(rank, 1) for rank in range(joined))
+    record = RECORD._replace(phase=REGROUPING, expected=expected)
+    play = start_regrouping(node, record=record, roster=LEASED, living=ids)
+    seconds = play.one(do.Rejoin).seconds
+    assert seconds == lifetime_left_s
+    assert ask(play, Topic.MEMBERS, joined, ids if has_ids else None) is (joined < expected)
+    answer = await_end_of_last_call(play, joined, ids if has_ids else None)
+    settle_s = LIMITS.settle_s + slack_s
+    if joined < 3:
+        assert (answer, play.has_waited(LIMITS.return_s + slack_s + settle_s)) == (LastCall.AS_CONFIGURED, True)
+    else:
+        assert (answer, play.has_waited(0 if expected == 3 else seconds - settle_s)) == (LastCall.END, True)
+    assert ask(play, Topic.MEMBERS, joined, ids if has_ids else None) is False
+
+
+@for_all(name=("a", "x"), unit=(1, 2), phase=(REGROUPING, RUNNING), members=(2, 3), expected=(3, 4, 5))
+def a_left_over_node_does_not_stand_in_for_a_member(
+    name: str, unit: int, phase: str, members: int, expected: int, has_ids: bool, is_outside: bool
+) -> None:
+    """It holds the round open after each arrival. Without ids, it can only count the nodes."""
+    node = make_node(name, rules=Rules(2, 6, unit), link={"slack_s": 2.0}).with_place(may_have_to_give_way=is_outside)
+    ids = frozenset(lease(rank, 1) for rank in (9, *range(members))) if has_ids else None
+    play = Play(phases.Joining(), node, record=RECORD._replace(phase=phase, expected=expected), roster=LEASED)
+    is_left_over = name == "x" and unit > 1 and phase == REGROUPING and is_outside
+    waits = is_left_over and (members < 3 or (not has_ids and members + 1 < expected))
+    assert ask(play, Topic.MEMBERS, members + 1, ids) is waits
+    assert play.did(do.ReadRecord) == (unit > 1 and is_outside)
+    play.wait(LIMITS.return_s + 1)
+    assert ask(play, Topic.MEMBERS, members + 1, ids) is waits
+    play.wait(2)
+    assert ask(play, Topic.MEMBERS, members + 1, ids) is False
+    assert ask(play, Topic.MEMBERS, 1, ids and frozenset({lease(9, 1)})) is is_left_over
+
+
+@for_all(
+    topic=(Topic.LAST_CALL, Topic.MEMBERS, Topic.WAITING_NODES, Topic.GIVING_WAY),
+    before=("nothing", "extended", "ended", "extended, then a round runs", "regroups"),
+)
+def without_the_store_a_joining_node_keeps_its_place_and_its_patience(topic: Topic, before: str) -> None:
+    node = make_member().with_place(may_have_to_give_way=True)
+    play = start_regrouping(node) if before == "regroups" else Play(phases.Joining(), node, record=FULL)
+    if before.startswith("e"):
+        play.script.roster = Roster() if before == "ended" else ROSTER
+        assert ask(play, Topic.LAST_CALL, 3) is (LastCall.END if before == "ended" else LastCall.EXTEND)
+    if before.endswith("runs"):
+        play.script.record = RECORD
+        assert ask(play, Topic.LAST_CALL, 3) is LastCall.AS_CONFIGURED
+        assert len(play.all(do.ReadLiving)) == 1
+    play.script.is_reachable = False
+    answers = {
+        Topic.LAST_CALL: LastCall.EXTEND if before in ("extended", "regroups") else LastCall.AS_CONFIGURED,
+        Topic.MEMBERS: before == "regroups",
+        Topic.WAITING_NODES: True,
+        Topic.GIVING_WAY: False,
+    }
+    assert ask(play, topic, 1) is answers[topic]
+    assert (play.node.last_call.limit == math.inf) == (before != "regroups")
+
+
+@for_all(joined=range(2, 7), expected=range(2, 7), unit=(1, 2), phase=(INTERRUPTED, REGROUPING))
+def a_round_waits_for_counted_nodes_that_complete_a_unit(joined: int, expected: int, unit: int, phase: str) -> None:
+    rules = Rules(2, 6, unit)
+    play = Play(phases.Joining(), make_member(rules=rules), record=RECORD._replace(phase=phase, expected=expected))
+    would_grow = rules.round_size(expected) > rules.round_size(joined)
+    assert ask(play, Topic.WAITING_NODES, joined) is (would_grow and phase == INTERRUPTED)
+
+
+@for_all(job_id=("job", "other"))
+def a_node_joins_no_round_once_its_own_job_has_ended(job_id: str, is_predecessor: bool) -> None:
+    """It closes the run, because the members may have failed to."""
+    record = RECORD._replace(phase=SUCCEEDED)
+    node = make_node()._replace(job_id=job_id, predecessor=record if is_predecessor else Record())
+    play = Play(phases.Queuing(phases.Joining(), is_standby=False), node, record=record).run()
+    assert play.did(do.Join) != play.script.is_closed == (job_id == "job" and not is_predecessor)
+
+
+@for_all(round_id=("round", "next"))
+def a_newcomer_goes_on_waiting_only_while_the_same_round_reserves_its_places(round_id: str) -> None:
+    play = Play(phases.Queuing(phases.Joining(), is_standby=False), make_node(), record=FULL)
+    changed_s = play.run(until_s=1).elapsed_s
+    play.script.record = FULL._replace(round_id=round_id, admitted=("id-y",))
+    assert play.run().has_waited(changed_s + (LIMITS.rejoin_s(MEMBERS, 0) if round_id == "round" else 0))
