@@ -14,7 +14,7 @@ from contract import Plant, after, instead
 from rallypoint.model.job import codec, identity, node, planning, ranks
 from rallypoint.model.job import record as records
 from rallypoint.model.job.rules import Rules
-from rallypoint.tla.tools.tables import read
+from rallypoint.tla.tools import tables
 
 
 def edit(found_by: str, place: str, old: str, new: str) -> Plant:
@@ -30,7 +30,7 @@ def edit(found_by: str, place: str, old: str, new: str) -> Plant:
     return Plant(function, "__code__", f"{old} -> {new}", make, found_by)
 
 
-_EDITS = read(Path(__file__).with_name("job_edits.toml"))
+_EDITS = tables.read(Path(__file__).with_name("job_edits.toml"))
 _ALWAYS, _NEVER = instead(lambda *_, **__: True), instead(lambda *_, **__: False)
 _STREAK, _TEXT, _IDLE = (
     "only_repeated_failures_make_a_streak",

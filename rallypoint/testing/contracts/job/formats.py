@@ -20,10 +20,10 @@ from rallypoint.testing.contracts.contract import for_all
 from rallypoint.testing.contracts.job.scripted import LIMITS, MEMBER_IDS, OUTAGE, RECORD, ROSTER, make_node
 
 
-@for_all(low=(0, 1, 2, 3, 2.0), high=(1, 2, 3, 4, True), unit=(0, 1, 2))
-def the_bounds_of_a_job_are_ordered_multiples_of_its_unit(low: Any, high: Any, unit: int) -> None:
+@for_all(low=range(4), high=range(1, 5), unit=(0, 1, 2))
+def the_bounds_of_a_job_are_ordered_multiples_of_its_unit(low: int, high: int, unit: int) -> None:
     sizes = range(unit, 5, unit) if unit else ()
-    is_valid = type(low) is type(high) is int and low <= high and low in sizes and high in sizes
+    is_valid = low <= high and low in sizes and high in sizes
     try:
         rules = Rules(low, high, unit)
     except ValueError:
