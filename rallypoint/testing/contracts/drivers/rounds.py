@@ -1,0 +1,225 @@
+"""The contracts of what an agent concludes about a round's workers and logs. The workers here are only data."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Collection
+from contextlib import ExitStack
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
+from torch.distributed.launcher import api as launcher
+
+from rallypoint.impl.agent import elastic_agent, patches
+from rallypoint.impl.agent.patches import replaced
+from rallypoint.impl.workers import hangs, workers
+from rallypoint.impl.workers.workers import LocalWorkers
+from rallypoint.model.job.evidence import HUNG, OWN, WAITED, Evidence, Failure
+from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.model.workers.stopping import SIGINT, SIGTERM, Stop
+from rallypoint.testing.contracts.contract import for_all
+from rallypoint.testing.contracts.drivers.isolation import isolated, read_log
+
+FIRST_RANK = 8
+WAITING = WorkerStatus(uses_torch=True, collectives={"0": 50}, is_in_collective=True)
+
+
+class _Node:
+    """Stands for the clock, the workers' store and the processes of two workers, which ignore signals."""
+
+    def __init__(self, patched: ExitStack, hang_timeout: float | None = None) -> None:
+        self.now = 100.0
+        self.counters: Counter[str] = Counter()
+        self.exit_codes: dict[int, int | None] = {}
+        self.statuses = {0: WAITING, 1: WAITING}
+        self.computes = self.has_expired = False
+        self.traceback = ""
+        self.sent: list[tuple[int, int, bool]] = []
+        store = SimpleNamespace(add=self._add, check=lambda keys: keys[0] in self.counters, close=lambda: None)
+        patched.enter_context(replaced(hangs, "TcpStore", lambda *_: store))
+        for module in hangs, workers:
+            patched.enter_context(replaced(module, "time", SimpleNamespace(monotonic=lambda: self.now)))
+        os.truncate(".log", 0)
+        processes: Any = self
+        self.workers = LocalWorkers(processes, FIRST_RANK, hangs.WorkerWatch(processes, hang_timeout, ("", 0), set()))
+
+    def _add(self, key: str, amount: int) -> int:
+        self.counters[key] += amount
+        return self.counters[key]
+
+    @property
+    def running(self) -> set[int]:
+        return {0, 1} - self.exit_codes.keys()
+
+    def wait(self, seconds: float, alarms: object = ()) -> None:
+        self.now += seconds
+
+    def read_status(self) -> dict[int, WorkerStatus]:
+        return self.statuses
+
+    def read_samples(self) -> dict[int, Sample]:
+        return {rank: Sample(it, total=Usage(self.now * self.computes)) for rank, it in self.statuses.items()}
+
+    def read_traceback(self, local_rank: int) -> str:
+        return self.traceback
+
+    def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
+        return dict.fromkeys(local_ranks, "stack")
+
+    def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
+        self.sent.append((local_rank, number, spares_children))
+
+    def kill(self) -> None:
+        self.exit_codes |= dict.fromkeys(self.running, -9)
+
+    def catches(self, local_rank: int, number: int) -> bool:
+        return True
+
+    def find_device_holders(self, devices: Collection[str]) -> set[int]:
+        return set()
+
+    def __getattr__(self, name: str) -> Any:
+        """There are no leftovers, alarms or files."""
+        return lambda *_: ()
+
+
+@isolated
+@for_all(situation=["stands", "computes", "peer computes", "peer advances", "no hook", "unreadable", "ends", "is off"])
+def a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen(situation: str) -> None:
+    with ExitStack() as patched:
+        node = _Node(patched, None if situation == "is off" else 4)
+        node.computes = situation == "computes"
+        if situation == "no hook":
+            del node.statuses[1]
+        elif situation == "unreadable":
+            node.statuses[1] = WAITING._replace(is_unreadable=True)
+        while node.now < 150 and not node.workers.has_failed:
+            node.counters[hangs.ACTIVITY_KEY] += situation == "peer computes"
+            node.counters[hangs.PROGRESS_KEY] += situation == "peer advances"
+            node.workers.wait(0.25, is_job_ending=situation == "ends")
+        limit = {"stands": 4, "computes": 40, "peer computes": 40}.get(situation)
+        assert node.workers.has_failed == bool(limit)
+        if limit:
+            assert limit < node.now - 100 <= limit + 1
+            message = f"no collective has advanced for {node.now - 100.25:.1f} s"
+            assert node.workers.first_failure() == Failure(WAITED, FIRST_RANK, None, message)
+        assert (node.counters[hangs.ACTIVITY_KEY] > 9) == ("computes" in situation)
+        is_blind = situation in ("no hook", "unreadable")
+        assert read_log().count("are not watched") == is_blind
+        assert read_log().count("are watched") == (not is_blind and situation != "is off")
+
+
+@isolated
+@for_all(exit_code=[1, -6, -9], known_from=["", "hook", "error file"])
+def a_failed_worker_is_logged_once_and_reported_unless_the_guard_has_struck(
+    exit_code: int, known_from: str, has_expired: bool, has_watchdog_fired: bool
+) -> None:
+    with ExitStack() as patched:
+        node = _Node(patched)
+        node.exit_codes[1], node.has_expired = exit_code, has_expired
+        node.counters.update([hangs.WATCHDOG_KEY] * has_watchdog_fired)
+        if known_from == "hook":
+            node.statuses[1] = WorkerStatus(("KeyError: loss\nmore", "OSError"), is_uncaught=True)
+        elif known_from:
+            node.traceback = "Traceback:\n  step()\nKeyError: loss\n"
+        for _ in range(2):
+            node.workers.wait(0.1)
+        assert node.workers.was_killed == (exit_code < 0 and not has_expired)
+        assert read_log().count(f"rank 9 has failed with exit code {exit_code}") == (not has_expired)
+        assert ("KeyError: loss" in read_log()) == bool(known_from and not has_expired)
+        assert ("step()" in read_log()) == (known_from == "error file" and not has_expired)
+        failure = node.workers.first_failure()
+        assert failure is not None
+        assert failure[1:4] == (9, exit_code, "KeyError: loss" if known_from else "")
+        assert (failure.kind == OWN) == bool(known_from or exit_code == -9)
+        assert (failure.kind == WAITED) == (not known_from and exit_code == -6 and has_watchdog_fired)
+        assert node.workers.find_exit([1]) == (failure if exit_code == 1 else None)
+        assert node.workers.evidence() == Evidence() if has_expired else node.workers.evidence().failure == failure
+
+
+CAUSES = {
+    None: [],
+    Failure(HUNG, 9): [9],
+    Failure(HUNG, 3): [],
+    Failure(OWN, 9): [],
+    Failure(WAITED, 3, is_only_noticed=True): [8, 9],
+}
+"""The root cause, and the ranks of this node whose stacks help to understand it."""
+
+
+@isolated
+@for_all(cause=list(CAUSES), number=[SIGINT, SIGTERM], error=["", "ConnectionResetError", "KeyError"])
+def a_stop_logs_the_stacks_and_whom_it_waits_for(
+    cause: Failure | None, number: int, error: str, is_forwarded: bool
+) -> None:
+    with ExitStack() as patched:
+        node = _Node(patched)
+        node.statuses[1] = WAITING._replace(errors=(error,) if error else (), device="npu")
+        node.workers.stop(Stop(number, 2.5, is_forwarded, has_anything_failed=True), cause, tuple)
+        log = read_log()
+        assert [rank for rank in (3, 8, 9) if f"the stacks of rank {rank}:" in log] == CAUSES[cause]
+        assert log.count("the stacks") == len(CAUSES[cause])
+        is_cleaning_up = error == "ConnectionResetError" and not is_forwarded
+        assert ("for rank 9 to finish handling" if is_cleaning_up else "for ranks 8, 9 to end") in log
+        assert ("Ctrl-C" in log) == (is_forwarded and number == SIGINT)
+        assert sorted(node.sent) == [(0, number, False), (1, number, False)]
+        assert (node.now, node.workers.is_stopped, node.workers.has_failed) == (102.5, True, False)
+        node.workers.close()
+        assert "NPUs" in node.workers.why_devices_are_busy()
+
+
+@isolated
+@for_all(exit_code=[0, 1])
+def the_next_workers_wait_for_npus_only_after_a_failure(exit_code: int, has_device: bool) -> None:
+    with ExitStack() as patched:
+        node = _Node(patched)
+        node.exit_codes, node.statuses[0] = {0: 0, 1: exit_code}, WorkerStatus(device="npu" if has_device else "")
+        node.workers.close()
+        assert bool(node.workers.why_devices_are_busy()) == bool(exit_code and has_device)
+
+
+@isolated
+@for_all(installed=["PyTorch's", "a partial", "ours", "a subclass of ours", "another"])
+def the_launcher_gets_our_agent_unless_the_program_has_chosen_one(installed: str) -> None:
+    os.truncate(".log", 0)
+    before = {
+        "a partial": partial(LocalElasticAgent, exit_barrier_timeout=5),
+        "a subclass of ours": type("Own", (elastic_agent.RallypointAgent,), {}),
+        "another": type("Other", (LocalElasticAgent,), {}),
+    }.get(installed, LocalElasticAgent)
+    vars(launcher)["LocalElasticAgent"] = before
+    for _ in range(2 if installed == "ours" else 1):
+        elastic_agent.install_agent()
+    after = vars(launcher)["LocalElasticAgent"]
+    assert (after is before) == (installed in ("a subclass of ours", "another"))
+    assert getattr(after, "keywords", None) == getattr(before, "keywords", None)
+    assert ("is not a RallypointAgent" in read_log()) == (installed == "another")
+    kind = getattr(after, "func", after)
+    agent = kind.__new__(kind, SimpleNamespace(rdzv_handler=None))
+    assert isinstance(agent, elastic_agent.RallypointAgent) == (installed == "a subclass of ours")
+
+
+@isolated
+@for_all()
+def pytorch_starts_a_worker_cold_only_without_a_spare(has_spare: bool, is_redirected: bool) -> None:
+    spares = mock.Mock(**{"take.return_value": "warm" if has_spare else None})
+    handler: Any = object.__new__(SubprocessHandler)
+    vars(handler).update(local_rank_id=3, _stderr=None, _stdout=mock.Mock(fileno=lambda: 7) if is_redirected else None)
+    with replaced(SubprocessHandler, "_popen", lambda *_: "cold"), patches.starting_from(spares):
+        assert handler._popen(["python"], {}) == ("warm" if has_spare else "cold")
+    spares.take.assert_called_once_with(3, ["python"], {}, [7 if is_redirected else 1, 2])
+
+
+CONTRACTS = (
+    a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen,
+    a_failed_worker_is_logged_once_and_reported_unless_the_guard_has_struck,
+    a_stop_logs_the_stacks_and_whom_it_waits_for,
+    the_next_workers_wait_for_npus_only_after_a_failure,
+    the_launcher_gets_our_agent_unless_the_program_has_chosen_one,
+    pytorch_starts_a_worker_cold_only_without_a_spare,
+)
