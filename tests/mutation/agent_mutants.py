@@ -32,7 +32,8 @@ from trials import Case, try_cases
 from rallypoint.cli.check.contracts import CASES_PER_EXAMPLE
 from rallypoint.cli.check.simulation import JOBS_PER_EXAMPLE
 from rallypoint.testing.campaign import plan_batches, play_batch, simulate
-from rallypoint.testing.contracts import CONTRACTS
+from rallypoint.testing.contracts import CONTRACTS, drivers
+from rallypoint.testing.contracts.drivers import isolation
 from rallypoint.testing.floors import fixed_schedules
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun, replay
@@ -45,6 +46,8 @@ EXPLORER_MODULES = ("job.abstraction", "job.fair", "job.state", "job.system", "j
 """These check the agent, and no agent runs their functions."""
 CHECK_EXAMPLES, CHECK_SEED = 20, 0
 JOBS_PER_PROCESS = 25
+CONTRACT_TIMEOUT_S = 8.0
+"""Many mutants make a case with real processes wait until its deadline. Without a mutant, one takes about a second."""
 FIRST_TESTS = (
     "model/test_job",
     "model/test_limits",
@@ -133,7 +136,9 @@ class Measurement:
                 self._record(f"{batch.shape} jobs {batch.seed} on {backend}", partial(play_batch, batch))
             self._record(f"fixed jobs on {backend}", partial(_play_fixed_jobs, backend))
         examples = CASES_PER_EXAMPLE * CHECK_EXAMPLES
-        cases = [Case(it.name, partial(it.try_cases, examples, CHECK_SEED, shrinks=False)) for it in CONTRACTS]
+        isolation.CASE_TIMEOUT_S = CONTRACT_TIMEOUT_S
+        contracts = (*CONTRACTS, *drivers.CONTRACTS)
+        cases = [Case(it.name, partial(it.try_cases, examples, CHECK_SEED, shrinks=False)) for it in contracts]
         for number, (seconds, text, reaches) in enumerate(sorted(it for jobs in progress.jobs.values() for it in jobs)):
             cases.append(Case(f"job {number}", partial(_play_job, text), reaches, seconds))
         self._try(PROPERTIES, [cases[at : at + JOBS_PER_PROCESS] for at in range(0, len(cases), JOBS_PER_PROCESS)])

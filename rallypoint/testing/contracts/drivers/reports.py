@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import tempfile
 import traceback
@@ -11,7 +12,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-import torch.distributed
+from torch.distributed import DistError, HashStore  # type: ignore[attr-defined]
 
 from rallypoint.impl.agent import patches
 from rallypoint.impl.job.imports import SharedImports
@@ -38,7 +39,7 @@ MESSAGES = {
     "RuntimeError: ACL stream synchronize failed, error code:507048": Symptom.COLLECTIVE_TIMEOUT,
     "DistBackendError: NCCL error: unhandled system error": Symptom.COLLECTIVE_ERROR,
 }
-ERRORS = (KeyError(), ValueError("a: b\nmore"), RuntimeError("c"), torch.distributed.DistError("d"))
+ERRORS = (KeyError(), ValueError("a: b\nmore"), RuntimeError("c"), DistError("d"))
 
 
 @for_all(message=list(MESSAGES), later=[(), ("KeyError: 'loss'",), ("SystemExit: NCCL timeout",)])
@@ -68,6 +69,7 @@ RECORDED = json.dumps({"message": {"message": "E", "extraInfo": {"py_callstack":
 def the_summary_shows_the_root_cause_whatever_its_error_file_holds(
     text: str | None, notes: tuple[str, ...], root: int
 ) -> None:
+    logging.disable()  # PyTorch's formatter would import much of torch.
     path = os.path.join(tempfile.mkdtemp(), "error.json")
     if text is not None:
         write_file(path, text)
@@ -97,7 +99,7 @@ def no_round_overwrites_the_logs_of_another(rounds: Sequence[tuple[int, int]]) -
 
 
 def _create_store() -> Any:
-    return torch.distributed.HashStore()
+    return HashStore()
 
 
 @for_all(marks=[it for count in range(3) for it in product(["hint", "proof", "stop"], repeat=count)])

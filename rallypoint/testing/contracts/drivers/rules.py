@@ -65,7 +65,7 @@ def a_worker_that_cleans_up_gets_its_signal_after_nine_tenths(
         machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), 100 + now)
         sent = stopping.SignalWorkers(frozenset({0}), SIGTERM, state == "exiting victim" and not is_forwarded)
         told = stopping.TellOfWait(frozenset({0} if due else ()), frozenset({0}))
-        assert list(actions) == {due: [sent], 3: [told]}.get(now, [])
+        assert list(actions) == ([sent] if now == due else [told] if now == 3 else [])
 
 
 @for_all(first=[SIGINT, SIGTERM], at_s=[1, 5])
