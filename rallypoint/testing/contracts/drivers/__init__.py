@@ -4,6 +4,7 @@ Importing this package takes torch. Many of its contracts start small processes,
 """
 
 from rallypoint.testing.contracts.drivers import (
+    background,
     guard,
     hook,
     launch,
@@ -20,6 +21,7 @@ CONTRACTS = (
     *reports.CONTRACTS,
     *rounds.CONTRACTS,
     *launch.CONTRACTS,
+    *background.CONTRACTS,
     *signals.CONTRACTS,
     *hook.CONTRACTS,
     *processes.CONTRACTS,

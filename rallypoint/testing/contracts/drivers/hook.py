@@ -47,9 +47,9 @@ class Group:
     def __init__(self, backend, count):
         self._device_types, self.name = ["device"], lambda: backend
         self._get_backend, self._get_sequence_number_for_group = lambda _: self, lambda: count
-def join(groups, pending=None):
+def join(groups, pending=0, unrecorded=()):
     def dump(backend):
-        counts = [count for name, count in groups if name == backend and pending is not None]
+        counts = [count for name, count in groups if name == backend and backend not in unrecorded]
         status = [dict(last_enqueued_collective=str(n), last_completed_collective=str(n - pending)) for n in counts]
         text = json.dumps(dict(pg_status=dict(enumerate(status))))
         return lambda includeCollectives: None if includeCollectives else text
@@ -74,8 +74,8 @@ api = module("rallypoint.worker")
 exec(open({worker_api.__file__!r}).read(), vars(api))
 """
 SCENES = """
-for number, (groups, pending, place, phase, errors) in enumerate(scenes):
-    join(groups, pending)
+for number, (groups, pending, unrecorded, place, phase, errors) in enumerate(scenes):
+    join(groups, pending, unrecorded)
     with getattr(api, phase)() if phase else contextlib.nullcontext():
         try:
             errors and fail(errors, number)
@@ -92,8 +92,10 @@ class Scene(NamedTuple):
 
     groups: list[tuple[str, int]]
     """The backend of each process group, and its number of collectives."""
-    pending: int | None
-    """How many of them are not complete. It is None if the flight recorder is off."""
+    pending: int
+    """How many of them are not complete."""
+    unrecorded: list[str]
+    """The backends whose flight recorder is off."""
     place: str
     phase: str
     errors: list[str]
@@ -113,7 +115,7 @@ def _observe(hooks: WorkerHooks, script: Script, label: str, local_rank: int = 0
 
 def the_status_tells_what_the_worker_does(scenes: Sequence[Scene], device: str, has_graphs: bool) -> None:
     hooks = WorkerHooks()
-    plain = [(it.groups, it.pending, PLACES[it.place], it.phase, it.errors) for it in scenes]
+    plain = [(it.groups, it.pending, it.unrecorded, PLACES[it.place], it.phase, it.errors) for it in scenes]
     setup = f"use({device!r}, {has_graphs})" if device else ""
     script = Script(f"{TRAINING}scenes = {plain}\n{setup}{SCENES}", hooks.environment(3))
     had_groups = was_asynchronous = False
@@ -122,8 +124,9 @@ def the_status_tells_what_the_worker_does(scenes: Sequence[Scene], device: str, 
         status = _observe(hooks, script, f"second{number}", 3)
         is_asynchronous = any(backend != "gloo" for backend, _ in scene.groups)
         had_groups, was_asynchronous = had_groups or bool(scene.groups), was_asynchronous or is_asynchronous
-        recorded = [] if scene.pending is None else sorted((count, count - scene.pending) for _, count in scene.groups)
-        assert sorted(status.recorder or ()) == recorded
+        recorded = [(count, count - scene.pending) for name, count in scene.groups if name not in scene.unrecorded]
+        has_blind_device = any(name in scene.unrecorded and name != "gloo" for name, _ in scene.groups)
+        assert sorted(status.recorder or ()) == ([] if has_blind_device else sorted(recorded))
         assert status.recorder != ()
         assert status._replace(position="", recorder=None, is_silent=False) == WorkerStatus(
             errors=tuple(f"{kind}: {number}" for kind in scene.errors),
@@ -146,9 +149,10 @@ def an_exception_no_longer_counts_once_the_script_trains_in_its_block(collective
     hooks = WorkerHooks()
     block = f"stand('before'); join([('gloo', {50 + collectives})]); stand('after')"
     source = f"{TRAINING}join([('gloo', 50)])\ntry: fail(['OSError'], 1)\nexcept OSError: {block}"
-    script = Script(source, hooks.environment(0))
+    script = Script(f"{source}\nimport gc; say(gc.isenabled())", hooks.environment(0))
     assert _observe(hooks, script, "before").errors == ("OSError: 1",)
     assert bool(_observe(hooks, script, "after").errors) == (collectives <= 10)
+    assert script.read_line() == "True"
 
 
 ENDINGS = {
@@ -159,7 +163,6 @@ ENDINGS = {
     "raise NotImplementedError('b') from OSError('a')": ("NotImplementedError: b", "OSError: a"),
     "raise OSError('a') from StopIteration()": ("OSError: a",),
     "import code; code.InteractiveInterpreter().runsource('1 / 0')": (),
-    "os.fork() or sys.exit(); os.wait(); raise KeyError": ("KeyError",),
     "os.execv(sys.executable, [sys.executable, '-c', 'raise KeyError'])": ("KeyError",),
     "os.execve(sys.executable, [sys.executable, '-c', 'raise KeyError'], dict(os.environb))": ("KeyError",),
 }
@@ -177,6 +180,17 @@ def the_last_status_tells_how_the_script_has_ended(ending: str) -> None:
     assert not status.uses_torch
     assert not status.has_left_groups
     assert (hooks.pids(), hooks.pid_of(0), hooks.descriptors()) == ({script.pid}, None, [])
+
+
+def only_the_worker_itself_tells_of_its_exit_and_does_so_unasked(exits: bool) -> None:
+    """A fork has exited before. The worker's interpreter may take long to end after its exit handlers."""
+    hooks = WorkerHooks()
+    fork = "import atexit\nos.fork() or sys.exit()\nos.wait()\n"
+    script = Script(f"{fork}{exits} and atexit._run_exitfuncs()\npause()", hooks.environment(0))
+    script.read_line()
+    assert hooks.read_status()[0].is_exiting == exits
+    assert hooks.pid_of(0) == script.pid
+    assert not read_log()
 
 
 def a_worker_tells_that_it_leaves_before_the_exit_handler_of_its_backend(backend: str) -> None:
@@ -296,10 +310,12 @@ def a_worker_that_does_not_answer_is_asked_once_and_counts_as_silent(late_answer
 
 
 KINDS_OF_ERRORS = st.sampled_from(["ValueError", "RuntimeError", "NotImplementedError"])
+BACKENDS = st.sampled_from(["gloo", "nccl", "hccl"])
 SCENE = st.builds(
     Scene,
-    st.lists(st.tuples(st.sampled_from(["gloo", "nccl", "hccl"]), st.integers(1, 99)), max_size=2),
-    st.sampled_from([None, 0, 1]),
+    st.lists(st.tuples(BACKENDS, st.integers(1, 99)), max_size=3),
+    st.integers(0, 1),
+    st.lists(BACKENDS, max_size=1),
     st.sampled_from(list(PLACES)),
     st.sampled_from(["", "long_phase", "saving"]),
     st.lists(KINDS_OF_ERRORS, max_size=2),
@@ -322,6 +338,7 @@ CONTRACTS = (
         {"collectives": st.integers(10, 11)},
     ),
     ProcessContract(the_last_status_tells_how_the_script_has_ended, ("Hook",), {"ending": st.sampled_from([*ENDINGS])}),
+    ProcessContract(only_the_worker_itself_tells_of_its_exit_and_does_so_unasked, ("Hook",), {"exits": st.booleans()}),
     ProcessContract(
         a_worker_tells_that_it_leaves_before_the_exit_handler_of_its_backend,
         ("Hook",),

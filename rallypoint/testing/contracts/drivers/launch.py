@@ -7,6 +7,7 @@ import dataclasses
 import logging
 import os
 import sys
+import time
 from collections import namedtuple
 from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
@@ -23,6 +24,7 @@ from rallypoint.impl.agent import environment, launch, launch_line, output, patc
 from rallypoint.impl.agent.private_names import PrivateName
 from rallypoint.impl.core.log import logger
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.job.identity import Launch, runs_other_command
 from rallypoint.testing.contracts.contract import for_all
 from rallypoint.testing.contracts.drivers.isolation import isolated
 
@@ -82,6 +84,15 @@ def only_the_time_of_the_launch_is_removed_from_a_command(form: str, age: timede
     kept = ["train", "--seed=2359", "--steps=235941", "--day=2030-01-01"]
     words = launch.remove_launch_time([*kept, f"--dir=run_{text}/logs"], NOW)
     assert words == [*kept, f"--dir=run_{text if age.days else '<time>'}/logs"]
+
+
+@for_all(name=["stage1", "stage2"])
+def a_relaunch_may_differ_only_in_its_time(name: str, is_dated: bool) -> None:
+    def describe(directory: str, age_s: int) -> Launch:
+        return launch.describe_launch("role", "train", [f"{directory}_{int(time.time()) - age_s if is_dated else ''}"])
+
+    is_other = runs_other_command(describe(name, 0), [describe("stage1", 100)], is_relaunch=True)
+    assert is_other == (name != "stage1")
 
 
 @for_all(prefix=[(), ("-u",), ("-u", "-m")], changed=range(8))
@@ -304,6 +315,7 @@ def a_missing_private_name_stops_only_the_jobs_that_need_it(missing: PrivateName
 CONTRACTS = (
     the_launch_line_has_what_the_user_has_given,
     only_the_time_of_the_launch_is_removed_from_a_command,
+    a_relaunch_may_differ_only_in_its_time,
     a_difference_between_commands_is_named_without_secrets,
     only_a_later_step_of_the_same_slurm_job_succeeds_a_closed_run,
     an_argument_is_described_by_its_value_and_not_by_its_process,

@@ -45,6 +45,7 @@ SCRIPT = """\
 import os, sys
 sys.script_runs = True
 os.environ["HF_HOME"] = "cache"
+sys.path.insert(0, os.path.abspath("vendored"))
 early, values = [], []
 for name in sys.argv[1:]:
     try:
@@ -53,7 +54,9 @@ for name in sys.argv[1:]:
         values.append(library.value())
     except ValueError as error:
         values.append(repr(error))
-print((early, [values, dict(os.environ), sys.argv, sys.path, type(os.environ).__mro__[1].__name__]))
+descriptors = sorted(os.listdir('/proc/self/fd'))
+seen = [values, dict(os.environ), sys.argv, sys.path, descriptors]
+print((early, [*seen, type(os.environ).__mro__[1].__name__, os.getsid(0) == os.getpid()]))
 """
 ROUND = {"RANK": "5", "ROLE_RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "8", "NEW": "1"}
 
@@ -66,10 +69,15 @@ class Library(NamedTuple):
 
 NAMED = (
     Library("print('out'); print('err', file=sys.stderr); os.environ['OWN'] = os.getenv('LOCAL_RANK')"),
-    Library("own = {name: text for name, text in os.environ.items() if name.startswith('TQDM_')}"),
+    Library(
+        "from mine import value; own = {name: text for name, text in os.environ.items() if name.startswith('TQDM_')}"
+    ),
     Library(f"{IMPORT_LIGHTNING}value = lambda: holder.rank"),
     Library(f"{IMPORT_LIGHTNING}rank = holder.rank; value = lambda: rank", "Lightning's rank"),
-    Library("rank = os.environ.get('RANK'); value = lambda: rank", "has read RANK"),
+    Library(f"{IMPORT_LIGHTNING}holder.rank = 0", "Lightning's rank"),
+    Library(
+        "def _get_rank(): return os.environ.get('RANK')\nrank = _get_rank(); value = lambda: rank", "has read RANK"
+    ),
     Library("old = os.getenv('OLD'); value = lambda: old", "has read OLD"),
     Library("copy = dict(os.environ); value = lambda: copy['RANK']", "has copied RANK"),
     Library("size = [int(it) for name, it in os.environ.items() if name == 'WORLD_SIZE']", "has copied WORLD_SIZE"),
@@ -97,9 +105,10 @@ LEARNED = {
     "reads_rank": Library("rank = os.getenv('RANK'); value = lambda: rank", "it reads RANK"),
     "reads_home": Library("home = os.getenv('HF_HOME'); value = lambda: home", "it reads HF_HOME"),
     "copies": Library("copy = dict(os.environ); value = lambda: copy['RANK']", "it reads RANK"),
+    "imports_moved": Library("import moved; value = moved.value", "the worker finds moved in another place"),
     "imports_mine": Library("try: import mine\nexcept Exception: pass", "it imports mine"),
 }
-OWN_MODULES = {"mine": "job/mine.py", "editable": "source/editable.py"}
+OWN_MODULES = {"mine": "job/mine.py", "editable": "source/editable.py", "moved": "vendored/moved.py"}
 
 
 def _install(libraries: Mapping[str, str], script: str = "job/train.py") -> None:
@@ -122,7 +131,7 @@ def _run(words: Sequence[str], spares: Spares | None = None) -> Run:
     environment = {name: value for name, value in {**os.environ, **ROUND}.items() if name != "OLD"}
     with open("out", "wb") as out, open("err", "wb") as err:
         if spares is None:
-            process = subprocess.Popen(words, env=environment, stdout=out, stderr=err)
+            process = subprocess.Popen(words, env=environment, stdout=out, stderr=err, start_new_session=True)
         else:
             environment["PYTHONPATH"] = startup_path()
             taken = spares.take(0, words, environment, [out.fileno(), err.fileno()])
@@ -148,7 +157,7 @@ def _check_start(run: Run, why_cold: str) -> None:
 
 
 def a_worker_behaves_like_a_cold_one_and_starts_cold_in_any_doubt(library: Library) -> None:
-    _install({"site-packages/library.py": library.source})
+    _install({"site-packages/library.py": library.source, "site-packages/mine.py": "", "job/mine.py": "value = str"})
     if "OLD" in library.source:
         os.environ["OLD"] = "1"
     words = [sys.executable, "-u", "job/train.py", "library"]
@@ -214,19 +223,20 @@ def _has_learned(spares: Spares, shared: bytes, expected: set[str]) -> bool:
 def a_spare_learns_the_installed_libraries_that_are_safe(order: Sequence[str], is_standby: bool) -> None:
     files = {f"site-packages/{name}.py": it.source for name, it in LEARNED.items() if not name.startswith("package")}
     files["target/targeted.py"] = files.pop("site-packages/targeted.py")
-    others = "site-packages/package/__init__.py", "site-packages/package/part.py", "site-packages/last.py"
+    others = ["site-packages/last.py", *(f"site-packages/package/{it}.py" for it in ("__init__", "part", "__main__"))]
     _install(files | dict.fromkeys([*others, *OWN_MODULES.values()], ""))
+    write_file("site-packages/moved.py", "value = lambda: 'hidden by the script'")
     write_file("target/targeted-1.dist-info/RECORD", "targeted.py,,\n")
     words = [sys.executable, "job/train.py", *order, "last"]
     safe = {"last", *(name for name, library in LEARNED.items() if not library.why_cold)}
     with _keep_spare(words, LEARNED_MODULES) as member:
         first = _run(words, member)
         assert (first.preloaded, member.starts, member.has_first_rank) == ([], 1, True)
-        shared = member.learn(b"")
+        forged = member.learn(b"").replace(b"\nlast ", b"\npackage.__main__ \nthis \nfails.part \nlast ")
         os.remove("imports")
         with _keep_spare(words, LEARNED_MODULES) if is_standby else closing(member) as spares:
             spares.refill()
-            await_that(lambda: _has_learned(spares, shared if is_standby else b"", safe))
+            await_that(lambda: _has_learned(spares, forged if is_standby else b"", safe))
             second = _run(words, spares)
     assert set(second.preloaded) == safe
     assert second.behaviour == first.behaviour
@@ -239,7 +249,7 @@ def a_spare_learns_the_installed_libraries_that_are_safe(order: Sequence[str], i
 def a_changed_script_does_not_get_the_imports_of_the_old_one(program: tuple[str, tuple[str, ...]]) -> None:
     path, arguments = program
     _install({"site-packages/last.py": ""}, path)
-    words = [sys.executable, "-u", *arguments, "last"]
+    words = [sys.executable, *arguments, "last"]
     with _keep_spare(words, LEARNED_MODULES) as spares:
         _run(words, spares)
         os.remove("imports")
@@ -251,7 +261,11 @@ def a_changed_script_does_not_get_the_imports_of_the_old_one(program: tuple[str,
     assert "learns anew" in read_log()
 
 
-PROGRAMS = [("job/train.py", ("job/train.py",)), ("job/train.py", ("-m", "job.train")), ("a/__main__.py", ("-m", "a"))]
+PROGRAMS = [
+    ("job/train.py", ("job/train.py",)),
+    ("job/train.py", ("-u", "-m", "job.train")),
+    ("a/__main__.py", ("-m", "a")),
+]
 CONTRACTS = (
     ProcessContract(
         a_worker_behaves_like_a_cold_one_and_starts_cold_in_any_doubt,

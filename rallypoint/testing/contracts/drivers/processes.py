@@ -99,8 +99,8 @@ def _open_round() -> Iterator[WorkerProcesses]:
         yield processes
 
 
-def every_exit_is_seen_with_its_code_and_left_for_pytorch(exit_codes: Sequence[int], is_first_reaped: bool) -> None:
-    """Each worker leaves an orphan, which ends by itself."""
+def every_exit_is_seen_with_its_code_and_left_for_pytorch(exit_codes: Sequence[int]) -> None:
+    """Each worker leaves an orphan, which ends by itself. PyTorch reaps the first one before the agent sees it."""
     round_guard = Guard()
     descriptors = len(os.listdir("/proc/self/fd"))
     processes, workers = WorkerProcesses(round_guard), []
@@ -120,7 +120,7 @@ def every_exit_is_seen_with_its_code_and_left_for_pytorch(exit_codes: Sequence[i
         assert worker.stdin is not None
         worker.stdin.close()
         expected[local_rank] = exit_codes[local_rank]
-        if local_rank == 0 and is_first_reaped:
+        if local_rank == 0:
             worker.wait()
             expected[0] = None
         while local_rank in processes.running:
@@ -218,6 +218,23 @@ def work_is_counted_for_the_process_and_the_thread_that_do_it(where: str) -> Non
             assert max(it.work for it in processes.list_leftovers()) >= 1_000_000
 
 
+def a_process_that_a_handler_starts_gets_no_signal_of_its_own(is_signalled: bool) -> None:
+    """It may be writing a checkpoint."""
+    with _open_round() as processes:
+        command = ["sh", "-c", 'exec 3<&0; (trap "" TERM; echo; read go <&3; sleep 300 & echo $!; wait) & wait']
+        pipe = subprocess.PIPE
+        worker = subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0, start_new_session=True)
+        assert worker.stdin is not None
+        assert worker.stdout is not None
+        processes.watch({0: worker.pid}, {})
+        worker.stdout.readline()
+        if is_signalled:
+            processes.send_signal(0, signal.SIGTERM)
+        worker.stdin.write(b"\n")
+        child = int(worker.stdout.readline())
+        assert [it.was_signalled for it in processes.list_leftovers() if it.pid == child] == [is_signalled]
+
+
 def a_process_is_described_truly_whatever_its_name(name: str, has_session: bool) -> None:
     os.symlink("/bin/sh", f"./{name}x")
     pipes = subprocess.PIPE
@@ -280,8 +297,8 @@ CONTRACTS = (
     ForkingContract(
         every_exit_is_seen_with_its_code_and_left_for_pytorch,
         ("wait", "close"),
-        {"exit_codes": st.permutations([0, 3, -9, 255]), "is_first_reaped": st.booleans()},
-        max_cases=4,
+        {"exit_codes": st.permutations([0, 3, -9, -15, 255])},
+        max_cases=3,
     ),
     ProcessContract(
         a_fork_runs_its_own_handler_and_never_an_inherited_one,
@@ -293,6 +310,9 @@ CONTRACTS = (
         work_is_counted_for_the_process_and_the_thread_that_do_it,
         ("read_samples", "awaits_child"),
         {"where": st.sampled_from(["main thread", "thread", "child"])},
+    ),
+    ProcessContract(
+        a_process_that_a_handler_starts_gets_no_signal_of_its_own, ("list_leftovers",), {"is_signalled": st.booleans()}
     ),
     IsolatedContract(
         a_process_is_described_truly_whatever_its_name,

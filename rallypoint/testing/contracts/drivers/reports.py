@@ -98,13 +98,13 @@ def no_round_overwrites_the_logs_of_another(rounds: Sequence[tuple[int, int]]) -
         assert read_file(f"{parent}/attempt_{rounds[0][0]}_before_round_{rounds[1][1]}/0/error.json") == "0"
 
 
-def _create_store() -> Any:
+def create_store() -> Any:
     return HashStore()
 
 
 @for_all(marks=[it for count in range(3) for it in product(["hint", "proof", "stop"], repeat=count)])
 def a_hint_of_a_death_never_counts_as_proof_or_replaces_it(marks: Sequence[str]) -> None:
-    job, members = JobStore(_create_store()), (Member("a", "a1", "a"), Member("b", "b1", "b"))
+    job, members = JobStore(create_store()), (Member("a", "a1", "a"), Member("b", "b1", "b"))
     for mark in marks:
         if mark == "stop":
             job.mark_stopped("b1")
@@ -123,7 +123,7 @@ def what_a_member_has_stored_is_read_back_until_it_is_deleted(
     report: str, status: SaveStatus, lifetime: int, has_failed: bool
 ) -> None:
     """A member of an earlier release has no lifetime, and gives no evidence."""
-    store, members = _create_store(), (Member("a", "a1", "a", lifetime=lifetime), Member("b", "b1", "b"))
+    store, members = create_store(), (Member("a", "a1", "a", lifetime=lifetime), Member("b", "b1", "b"))
     writer, reader = JobStore(store), JobStore(store)
     evidence = Evidence(Failure(OWN, 3)) if has_failed else Evidence()
     writer.write_evidence("a1", evidence)
@@ -146,7 +146,7 @@ def what_a_member_has_stored_is_read_back_until_it_is_deleted(
 
 @for_all()
 def the_record_is_replaced_only_by_a_node_that_knows_its_latest_version(is_overtaken: bool, has_reread: bool) -> None:
-    store = _create_store()
+    store = create_store()
     first, second = JobStore(store), JobStore(store)
     before = first.read_record()
     if is_overtaken:
@@ -159,7 +159,7 @@ def the_record_is_replaced_only_by_a_node_that_knows_its_latest_version(is_overt
 
 @for_all(max_bytes=[3, 100])
 def a_standby_fetches_each_list_of_imports_once(max_bytes: int) -> None:
-    store = _create_store()
+    store = create_store()
     member, standby = SharedImports(store), SharedImports(store)
     for text in b"", b"a /lib\n", b"b /lib\n":
         if text:

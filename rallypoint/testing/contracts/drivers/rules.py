@@ -34,7 +34,7 @@ POSTURES = {
 
 def _stand(last: WorkerStatus, seconds: float, *, is_asleep: bool = False) -> Track:
     sample = Sample(last, is_asleep=is_asleep)
-    return status.follow(status.follow(None, sample, 0), sample, seconds)
+    return status.follow(status.follow(None, sample, 100), sample, 100 + seconds)
 
 
 @for_all(sequel=list(Sequel), received=[0, 1], peer=[0, 10, 12], cause=[None, Failure()])
@@ -272,7 +272,8 @@ def a_node_tells_the_others_of_its_work_in_time_and_seldom(work: str, timeout: i
 @for_all(without_hook_s=[0, 9, 11], stalled_s=[59, 61], last=[None, WorkerStatus(), TRAINING])
 def the_log_says_whether_hangs_are_watched(without_hook_s: int, stalled_s: int, last: WorkerStatus | None) -> None:
     tracks = {} if last is None else {0: _stand(last, stalled_s)}
-    log = hangs.describe_coverage(hangs.HangWatch(300), tracks, stalled_s - without_hook_s, stalled_s)
+    now = 100 + stalled_s
+    log = hangs.describe_coverage(hangs.HangWatch(300), tracks, now - without_hook_s, now)
     line = log.line if log else ""
     is_watched = last == TRAINING and not without_hook_s
     assert ("are watched" in line) == is_watched

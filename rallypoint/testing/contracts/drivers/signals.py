@@ -8,15 +8,17 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import product
 
-from hypothesis import strategies as st
 from torch.distributed.elastic.multiprocessing.api import SignalException
 
 from rallypoint.impl.agent import signals
 from rallypoint.impl.agent.patches import replaced
 from rallypoint.impl.agent.signals import SIGNALS_VARIABLE, Signals
 from rallypoint.testing.contracts.contract import for_all
-from rallypoint.testing.contracts.drivers.isolation import IsolatedContract, call_in_fork, isolated
+from rallypoint.testing.contracts.drivers.isolation import call_in_fork, isolated
+
+STEPS = ("SIGHUP", "acknowledge", "defer", "resume", "hold", "release")
 
 
 def _find_raised(action: Callable[[], object]) -> int | None:
@@ -27,6 +29,8 @@ def _find_raised(action: Callable[[], object]) -> int | None:
     return None
 
 
+@isolated
+@for_all(steps=[(*start, *rest) for start in [("defer",), ("SIGTERM",)] for rest in product(STEPS, repeat=3)])
 def the_first_unacknowledged_signal_is_raised_unless_it_is_put_off(steps: Sequence[str]) -> None:
     received: list[int] = []
     pending: list[int] = []
@@ -111,14 +115,8 @@ def a_signal_is_lost_neither_at_the_end_nor_in_a_fork(has_other_error: bool) -> 
     assert isinstance(raised, KeyError if has_other_error else SignalException)
 
 
-STEPS = st.sampled_from(["SIGTERM", "SIGHUP", "acknowledge", "defer", "resume", "hold", "release"])
 CONTRACTS = (
-    IsolatedContract(
-        the_first_unacknowledged_signal_is_raised_unless_it_is_put_off,
-        ("Signals",),
-        {"steps": st.lists(STEPS, min_size=8, max_size=20)},
-        max_cases=25,
-    ),
+    the_first_unacknowledged_signal_is_raised_unless_it_is_put_off,
     a_handler_is_taken_over_when_the_workers_start_and_given_back,
     a_swallowed_signal_is_raised_again_but_spares_the_clean_up,
     a_signal_is_lost_neither_at_the_end_nor_in_a_fork,
