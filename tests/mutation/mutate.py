@@ -152,6 +152,13 @@ def describe(mutant: Mutant) -> str:
     return f"line {mutant.lines.start}: {_mutated(mutant)[1]}"
 
 
+def mutated_source(mutant: Mutant) -> str:
+    """Return the text of the whole module with the change, for a process that is yet to start."""
+    tree = ast.parse(Path(file_of(mutant.module)).read_text(encoding="utf-8"))
+    dict(list_functions(tree))[mutant.function].body = _mutated(mutant)[0].body
+    return ast.unparse(tree)
+
+
 def compiled(mutant: Mutant) -> CodeType:
     """Return the code of the changed function."""
     return _compile(mutant, _mutated(mutant)[0])

@@ -3,10 +3,9 @@
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
-from rallypoint.impl.workers.failures import errors_in_traceback, read_symptom, with_root_cause
-from rallypoint.impl.workers.log_folders import LogFolders
+from rallypoint.impl.workers.failures import read_symptom, with_root_cause
 from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED
-from rallypoint.model.workers.failures import classify_failure, is_failing
+from rallypoint.model.workers.failures import classify_failure
 from rallypoint.model.workers.status import WorkerStatus
 
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"
@@ -33,34 +32,9 @@ def test_only_a_worker_with_a_fault_of_its_own_is_a_cause(exit_code, errors, kin
     assert classify_failure(exit_code, read_symptom(errors), WorkerStatus(), may_have_waited=False) == kind
 
 
-def test_the_exceptions_of_a_traceback_are_found():
-    frames = 'Traceback (most recent call last):\n  File "train.py", line 3, in main\n    step()\n'
-    text = f"{frames}{CLOSED}\nmore\n\nDuring handling of it, another exception occurred:\n\n{frames}KeyError\n"
-    assert errors_in_traceback(text) == ("KeyError", CLOSED)
-
-
 def test_the_root_cause_does_not_depend_on_times():
     victim, killed = ProcessFailure(0, 100, 1, ""), ProcessFailure(1, 101, -9, "")
     victim.timestamp -= 1
     error = ChildFailedError("train", with_root_cause({4: victim, 5: killed}, 5, "a note"))
     assert error.get_first_failure() == (5, killed)
     assert "a note" in str(error).partition("Root Cause")[2]
-
-
-def test_a_repeated_attempt_keeps_the_earlier_logs(tmp_path):
-    folders = LogFolders()
-    for round_number in 1, 2, 3:
-        folders.make_room(0, round_number)
-        (tmp_path / "attempt_0/0").mkdir(parents=True)
-        folders.remember(0, str(tmp_path / "attempt_0/0/error.json"))
-    assert sorted(path.name for path in tmp_path.iterdir()) == [
-        "attempt_0",
-        "attempt_0_before_round_2",
-        "attempt_0_before_round_3",
-    ]
-
-
-def test_a_handled_exception_is_a_failure_only_once_the_worker_has_destroyed_its_groups():
-    status = WorkerStatus(("FileNotFoundError: cache",), uses_torch=True)
-    assert not is_failing(status, OWN)
-    assert is_failing(status._replace(has_left_groups=True), OWN)

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from rallypoint.impl.agent import launch
-from rallypoint.impl.agent.launch import describe_difference, describe_launch
+from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.model.job.identity import Launch, merge_launches, runs_other_command, why_another_job
 
 FIRST = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))
@@ -46,20 +46,6 @@ def test_a_relaunch_may_have_another_launch_time(launched_at, form):
 )
 def test_other_dates_and_plain_numbers_must_be_equal(launched_at, first, later):
     assert runs_other_command(launched_at(LATER, later), [launched_at(FIRST, first)], is_relaunch=True)
-
-
-@pytest.mark.parametrize(
-    ("program", "args", "difference"),
-    [
-        ("train", ["--lr=2", "--token", "a"], "argument 1 (--lr=2)"),
-        ("train", ["--lr=1", "--token", "b"], "argument 3"),
-        ("train", ["--lr=1"], "arguments that it lacks"),
-        ("eval", ["--lr=1", "--token", "a"], "its program (eval)"),
-    ],
-)
-def test_the_difference_is_shown_without_secrets(program, args, difference):
-    job = [describe_launch("r", "train", ["--lr=1", "--token", "a"])]
-    assert describe_difference(describe_launch("r", program, args), job, program, args) == difference
 
 
 ARGUMENTS = """

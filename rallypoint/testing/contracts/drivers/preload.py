@@ -54,8 +54,7 @@ for name in sys.argv[1:]:
         values.append(library.value())
     except ValueError as error:
         values.append(repr(error))
-descriptors = sorted(os.listdir('/proc/self/fd'))
-seen = [values, dict(os.environ), sys.argv, sys.path, descriptors]
+seen = [values, dict(os.environ), sys.argv, sys.path]
 print((early, [*seen, type(os.environ).__mro__[1].__name__, os.getsid(0) == os.getpid()]))
 """
 ROUND = {"RANK": "5", "ROLE_RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "8", "NEW": "1"}

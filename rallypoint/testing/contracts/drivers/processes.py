@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -72,7 +73,7 @@ def work():
         file.read(3_000_000)
         file.write(bytes(1_000_000))
     began = time.thread_time()
-    while time.thread_time() < began + 0.06:
+    while time.thread_time() < began + 0.08:
         sum(range(1000))
     say("done")
 def work_aside():
@@ -202,7 +203,7 @@ def work_is_counted_for_the_process_and_the_thread_that_do_it(where: str) -> Non
         tells_wait = read_file(f"/proc/{script.pid}/wchan") == "do_wait"  # Some kernels do not tell.
         if tells_wait and where == "child":
             await_that(lambda: processes.awaits_child(0))
-        elif tells_wait:
+        elif tells_wait and sys.version_info >= (3, 11):  # An older Python sleeps in ``select``.
             await_that(lambda: processes.read_samples()[0].is_asleep)
             assert not processes.awaits_child(0)
         after = processes.read_samples()[0]
