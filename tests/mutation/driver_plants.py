@@ -93,7 +93,7 @@ PLANTS = {
     ),
     "the_status_tells_what_the_worker_does": "impl.workers.startup.rallypoint_hook.Hook._has_graphs guard 1",
     "the_error_of_a_function_is_known_although_pytorch_catches_it": (
-        "impl.workers.startup.rallypoint_hook.Hook._read_status branches 3"
+        "impl.workers.startup.rallypoint_hook.Hook._read_status and-or 3"
     ),
     "a_worker_tells_that_it_leaves_before_the_exit_handler_of_its_backend": (
         "impl.workers.startup.rallypoint_hook.Hook._read_status guard 1"
@@ -120,7 +120,8 @@ PLANTS = {
     "a_failed_worker_has_waited_if_it_stood_in_its_last_collective": "workers.failures.has_waited_to_the_end not 1",
     "a_handled_exception_is_a_failure_only_if_training_cannot_go_on": "workers.failures.is_failing and-or 2",
     "the_log_says_whether_hangs_are_watched": "workers.hangs.describe_coverage guard 3",
-    "a_node_tells_the_others_of_its_work_in_time_and_seldom": "workers.hangs.observe guard 2",
+    "a_node_tells_the_others_of_its_work_in_time_and_seldom": "workers.hangs.observe guard 3",
+    "devices_that_work_unseen_have_no_limit_while_every_worker_moves": "workers.hangs.observe guard 2",
     "a_hang_has_the_limit_that_the_manual_states": "workers.hangs.take_counters guard 1",
     "each_refused_module_is_told_of_once": "workers.imports.describe_refusals guard 1",
     "a_full_list_of_imports_takes_no_further_module": "workers.imports.extend_imports guard 1",

@@ -7,7 +7,7 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import groupby, product
@@ -37,7 +37,7 @@ from rallypoint.testing.contracts.drivers.isolation import await_that, isolated,
 from rallypoint.testing.contracts.drivers.reports import create_store
 
 
-def _is_refused(read: partial[object]) -> bool:
+def _is_refused(read: Callable[[], object]) -> bool:
     try:
         read()
     except DistStoreError:
@@ -107,7 +107,8 @@ def _was_called_twice(function: mock.Mock) -> bool:
 @for_all(changes_at_s=[10, 100])
 def a_waiting_node_logs_each_change_and_reminds_at_growing_intervals(changes_at_s: int) -> None:
     os.truncate(".log", 0)
-    clock = SimpleNamespace(now=1000, monotonic=lambda: clock.now)
+    clock = SimpleNamespace(now=1000)
+    clock.monotonic = lambda: clock.now
 
     def describe_wait() -> str:
         clock.now = min(clock.now + 10, 1150)

@@ -251,6 +251,17 @@ def a_hang_has_the_limit_that_the_manual_states(situation: str, count: int, othe
         assert hangs.find_hang(watch, tracks, now) == (noticer if is_hung else None)
 
 
+@for_all(moving=[(), (0,), (0, 1)])
+def devices_that_work_unseen_have_no_limit_while_every_worker_moves(moving: tuple[int, ...]) -> None:
+    watch, tracks = hangs.HangWatch(2), dict[int, Track]()
+    for now in range(25):
+        for rank in range(2):
+            last = POSTURES[UNCLEAR]._replace(position=str(now if rank in moving else 0))
+            tracks[rank] = status.follow(tracks.get(rank), Sample(last), now)
+        watch, _ = hangs.observe(watch, tracks, now, is_ending=False)
+        assert (hangs.find_hang(watch, tracks, now) is not None) == (now > 20 and moving != (0, 1))
+
+
 @for_all(work=["advances", "computes"], timeout=[24, 48])
 def a_node_tells_the_others_of_its_work_in_time_and_seldom(work: str, timeout: int) -> None:
     watch, track, told = hangs.HangWatch(timeout), None, []
@@ -326,6 +337,7 @@ CONTRACTS = (
     work_counts_above_its_rate_unless_it_is_only_a_wait_that_spins,
     a_completed_collective_is_progress_and_silence_is_no_wait,
     a_hang_has_the_limit_that_the_manual_states,
+    devices_that_work_unseen_have_no_limit_while_every_worker_moves,
     a_node_tells_the_others_of_its_work_in_time_and_seldom,
     the_log_says_whether_hangs_are_watched,
     new_workers_wait_for_held_devices_and_for_npus_after_a_failure,
