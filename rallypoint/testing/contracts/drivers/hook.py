@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from hypothesis import strategies as st
 
-from rallypoint import worker as worker_api
+import rallypoint
 from rallypoint.impl.workers.hooks import HookedFunction, WorkerHooks
 from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.model.workers.status import WorkerStatus
@@ -29,6 +29,7 @@ from rallypoint.testing.contracts.drivers.isolation import (
 from rallypoint.testing.contracts.drivers.scripts import PRELUDE, Script
 
 C10D = "torch.distributed.distributed_c10d"
+WORKER_API = os.path.join(os.path.dirname(rallypoint.__file__), "worker.py")
 PLACES = {
     "script": ("__main__", "save"),
     "collective": (C10D, "all_reduce"),
@@ -71,7 +72,7 @@ def fail(kinds, text):
     finally:
         raise getattr(__builtins__, kinds[0])(text)
 api = module("rallypoint.worker")
-exec(open({worker_api.__file__!r}).read(), vars(api))
+exec(open({WORKER_API!r}).read(), vars(api))
 """
 SCENES = """
 for number, (groups, pending, unrecorded, place, phase, errors) in enumerate(scenes):
