@@ -133,4 +133,7 @@ PLANTS = {
     "a_second_ctrl_c_kills_once_the_log_has_offered_it": "workers.stopping.step_stop guard 1",
     "a_worker_that_cleans_up_gets_its_signal_after_nine_tenths": "workers.stopping.step_stop guard 3",
     "a_leftover_gets_sigterm_when_the_manual_says": "workers.stopping.step_stop guard 7",
+    "a_spare_ends_with_its_agent_and_never_runs_the_script": (
+        "impl.workers.startup.rallypoint_spare._wait_for_round guard 1"
+    ),
 }

@@ -23,6 +23,7 @@ from rallypoint.testing.contracts.drivers.isolation import (
     list_children,
     read_file,
     read_log,
+    start_fork,
     write_file,
 )
 
@@ -208,6 +209,14 @@ def a_spare_that_does_not_fit_is_ended_and_not_used(problem: str) -> None:
     assert problem in read_log()
 
 
+def a_spare_ends_with_its_agent_and_never_runs_the_script(source: str) -> None:
+    _install({"site-packages/library.py": source})
+    words = [sys.executable, "job/train.py"]
+    os.waitpid(start_fork(lambda: _keep_spare(words, "library")), 0)
+    assert os.wait()[1] == 0
+    assert not read_log()
+
+
 def _has_learned(spares: Spares, shared: bytes, expected: set[str]) -> bool:
     """Has the latest spare imported the last library, and no doubtful one before it?"""
     spares.learn(shared)
@@ -281,6 +290,11 @@ CONTRACTS = (
         a_spare_that_does_not_fit_is_ended_and_not_used,
         ("Spares",),
         {"problem": st.sampled_from(["is gone", "no warm interpreter", "its command"])},
+    ),
+    ProcessContract(
+        a_spare_ends_with_its_agent_and_never_runs_the_script,
+        ("Spares",),
+        {"source": st.sampled_from(["", "raise ValueError"])},
     ),
     ProcessContract(
         a_spare_learns_the_installed_libraries_that_are_safe,

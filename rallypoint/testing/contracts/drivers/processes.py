@@ -204,7 +204,7 @@ def work_is_counted_for_the_process_and_the_thread_that_do_it(where: str) -> Non
         if tells_wait and where == "child":
             await_that(lambda: processes.awaits_child(0))
         elif tells_wait and sys.version_info >= (3, 11):  # An older Python sleeps in ``select``.
-            await_that(lambda: processes.read_samples()[0].is_asleep)
+            await_that(lambda: (sample := processes.read_samples()[0]).is_asleep and not sample.awaits_disk)
             assert not processes.awaits_child(0)
         after = processes.read_samples()[0]
         own_cpu_s, total_cpu_s = after.own.cpu_s - before.own.cpu_s, after.total.cpu_s - before.total.cpu_s

@@ -94,6 +94,7 @@ def a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen(situatio
     with ExitStack() as patched:
         node = _Node(patched, None if situation == "is off" else 4)
         node.computes = situation == "computes"
+        node.statuses[0] = WAITING._replace(is_in_collective=False)
         if situation == "no hook":
             del node.statuses[1]
         elif situation == "unreadable":
@@ -107,7 +108,8 @@ def a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen(situatio
         if limit:
             assert limit < node.now - 100 <= limit + 1
             message = f"no collective has advanced for {node.now - 100.25:.1f} s"
-            assert node.workers.first_failure() == Failure(WAITED, FIRST_RANK, None, message)
+            assert node.workers.first_failure() == Failure(WAITED, FIRST_RANK + 1, None, message)
+            assert node.workers.evidence().failure == node.workers.first_failure()
         assert (node.counters[hangs.ACTIVITY_KEY] > 9) == ("computes" in situation)
         is_blind = situation in ("no hook", "unreadable")
         assert read_log().count("are not watched") == is_blind
