@@ -30,6 +30,8 @@ PF_FORKNOEXEC = 0x40
 CHECK_INTERVAL_S = 0.25  # The timeout of ``select`` stands still while the machine is suspended.
 KILL_TIMEOUT_S = 5.0  # A process that hangs in a device driver does not end on SIGKILL.
 KILL_INTERVAL_S = 0.01
+REPARENT_TIMEOUT_S = 1.0
+REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128
 
 
@@ -179,6 +181,13 @@ def list_processes() -> Iterator[Process]:
     yield from filter(None, (read_process(int(name)) for name in os.listdir("/proc") if name.isdigit()))
 
 
+def _await_new_parent(agent_pid: int) -> None:
+    """A dying agent closes its files first. The orphans that it no longer adopts are found only below its successor."""
+    deadline = time.monotonic() + REPARENT_TIMEOUT_S
+    while os.getppid() == agent_pid and time.monotonic() < deadline:
+        time.sleep(REPARENT_INTERVAL_S)
+
+
 def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
     for name in "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2":
         signal.signal(signal.Signals[name], signal.SIG_IGN)
@@ -206,6 +215,7 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
             ProcessFamily(token, agent_pid).kill(workers)
             workers = []
     if token:
+        _await_new_parent(agent_pid)
         ProcessFamily(token, agent_pid).doom(workers)
     if listener_descriptor >= 0:
         with socket.socket(fileno=listener_descriptor) as listener:

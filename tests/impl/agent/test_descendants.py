@@ -5,6 +5,7 @@ import resource
 import signal
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, closing
 from functools import partial
 
@@ -12,6 +13,7 @@ import pytest
 from scripts import ScriptJob
 from test_processes import is_alive
 
+from rallypoint.impl.workers import guard
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.workers.processes import WorkerProcesses
@@ -124,3 +126,24 @@ def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signall
             helpers.append(int(worker.stdout.readline()))
         was_signalled = {leftover.pid: leftover.was_signalled for leftover in processes.list_leftovers()}
     assert [was_signalled[pid] for pid in daemons + helpers] == [False, False, True, True]
+
+
+def test_the_guard_finds_an_orphan_although_its_input_ends_before_its_agent_does():
+    """A dying agent closes its files first, and from then on adopts no orphans. Here that moment lasts longer."""
+    agent_script = """if True:
+        import os, subprocess, sys, time
+        arguments = [sys.executable, "-I", "-S", sys.argv[1], str(os.getpid()), "-1", ""]
+        guard = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        guard.stdin.write(b"round 7\\ndeadline 0\\n"), guard.stdin.flush(), guard.stdout.readline()
+        guard.stdin.write(b"round 77\\n"), guard.stdin.flush()
+        command = "setsid sleep 100 >/dev/null & echo $!"
+        subprocess.run(["sh", "-c", command], env={**os.environ, "RALLYPOINT_GUARD": "77"})
+        guard.stdin.close(), time.sleep(0.3)
+    """
+    orphan = int(subprocess.check_output([sys.executable, "-S", "-c", agent_script, guard.__file__]))
+    deadline = time.monotonic() + 10
+    while is_alive(orphan) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    if has_survived := is_alive(orphan):
+        os.kill(orphan, signal.SIGKILL)
+    assert not has_survived

@@ -137,9 +137,6 @@ def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, 
         assert watcher.recv(100) == b"farewell"
     if ending is Ending.RELEASED:
         family, others = [], others + family
-    elif ending in (Ending.KILLED, Ending.SIGNALLED, Ending.REPLACED):
-        # The guard can miss a child in another session, if the worker dies before the dying agent has lost its guard.
-        del family[3]
     await_that(lambda: not any(map(is_alive, family)))
     assert all(map(is_alive, others))
 

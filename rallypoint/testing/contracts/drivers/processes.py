@@ -145,8 +145,6 @@ def a_fork_runs_its_own_handler_and_never_an_inherited_one(number: int, is_wrapp
         worker, heir, saver, loader, program = script.read_numbers()
         assert processes.catches(0, number)
         assert not processes.catches(0, signal.SIGUSR2)
-        if is_wrapped:  # A child of a signalled leftover is otherwise taken for one that its handler has started.
-            processes.list_leftovers()
         processes.send_signal(0, number, spares_children=spares)
         handled = {f"script {worker}"} if spares else {f"script {worker}", f"own {saver}"}
         await_that(lambda: handled <= set(read_file("handled").splitlines()))
