@@ -50,7 +50,7 @@ PLANTS = {
         "impl.workers.failures.with_root_cause branches 1"
     ),
     "only_the_last_lifetime_of_the_current_round_counts": "impl.workers.fencing.Guard.has_expired comparison 1",
-    "the_processes_of_a_round_end_with_it_and_no_others": "impl.workers.guard.ProcessFamily._is_marked comparison 1",
+    "the_processes_of_a_round_end_with_it_and_no_others": "impl.workers.guard.main guard 5",
     "a_mark_fits_the_limit_and_differs_from_the_agents_own": "impl.workers.guard.create_token branches 1",
     "a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen": (
         "impl.workers.hangs.WorkerWatch.sample_when_due guard 2"
