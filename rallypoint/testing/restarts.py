@@ -57,15 +57,22 @@ def _was_announced(history: History, departure: Reaction) -> bool:
 
 @excuse("guides/jobs.md#the-node-that-hosts-the-store", "their restart count rises")
 def member_restored_a_lost_count(history: History, change: Change) -> bool:
-    """The earlier round has begun on an empty store, without a member that knew the count."""
-    losses = [loss.time for loss in history.store_losses() if loss.time < change.before.started_at]
+    """The earlier round has begun on an empty store, without a member that knew the count.
+
+    That count includes a failure that has ended the member's last round just before the store was lost.
+    """
+    lost_at = max((loss.time for loss in history.store_losses() if loss.time < change.before.started_at), default=0)
     returned = change.after.nodes.keys() - change.before.nodes.keys()
-    earlier = (
-        each for name in returned for each in history.workers_of(name) if each.started_at < max(losses, default=0)
+    earlier = [each for name in returned for each in history.workers_of(name) if each.started_at < lost_at]
+    if not earlier:
+        return False
+    last = max(earlier, key=lambda worker: worker.started_at)
+    known = int(last.environment.get(FAILURES, 0))
+    had_failed = any(each.fault.kind in WORKER_FAULTS for each in history.faults_between(last.started_at, lost_at))
+    restored = known + had_failed
+    return change.before.number(FAILURES) < restored and (
+        known <= change.after.number(FAILURES) <= restored + _has_failed(history, change)
     )
-    known = max((int(worker.environment.get(FAILURES, 0)) for worker in earlier), default=0)
-    allowed = known + 1 if _has_failed(history, change) else known
-    return change.before.number(FAILURES) < known <= change.after.number(FAILURES) <= allowed
 
 
 OTHER_COSTS = host_kept_losing_agents, member_restored_a_lost_count
