@@ -38,6 +38,7 @@ class Says(Enum):
     OUTCOME_UNKNOWN = r"outcome is unknown"
     TIMED_OUT = r"rendezvous timed out"
     TURNED_AWAY = r"goes on without this node"
+    ONLY_HOSTS = r"has left the job, but keeps hosting its store"
 
     WAITING = r"waiting| \(\d+ s\)$"
     WAITING_TIME = r"(?s)^(?P<what>.*) \((?P<seconds>\d+) s\)$"

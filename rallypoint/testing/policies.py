@@ -10,6 +10,7 @@ from rallypoint.testing.costs import COST_POLICIES
 from rallypoint.testing.endings import ENDINGS
 from rallypoint.testing.history import FAILURES, RESTARTS, ROUND, Group, History, simulated, simulated_to_its_end
 from rallypoint.testing.invariants import describe_standstill, quiet_times, trains_on_healthy_nodes
+from rallypoint.testing.log_lines import Says
 from rallypoint.testing.logs import LOG_POLICIES
 from rallypoint.testing.node_policies import NODE_POLICIES
 from rallypoint.testing.promises import Promises, excuse
@@ -39,7 +40,16 @@ def chances_to_grow(history: History) -> Iterator[float]:
                 yield quiet_s
 
 
-@ROUNDS.add("JobGrows", chances_to_grow)
+@excuse("guides/jobs.md#when-the-store-is-unreachable", "gives up after 10 s")
+def host_gave_up_and_only_hosts(history: History, quiet_s: float) -> bool:
+    """Its agent still runs, and all other nodes that fit train."""
+    has_given_up = {line.node for line in history.log.find(Says.ONLY_HOSTS)}
+    others = set(history.healthy_nodes()) - has_given_up
+    is_full = len(history.cluster.training_nodes()) == history.round_size(len(others))
+    return is_full and bool(has_given_up) and history.count_failures() > history.cluster.job.max_restarts
+
+
+@ROUNDS.add("JobGrows", chances_to_grow, unless=[host_gave_up_and_only_hosts])
 def job_grows(history: History, quiet_s: float) -> Iterator[str]:
     """A job admits all healthy nodes that fit."""
     if not history.is_calm():

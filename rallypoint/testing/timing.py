@@ -123,7 +123,9 @@ def silent_member_could_be_spared(history: History, training: Training) -> bool:
         return False
     recent = history.faults_between(training.until - history.heartbeat_timeout_s, training.until)
     dead_with_heartbeat = (each.fault.node for each in recent if each.fault.kind in DEATHS)
-    standbys = len({*history.healthy_nodes(training.until), *dead_with_heartbeat} - members)
+    departures = (each for each in recent if each.fault.kind is FaultKind.TERMINATE)
+    gone_since_roll_call = (each.fault.node for each in departures if each.time > training.until - limits.LATE_POLL_S)
+    standbys = len({*history.healthy_nodes(training.until), *dead_with_heartbeat, *gone_since_roll_call} - members)
     silent = {incident.fault.node for incident in training.lasting}
     is_of_host = any(map(history.hosts_store, silent))
     if is_of_host and fault.kind in CUTS_FROM_STORE:
