@@ -84,6 +84,7 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import RUNNING
+from rallypoint.model.workers import outcome
 from rallypoint.model.workers.stopping import plan_stop
 
 logger = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class RallypointAgent(_AgentSelector):
         self._spares = Spares(self._handler.options.preload, commands)
         with without_traceback(ValueError):
             self._driver = Driver(self._handler, self._describe_node(spec), self)
-        at_once = False
+        was_signalled = False
         with (
             closing(Guard(self._driver.connections.liveness.listener, self._driver.name)) as self._guard,
             without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
@@ -145,7 +146,7 @@ class RallypointAgent(_AgentSelector):
                     result: RunResult = super().run(role)
                 return result
             except (SignalException, KeyboardInterrupt):
-                at_once = True
+                was_signalled = True
                 raise
             except UnhealthyNodeError as error:
                 tell(error, logging.ERROR)  # The store's host raises it only when the others are done.
@@ -153,7 +154,7 @@ class RallypointAgent(_AgentSelector):
             finally:
                 self._release_workers()
                 self._spares.close()
-                self._leave(at_once=at_once)
+                self._leave(was_signalled=was_signalled)
 
     def _describe_node(self, spec: WorkerSpec) -> NodeSpec:
         return NodeSpec(
@@ -165,10 +166,10 @@ class RallypointAgent(_AgentSelector):
             monitor_interval=spec.monitor_interval,
         )
 
-    def _leave(self, *, at_once: bool) -> None:
+    def _leave(self, *, was_signalled: bool) -> None:
         with closing(self._driver):
             try:
-                self._driver.run(Released(at_once))
+                self._driver.run(Released(was_signalled))
             except BaseException:
                 self._driver.run(Aborted())
                 raise
@@ -229,8 +230,8 @@ class RallypointAgent(_AgentSelector):
                 return WorkersExamined(Evidence(), was_killed=False)
             case DetectSave():
                 return SaveDetected(workers is not None and workers.is_saving())
-            case ForwardSignal(number) if workers is not None and number in self._signals.handled:
-                workers.forward_signal(number)
+            case ForwardSignal(number) if workers is not None:
+                workers.forward_signal(number, self._signals.handled)
             case StopWorkers(order):
                 self._stop_order = replace(order, received_signal=0)
                 self._stop(order)
@@ -389,7 +390,7 @@ class RallypointAgent(_AgentSelector):
             return
         self._workers.stop(stop, order.root_cause, self._signals.follow(skips_first=stop.is_forwarded))
         self._fatal_exit = self.find_fatal_exit()
-        if not stop.is_forwarded or order.sequel is Sequel.END_OF_WORK:
+        if outcome.do_failures_count(order):
             self._collect_failures(self._workers, order.root_cause)
 
     def _collect_failures(self, workers: LocalWorkers, cause: Failure | None) -> None:
@@ -399,11 +400,11 @@ class RallypointAgent(_AgentSelector):
             return
         self._poll_pytorch(has_failed=True)
         failures = dict(self._result.failures)
-        if first.rank not in failures:  # Of functions, PyTorch reports only one. A hung worker may have exited with 0.
+        if first.rank not in failures:  # Of functions, PyTorch reports only one.
             local_rank = first.rank - self._round.ranks.first_rank
             pid: Any = self.get_worker_group().workers[local_rank].id
             error_file = self._environments[local_rank].get("TORCHELASTIC_ERROR_FILE", "")
-            failures = {first.rank: read_failure(local_rank, pid, first.exit_code or 1, error_file)}
+            failures = {first.rank: read_failure(local_rank, pid, outcome.exit_code_of(first), error_file)}
         notes = [first.message] if first.message and isinstance(failures[first.rank].message, str) else []
         if cause is not None and cause.rank != first.rank:
             notes.append(f"The root cause in the whole job: {cause}")

@@ -11,6 +11,7 @@ import socket
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch.distributed.distributed_c10d import Store
@@ -41,6 +42,7 @@ from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job.fencing import may_close_store
 
 logger = logging.getLogger(__name__)
 
@@ -68,8 +70,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
     trace: Trace | None = None
     stepped_incarnation = 0
     """The incarnation of the state in which it has made its last step, or 0."""
-    closable_incarnation = 0
-    """The only incarnation that it may close, or 0 for any."""
+    may_close: Callable[[int], bool] | None = None
+    """For the driver that closes an agent's run: whether it may do so in an incarnation."""
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
@@ -108,7 +110,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self.client.has_withdrawn = True
 
     def _send_next_request(self, worker: Worker, until: float) -> Any:
-        if worker.seen is not None and self.closable_incarnation not in (0, self.client.incarnation):
+        if worker.seen is not None and self.may_close is not None and not self.may_close(self.client.incarnation):
             raise _StateReplacedError
         if self.batcher is not None:
             with contextlib.nullcontext() if self.trace is None else self.trace.outside_machine():
@@ -354,9 +356,9 @@ class DynamicRendezvous(Rendezvous[Worker]):
             return machine.should_abort_wait(self.rules, self._driver.worker, self._driver.evict_expired_nodes())
 
     def close_run(self, outcome: str) -> bool:
-        """An agent that was held up may find the store of the next job, which must not get this job's outcome."""
-        may_be_replaced = self.policy is not None and not self.hosts_store
-        self._side_driver.closable_incarnation = self._driver.stepped_incarnation if may_be_replaced else 0
+        if self.policy is not None:
+            joined_in = self._driver.stepped_incarnation
+            self._side_driver.may_close = partial(may_close_store, joined_in, hosts_store=self.hosts_store)
         with contextlib.suppress(_StateReplacedError):
             return super().close_run(outcome)
         return False

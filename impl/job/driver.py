@@ -50,7 +50,7 @@ from rallypoint.model.job.machine.actions import (
     WorkerAction,
     unwrap,
 )
-from rallypoint.model.job.machine.background import Heartbeat, decide_on_heartbeat, must_abort_wait
+from rallypoint.model.job.machine.background import Heartbeat, KeyWait, decide_on_heartbeat, step_key_wait
 from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
 from rallypoint.model.job.machine.phases import Phase, StandingAside
 from rallypoint.model.job.machine.state import Ready, Setup
@@ -106,7 +106,7 @@ class Driver:
         self._job = JobStore(rendezvous.job_store(), bell, self._trace)
         self._announcer = Announcer(self._job)
         self._ready = life.begin(setup)
-        self._closed_at: float | None = None
+        self._key_wait = KeyWait()
         self.watchdog = Watchdog(setup.limits.blocked_s, self._must_stop_heartbeat)
         handler.attach_agent(self)
 
@@ -263,11 +263,9 @@ class Driver:
         return bool(self._ask(Asked(Topic.GIVING_WAY)))
 
     def must_abort_wait(self, *, is_stale: bool) -> bool:
-        closed_s = 0.0
-        if not self._rendezvous.is_member:
-            self._closed_at = self._closed_at or time.monotonic()
-            closed_s = time.monotonic() - self._closed_at
-        return must_abort_wait(self._ready.phase, closed_s, is_stale=is_stale)
+        phase, link = self._ready.phase, self._read_link()
+        self._key_wait = step_key_wait(self._key_wait, phase, link, time.monotonic(), is_stale=is_stale)
+        return self._key_wait.must_abort
 
     def _ask(self, question: Asked) -> LastCall | bool | None:
         reply = self.run(question)

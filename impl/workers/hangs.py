@@ -48,13 +48,13 @@ class WorkerWatch:
         self._clock += hangs.count_time(now - self._sampled_at, self._timeout)
         self._sampled_at, samples = now, self._processes.read_samples()
         self._current = {rank: follow(self._current.get(rank), sample, self._clock) for rank, sample in samples.items()}
-        self.tracks |= {rank: it for rank, it in self._current.items() if not it.sample.status.has_runtime_error}
+        self.tracks |= hangs.select_tracks_before_failure(self._current)
         if self._timeout is None:
             return None
-        is_complete = self._processes.running <= {rank for rank, it in samples.items() if not it.status.is_unreadable}
+        is_complete = hangs.are_all_sampled(self._processes.running, self._current)
         self._tell_coverage(is_complete)
         self._watch, amounts = hangs.observe(
-            self._watch, self._current, self._clock, is_ending=is_ending or not is_complete
+            self._watch, self._current, self._clock, is_ending=is_ending, is_complete=is_complete
         )
         if amounts is not None:
             with suppress(DistError):

@@ -12,22 +12,10 @@ from rallypoint.impl.core.log import tell
 from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
-from rallypoint.model.job.evidence import (
-    HUNG,
-    MAX_MESSAGE_LENGTH,
-    WAITED,
-    Evidence,
-    Failure,
-)
+from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, WAITED, Evidence, Failure
 from rallypoint.model.workers import outcome
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
-from rallypoint.model.workers.failures import (
-    Symptom,
-    classify_failure,
-    is_failing,
-    killing_signal,
-    most_telling,
-)
+from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing, most_telling
 from rallypoint.model.workers.saves import follow_save
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.model.workers.stopping import (
@@ -66,8 +54,7 @@ class LocalWorkers:
 
     @property
     def was_killed(self) -> bool:
-        """Whether a signal has ended a worker, which came neither from the agent nor from its guard."""
-        return any(map(killing_signal, self._failed_exits().values())) and not self.processes.has_expired
+        return outcome.was_killed(self._failed_exits(), has_guard_struck=self.processes.has_expired)
 
     def wait(self, seconds: float, alarms: Sequence[int] = (), *, is_job_ending: bool = False) -> None:
         """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""
@@ -87,14 +74,20 @@ class LocalWorkers:
         self._log_failures()
 
     def evidence(self) -> Evidence:
-        if self.processes.has_expired:
-            return Evidence()
         self.processes.wait(0)
         workers = self.processes.read_status()
         failures = [self._describe_exit(local_rank, workers) for local_rank in self._failed_exits()]
         failures += self._failures_in_progress(workers)
         ended = self._forewarned - self.processes.running
-        return outcome.sum_up_evidence(self._first_rank, failures, self._hang, ended, workers, self._watch.tracks)
+        return outcome.sum_up_evidence(
+            self._first_rank,
+            failures,
+            self._hang,
+            ended,
+            workers,
+            self._watch.tracks,
+            has_guard_struck=self.processes.has_expired,
+        )
 
     def first_failure(self) -> Failure | None:
         """Return the most telling failure of a worker that has ended by itself, or else the hang."""
@@ -112,9 +105,12 @@ class LocalWorkers:
         self._saving_at, is_saving = follow_save(self._saving_at, statuses, files, time.monotonic())
         return is_saving
 
-    def forward_signal(self, number: int) -> None:
+    def forward_signal(self, number: int, handled_signals: Collection[int]) -> None:
         local_ranks = outcome.choose_forewarned(
-            self.processes.running, self._signalled, lambda rank: self.processes.catches(rank, number)
+            self.processes.running,
+            self._signalled,
+            lambda rank: self.processes.catches(rank, number),
+            is_handled=number in handled_signals,
         )
         self._forewarned |= local_ranks
         self._send(local_ranks, number)
@@ -216,13 +212,7 @@ class LocalWorkers:
                 tell(line, logging.ERROR)
 
     def _log_stacks(self, root_cause: Failure | None) -> None:
-        """Log the stacks of the worker that the others wait for. If the cause is unknown, log those of all workers."""
-        shown = set()
-        if root_cause is not None and root_cause.kind == HUNG and root_cause.rank is not None:
-            shown = {root_cause.rank - self._first_rank} & self.processes.running
-        elif self._hang is not None or (root_cause is not None and root_cause.is_only_noticed):
-            shown = self.processes.running
-        if shown:
+        if shown := outcome.choose_stacks(root_cause, self._hang, self._first_rank, self.processes.running):
             for local_rank, stacks in self.processes.read_stacks(shown).items():
                 tell(f"the stacks of rank {self._first_rank + local_rank}:\n{stacks}", logging.ERROR)
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rallypoint.model.job import messages
 from rallypoint.model.job.fates import Fate, Fates, group_by_fate
 from rallypoint.model.job.fencing import GivenPort
-from rallypoint.model.job.identity import Launch, host_of, merge_launches
+from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
 from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
@@ -93,7 +93,7 @@ def with_distinct_labels(applications: Sequence[Application]) -> tuple[Applicati
     for application in applications:
         member = application.offer.member
         if counts[member.label] > 1:
-            member = member._replace(label=f"{member.label}[{application.pid}]")
+            member = member.with_pid(application.pid)
         labelled.append(application._replace(offer=application.offer._replace(member=member)))
     return tuple(labelled)
 
@@ -152,8 +152,8 @@ def _explain_refusal(plan: Plan, roster: Roster, offers: Sequence[Offer], wall_t
         units = " and ".join(f"{offer.member.label} has node_unit={offer.node_unit}" for offer in conflict)
         return f"{units}: give all nodes the same value"
     for offer in plan.nodes:
-        if keeps_being_lost(offer.member.label, roster.losses, wall_time):
-            return messages.describe_rejected_host(host_of(offer.member.label))
+        if keeps_being_lost(offer.member.hostname, roster.losses, wall_time):
+            return messages.describe_rejected_host(offer.member.hostname)
     return None
 
 

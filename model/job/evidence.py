@@ -47,6 +47,11 @@ class Failure(NamedTuple):
     is_only_noticed: bool = False
     """Whether the roll call has found that this worker may be a victim of an unknown cause."""
 
+    @property
+    def is_explicit(self) -> bool:
+        """Whether the worker has raised an exception, or has waited beyond ``hang_timeout``. A mere exit says less."""
+        return (self.kind == WAITED and self.exit_code is None) or bool(self.message)
+
     def describe(self, remark: str = "") -> str:
         """Say what has happened. ``remark`` follows the host's name."""
         details = []
@@ -118,19 +123,19 @@ def find_root_cause(evidence: Sequence[Evidence | None], first: int) -> Finding:
     is_complete, unexplained = len(known) == len(evidence), nodes_with(SUDDEN) + nodes_with(UNKNOWN)
     left = {node for node, report in known.items() if any(it.posture == LEFT for it in report.collectives)}
     if is_complete and nodes_with(WAITED) and not nodes_with(SUDDEN) and not left:
-        is_explicit = any(failures[node].message for node in nodes_with(WAITED))
+        is_explicit = any(failures[node].is_explicit for node in nodes_with(WAITED))
         if (awaited := _find_awaited_worker(known, (IDLE, BUSY) if is_explicit else (IDLE,))) is not None:
             return Finding(Failure(HUNG, awaited[1]), awaited[0], is_certain=True)
     node = next(iter(unexplained or nodes_with(WAITED) or failures), first)
     failure = failures.get(node, Failure())
-    if left - {node} and (failure.message or failure.exit_code in ABORT_CODES):
+    if left - {node} and (failure.is_explicit or failure.exit_code in ABORT_CODES):
         return Finding(failure._replace(is_only_noticed=True), node, is_certain=False)
     if is_complete and unexplained == [node] and not _is_another_node_awaited(known, node):
-        has_broken_all = len(nodes_with(PEER)) == len(evidence) - 1 and not failure.message
+        has_broken_all = len(nodes_with(PEER)) == len(evidence) - 1 and not failure.is_explicit
         if failure.kind == SUDDEN or (has_broken_all and failure.exit_code not in ABORT_CODES):
             return Finding(failure, node, is_certain=True)
     is_plain_exit = failure.kind in (SUDDEN, UNKNOWN) and failure.exit_code not in ABORT_CODES
-    may_be_victim = not is_plain_exit or (bool(failure.message) and (failure.kind == UNKNOWN or len(unexplained) > 1))
+    may_be_victim = not is_plain_exit or (failure.is_explicit and (failure.kind == UNKNOWN or len(unexplained) > 1))
     return Finding(failure._replace(is_only_noticed=may_be_victim and len(evidence) > 1), node, is_certain=False)
 
 

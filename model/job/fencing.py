@@ -47,6 +47,14 @@ class GivenPort(NamedTuple):
     nodes: int = 0
 
 
+def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:
+    """An agent that was held up may find the store of the next job, which must not get this job's outcome.
+
+    ``joined_in`` is the incarnation of the store in which the node has made its last step, or 0 if it has made none.
+    """
+    return hosts_store or joined_in in (0, found)
+
+
 def find_stopped_members(
     record: Record,
     members: Sequence[Member],

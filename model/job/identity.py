@@ -90,15 +90,10 @@ def find_differing_words(mine: Launch, launches: Iterable[Launch]) -> tuple[int,
     return min(differences, key=len, default=())
 
 
-def host_of(label: str) -> str:
-    """Return a member's label without the "[pid]" that tells the nodes of one host apart."""
-    return label.partition("[")[0]
-
-
-def has_finished_and_left(label: str, call: RollCall, living: Collection[str]) -> bool:
-    """Has a member with this label finished and exited? Whatever starts there while the job goes on is the next job."""
+def has_finished_and_left(hostname: str, call: RollCall, living: Collection[str]) -> bool:
+    """Has a member on this host finished and exited? Whatever starts there while the job goes on is the next job."""
     finished = (call.members[rank] for rank in call.finished)
-    return any(host_of(member.label) == label and member.rendezvous_id not in living for member in finished)
+    return any(member.hostname == hostname and member.rendezvous_id not in living for member in finished)
 
 
 def has_gone_on(earlier: Record, later: Record) -> bool:

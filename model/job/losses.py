@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from rallypoint.model.job import FAILED
-from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.planning import EXIT, REFUSE, Plan
 from rallypoint.model.job.record import REPEATED_LOSS, Member, Record
@@ -25,20 +24,20 @@ def update_losses(
 ) -> tuple[Loss, ...]:
     """Add the members that were ``lost``. Forget old losses, and those of the ``present`` nodes, which were cut off."""
     kept = [loss for loss in losses if now - loss.time < Limits.loss_window_s and loss.node not in present]
-    return (*kept, *(Loss(host_of(member.label), member.node, now) for member in lost))
+    return (*kept, *(Loss(member.hostname, member.node, now) for member in lost))
 
 
-def keeps_being_lost(label: str, losses: Sequence[Loss], now: float) -> bool:
-    """Has the host of this node lost agents in too many of the recent rounds? Agents lost together count once."""
-    times = {loss.time for loss in losses if loss.host == host_of(label) and now - loss.time < Limits.loss_window_s}
+def keeps_being_lost(hostname: str, losses: Sequence[Loss], now: float) -> bool:
+    """Has this host lost agents in too many of the recent rounds? Agents lost together count once."""
+    times = {loss.time for loss in losses if loss.host == hostname and now - loss.time < Limits.loss_window_s}
     return len(times) >= LOSSES_BEFORE_FAILURE
 
 
-def is_turned_away(record: Record, roster: Roster, label: str, now: float) -> bool:
-    """Would the running job refuse a new agent with this label? Then no workers need to restart for it."""
+def is_turned_away(record: Record, roster: Roster, hostname: str, now: float) -> bool:
+    """Would the running job refuse a new agent on this host? Then no workers need to restart for it."""
     has_restart_left = any(record.restarts < member.max_restarts for member in roster.members)
-    is_replacement = any(host_of(member.label) == label for member in roster.members)
-    return not has_restart_left and not is_replacement and keeps_being_lost(label, roster.losses, now)
+    is_replacement = any(member.hostname == hostname for member in roster.members)
+    return not has_restart_left and not is_replacement and keeps_being_lost(hostname, roster.losses, now)
 
 
 def charge_returning_nodes(rules: Rules, record: Record, plan: Plan, losses: Sequence[Loss], now: float) -> Plan:
@@ -50,7 +49,7 @@ def charge_returning_nodes(rules: Rules, record: Record, plan: Plan, losses: Seq
     returning = tuple(
         offer
         for offer in plan.nodes
-        if offer.known.job_id != plan.record.job_id and keeps_being_lost(offer.member.label, losses, now)
+        if offer.known.job_id != plan.record.job_id and keeps_being_lost(offer.member.hostname, losses, now)
     )
     if not returning:
         return plan
@@ -58,4 +57,4 @@ def charge_returning_nodes(rules: Rules, record: Record, plan: Plan, losses: Seq
         return plan._replace(record=plan.record._replace(restarts=plan.record.restarts + 1))
     if len(plan.nodes) - len(returning) >= rules.min_nodes:
         return Plan(REFUSE, record, returning)
-    return Plan(EXIT, record._replace(phase=FAILED, cause=REPEATED_LOSS, suspect=host_of(returning[0].member.label)))
+    return Plan(EXIT, record._replace(phase=FAILED, cause=REPEATED_LOSS, suspect=returning[0].member.hostname))

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.fencing import is_lost_round_unsettled
-from rallypoint.model.job.identity import host_of
 from rallypoint.model.job.ranks import Offer, Ranks, choose_nodes, find_rank_conflict
 from rallypoint.model.job.record import (
     ACTIVE,
@@ -182,10 +181,10 @@ def _find_newcomers_of_other_jobs(
     """Return the newcomers that run another command. If the store has lost the roster, its host is a relaunch."""
     launches = roster.launches or next((it.known_launches for it in offers if it.known.job_id == job_id), ())
     here = {offer.member.node for offer in offers}
-    vacated = {host_of(member.label) for member in roster.members if member.node not in here}
+    vacated = {member.hostname for member in roster.members if member.node not in here}
 
     def is_foreign(offer: Offer) -> bool:
-        is_relaunch = host_of(offer.member.label) in vacated if roster.members else offer.hosts_store
+        is_relaunch = offer.member.hostname in vacated if roster.members else offer.hosts_store
         return rules.runs_other_command(offer.launch, launches, is_relaunch=is_relaunch)
 
     return tuple(offer for offer in offers if offer.known.job_id != job_id and is_foreign(offer))

@@ -97,7 +97,7 @@ class Member(NamedTuple):
     """Names its heartbeat or lease."""
     max_restarts: int = 0
     label: str = ""
-    """Its name for people."""
+    """The name of its host, followed by "[pid]" if it shares that with another node. All releases store this form."""
     stop_timeout: float = 30.0
     """How many seconds its workers get to stop."""
     lifetime: float = 0.0
@@ -105,6 +105,14 @@ class Member(NamedTuple):
     host: str = ""
     """The address of its liveness socket."""
     liveness_port: int = 0
+
+    @property
+    def hostname(self) -> str:
+        name, _, pid = self.label.removesuffix("]").rpartition("[")
+        return name if name and pid.isdecimal() else self.label
+
+    def with_pid(self, pid: int) -> Member:
+        return self._replace(label=f"{self.hostname}[{pid}]")
 
 
 class RollCall(NamedTuple):

@@ -8,7 +8,7 @@ nodes: each has a counter in the workers' store, which a node reads when its own
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import NamedTuple
 
 from rallypoint.model.job.evidence import UNCLEAR, WAITING
@@ -54,10 +54,22 @@ class HangWatch(NamedTuple):
     read_at: float = -math.inf
 
 
+def select_tracks_before_failure(tracks: Mapping[int, Track]) -> dict[int, Track]:
+    """What a worker does after its exception does not tell whether it had been waiting."""
+    return {local_rank: track for local_rank, track in tracks.items() if not track.sample.status.has_runtime_error}
+
+
+def are_all_sampled(running: Set[int], tracks: Mapping[int, Track]) -> bool:
+    return running <= {local_rank for local_rank, track in tracks.items() if not track.sample.status.is_unreadable}
+
+
 def observe(
-    watch: HangWatch, tracks: Mapping[int, Track], now: float, *, is_ending: bool
+    watch: HangWatch, tracks: Mapping[int, Track], now: float, *, is_ending: bool, is_complete: bool = True
 ) -> tuple[HangWatch, Counters | None]:
-    """Take in new samples. Also return what to add to the job's counters, or None if no request is due."""
+    """Take in new samples. Also return what to add to the job's counters, or None if no request is due.
+
+    Unless the samples are complete, a worker that has none may be making progress.
+    """
     interval_s = watch.timeout_s / EXCHANGES_PER_TIMEOUT
     has_progress = any(
         now in (track.advanced_at, track.wrote_at) or track.sample.status.in_long_phase for track in tracks.values()
@@ -66,7 +78,7 @@ def observe(
         track.active_at == now or (track.posture == UNCLEAR and track.sample.status.is_asynchronous)
         for track in tracks.values()
     )
-    if has_progress or is_ending or not is_training(tracks):
+    if has_progress or is_ending or not is_complete or not is_training(tracks):
         watch = watch._replace(progress_at=now, activity_at=now, counters=None)
     elif is_active:
         watch = watch._replace(activity_at=now)

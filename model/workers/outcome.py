@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from rallypoint.model.job.evidence import ABORT_CODES, PEER, WAITED, Evidence, Failure, Progress
-from rallypoint.model.workers.failures import describe_progress, has_waited_to_the_end, most_telling
+from rallypoint.model.job.evidence import ABORT_CODES, HUNG, PEER, WAITED, Evidence, Failure, Progress
+from rallypoint.model.job.machine.values import Sequel, StopOrder
+from rallypoint.model.workers.failures import describe_progress, has_waited_to_the_end, killing_signal, most_telling
 from rallypoint.model.workers.status import Track, WorkerStatus
 
 
@@ -25,15 +26,25 @@ def have_failed(
     return bool(find_failed_exits(exit_codes, signalled)) or has_forewarned_ended or hang is not None
 
 
+def was_killed(failed_exits: Mapping[int, int], *, has_guard_struck: bool) -> bool:
+    """Has a signal ended a worker, which came neither from the agent nor from its guard?"""
+    return not has_guard_struck and any(map(killing_signal, failed_exits.values()))
+
+
 def are_ending(exit_codes: Mapping[int, int | None], forewarned: Collection[int], *, is_job_ending: bool) -> bool:
     """Workers that are ending may make no more collectives, which is no hang."""
     return is_job_ending or bool(exit_codes or forewarned)
 
 
 def choose_forewarned(
-    running: Iterable[int], signalled: Collection[int], has_handler: Callable[[int], bool]
+    running: Iterable[int], signalled: Collection[int], has_handler: Callable[[int], bool], *, is_handled: bool
 ) -> set[int]:
-    """A worker without a handler would die, and break the collectives of a save."""
+    """A worker without a handler would die, and break the collectives of a save.
+
+    A signal that this node's agent does not handle is not passed on, either.
+    """
+    if not is_handled:
+        return set()
     return {local_rank for local_rank in running if local_rank not in signalled and has_handler(local_rank)}
 
 
@@ -55,8 +66,15 @@ def sum_up_evidence(
     ended_forewarned: Iterable[int],
     statuses: Mapping[int, WorkerStatus],
     tracks: Mapping[int, Track],
+    *,
+    has_guard_struck: bool,
 ) -> Evidence:
-    """The worker that has noticed a hang may also have caused it, so that does not make it a victim."""
+    """The worker that has noticed a hang may also have caused it, so that does not make it a victim.
+
+    Workers that the guard has killed say nothing about the cause.
+    """
+    if has_guard_struck:
+        return Evidence()
     found = list(failures)
     if hang is not None:
         found.append(hang)
@@ -67,3 +85,21 @@ def sum_up_evidence(
         rank = first_rank + local_rank
         collectives += describe_progress(rank, status, tracks.get(local_rank), is_victim=rank in victims)
     return Evidence(most_telling(found), tuple(collectives))
+
+
+def choose_stacks(root_cause: Failure | None, hang: Failure | None, first_rank: int, running: set[int]) -> set[int]:
+    """Show the stacks of the worker that the others wait for. If the cause is unknown, show those of all workers."""
+    if root_cause is not None and root_cause.kind == HUNG and root_cause.rank is not None:
+        return {root_cause.rank - first_rank} & running
+    is_cause_unknown = hang is not None or (root_cause is not None and root_cause.is_only_noticed)
+    return running if is_cause_unknown else set()
+
+
+def do_failures_count(order: StopOrder) -> bool:
+    """An agent that a signal ends reports that signal, unless its work was over before."""
+    return not order.received_signal or order.sequel is Sequel.END_OF_WORK
+
+
+def exit_code_of(failure: Failure) -> int:
+    """A hung worker may exit with 0 when it is stopped, but its node must not."""
+    return failure.exit_code or 1

@@ -58,7 +58,6 @@ PLANTS = (
     Plant(planning, "counts_on_next_round", "always", _ALWAYS, "without_a_restart_the_job_counts_on_enough_nodes"),
     Plant(identity, "find_differing_words", "never", _NEVER, "only_the_launch_time_is_no_difference"),
     Plant(identity, "runs_other_command", "never", _NEVER, "a_newcomer_runs_the_program_of_its_role"),
-    Plant(identity, "host_of", "keeps the pid", instead(str), "a_host_is_free_once_its_node_has_finished_and_left"),
     Plant(
         ranks,
         "assign_ranks",

@@ -184,3 +184,10 @@ def test_the_model_keeps_only_the_first_report_of_the_recorded_round():
 )
 def test_the_summary_of_a_round_names_what_has_changed(summary, text):
     assert str(summary) == text
+
+
+@pytest.mark.parametrize("hostname", ["gpu1", "10.0.0.1", "[fd00::1]", "[1]", "rack[a]"])
+def test_a_member_has_the_same_host_with_and_without_its_pid(hostname):
+    member = Member("a", "a", "id", label=hostname)
+    stored = decode(Member, encode(member.with_pid(7)))
+    assert (member.hostname, stored.hostname, stored.label) == (hostname, hostname, f"{hostname}[7]")

@@ -109,10 +109,10 @@ PLANTS = {
     "a_worker_warns_once_if_it_sets_a_variable_that_an_import_has_read": (
         "impl.workers.startup.rallypoint_spare.Preload.warn_of_late_variables guard 1"
     ),
-    "a_stop_logs_the_stacks_and_whom_it_waits_for": "impl.workers.workers.LocalWorkers._log_stacks branches 1",
+    "a_stop_logs_the_stacks_and_whom_it_waits_for": "workers.outcome.choose_stacks branches 1",
     "the_next_workers_wait_for_npus_only_after_a_failure": "impl.workers.workers.LocalWorkers.close comparison 1",
     "a_failed_worker_is_logged_once_and_reported_unless_the_guard_has_struck": (
-        "impl.workers.workers.LocalWorkers.was_killed not 1"
+        "workers.outcome.sum_up_evidence guard 1"
     ),
     "new_workers_wait_for_held_devices_and_for_npus_after_a_failure": "workers.devices.why_devices_are_busy guard 2",
     "a_worker_is_named_only_on_proof": "workers.failures.classify_failure guard 4",
@@ -126,6 +126,7 @@ PLANTS = {
     "each_refused_module_is_told_of_once": "workers.imports.describe_refusals guard 1",
     "a_full_list_of_imports_takes_no_further_module": "workers.imports.extend_imports guard 1",
     "an_exit_is_a_failure_unless_it_was_clean_or_asked_for": "workers.outcome.have_failed comparison 1",
+    "a_signal_of_the_guard_or_for_the_agent_is_no_failure_of_a_worker": "workers.outcome.was_killed not 1",
     "a_living_worker_that_saves_or_a_binary_file_is_a_save": "workers.saves.may_be_checkpoint not 1",
     "a_completed_collective_is_progress_and_silence_is_no_wait": "workers.status.find_posture guard 2",
     "work_counts_above_its_rate_unless_it_is_only_a_wait_that_spins": "workers.status.follow not 1",

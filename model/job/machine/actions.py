@@ -303,7 +303,10 @@ class ReadClosed(RunAction):
 
 @dataclass(frozen=True)
 class CloseRun(RunAction):
-    """Close the run, so that waiting nodes learn of the end. The record has the last word, not the rendezvous."""
+    """Close the run, so that waiting nodes learn of the end.
+
+    The record has the last word. So if the rendezvous rejects this node's ``outcome``, it is closed without one.
+    """
 
     outcome: str
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rallypoint.model.job import SUCCEEDED, messages
 from rallypoint.model.job.fencing import Sign
-from rallypoint.model.job.identity import has_finished_and_left, host_of
+from rallypoint.model.job.identity import has_finished_and_left
 from rallypoint.model.job.losses import is_turned_away
 from rallypoint.model.job.machine.actions import (
     CallRoll,
@@ -93,7 +93,7 @@ def step_inspecting(phase: Inspecting, event: Event, node: NodeState, now: float
             return perform(phase, node, ReadRound(record))
         case RoundRead(roster=roster):
             others = (member for member in roster.members if member.node != setup.name and member.liveness_port)
-            namesakes = (it for it in others if _are_on_loopback(it, setup) or host_of(it.label) == setup.label)
+            namesakes = (it for it in others if _are_on_loopback(it, setup) or it.hostname == setup.label)
             return perform(phase, node, InspectMachine(tuple(namesakes)))
         case MachineInspected() if ended := _find_ended(event, setup):
             is_proved = node.rules.proves_stop(Sign.PORT_FREE)

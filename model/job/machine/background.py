@@ -15,7 +15,7 @@ from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Action, DismissSign, MarkDead, ReadRecord, ReadRound, WatchNeighbour
 from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRead
 from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Phase, Starting
-from rallypoint.model.job.machine.values import Witness
+from rallypoint.model.job.machine.values import Link, Witness
 from rallypoint.model.job.record import ACTIVE
 from rallypoint.model.job.rules import Rules
 
@@ -63,10 +63,18 @@ def decide_on_heartbeat(overdue_s: float, *, is_member: bool, has_guard_struck: 
     return Heartbeat.STOPS_IF_ROUND_IS_BROKEN
 
 
-def must_abort_wait(phase: Phase, closed_s: float, *, is_stale: bool) -> bool:
-    """Must the node stop waiting for a key that another node of its rendezvous is to write?
+class KeyWait(NamedTuple):
+    """A node's wait for a key that another node of its rendezvous is to write."""
 
-    ``closed_s`` says for how long it has seen the run closed. Its round may still start and finish, but nobody tells it
-    of lost nodes any more.
-    """
-    return is_stale or (closed_s > Limits.closed_run_s and isinstance(phase, Exchanging | Coordinating | Starting))
+    must_abort: bool = False
+    closed_at: float | None = None
+    """When the node first found the run closed."""
+
+
+def step_key_wait(wait: KeyWait, phase: Phase, link: Link, now: float, *, is_stale: bool) -> KeyWait:
+    """In a closed run, a round may still start and finish, but nobody tells the node of lost nodes any more."""
+    if link.is_member:
+        return KeyWait(must_abort=is_stale)
+    closed_at = now if wait.closed_at is None else wait.closed_at
+    is_overdue = now - closed_at > Limits.closed_run_s and isinstance(phase, Exchanging | Coordinating | Starting)
+    return KeyWait(is_stale or is_overdue, closed_at)

@@ -52,9 +52,9 @@ class Aborted(Event):
 
 @dataclass(frozen=True)
 class Released(Event):
-    """PyTorch's agent has its result, and all workers have ended. After a signal, the node leaves ``at_once``."""
+    """PyTorch's agent has its result, and all workers have ended."""
 
-    at_once: bool
+    was_signalled: bool
 
 
 # The answers of the store.

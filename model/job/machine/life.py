@@ -162,8 +162,8 @@ def step(phase: Phase, event: Event, node: NodeState, now: float) -> Ready:
             return give_up(phase, problem, node, now)
         case Aborted(signal):
             return give_up(phase, Problem(Trouble.ABORTED), node, now, signal)
-        case Released(at_once):
-            return enter(Leaving(at_once), node, "PyTorch's agent is done")
+        case Released(was_signalled):
+            return enter(Leaving(at_once=was_signalled), node, "PyTorch's agent is done")
     raise UnexpectedEventError(f"{event} in the phase {type(phase).__name__}")
 
 

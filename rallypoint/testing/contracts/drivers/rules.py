@@ -145,7 +145,9 @@ def the_evidence_calls_a_worker_idle_only_if_it_stands_still(
     counts = {"advances": {"0": 51}, "is victim": {}}.get(change, last.collectives)
     last = last._replace(collectives=counts, is_exiting=change == "exits", has_left=change == "leaves")
     found = [Failure(PEER, 9)] if change == "is victim" else []
-    evidence = outcome.sum_up_evidence(8, found, Failure(WAITED, 9, message="hang"), (), {1: last}, tracks)
+    hang = Failure(WAITED, 9, message="hang")
+    evidence = outcome.sum_up_evidence(8, found, hang, (), {1: last}, tracks, has_guard_struck=False)
+    assert outcome.sum_up_evidence(8, found, hang, (), {1: last}, tracks, has_guard_struck=True) == (None, ())
     if change == "is victim":
         assert list(evidence.collectives) == [("0", 9, 50, WAITING, False)] * len(tracks)
     elif change == "leaves":
@@ -158,7 +160,7 @@ def the_evidence_calls_a_worker_idle_only_if_it_stands_still(
 
 @for_all(code=[None, 0, 1])
 def an_exit_is_a_failure_unless_it_was_clean_or_asked_for(
-    code: int | None, was_signalled: bool, was_forewarned: bool, has_handler: bool
+    code: int | None, was_signalled: bool, was_forewarned: bool, has_handler: bool, is_handled: bool
 ) -> None:
     codes: dict[int, int | None] = {} if code is None else {0: code}
     signalled, forewarned = [0] * was_signalled, [0] * was_forewarned
@@ -166,10 +168,21 @@ def an_exit_is_a_failure_unless_it_was_clean_or_asked_for(
     assert outcome.have_failed(codes, signalled, forewarned, None) == has_failed
     assert outcome.have_failed(codes, signalled, forewarned, Failure())
     assert outcome.are_ending(codes, forewarned, is_job_ending=False) == (code is not None or was_forewarned)
-    assert bool(outcome.choose_forewarned([0], signalled, lambda _: has_handler)) == (has_handler and not was_signalled)
-    lost = outcome.sum_up_evidence(8, [], None, [1], {}, {}).failure
+    chosen = outcome.choose_forewarned([0], signalled, lambda _: has_handler, is_handled=is_handled)
+    assert bool(chosen) == (is_handled and has_handler and not was_signalled)
+    assert outcome.exit_code_of(Failure(exit_code=code)) == 1
+    lost = outcome.sum_up_evidence(8, [], None, [1], {}, {}, has_guard_struck=False).failure
     assert lost == Failure(PEER, 9)
     assert failures.most_telling([lost, Failure(OWN, 1, code), killed := Failure(OWN, 2, -9)]) == killed
+
+
+@for_all(code=[1, -9], sequel=list(Sequel), number=[0, 15])
+def a_signal_of_the_guard_or_for_the_agent_is_no_failure_of_a_worker(
+    code: int, sequel: Sequel, number: int, has_guard_struck: bool
+) -> None:
+    assert outcome.was_killed({0: code}, has_guard_struck=has_guard_struck) == (code < 0 and not has_guard_struck)
+    order = StopOrder(sequel, received_signal=number)
+    assert outcome.do_failures_count(order) != (number == 15 and sequel in (Sequel.NEXT_ROUND, Sequel.ERROR))
 
 
 def _sample_at(now: float, last: WorkerStatus, work: str, rate: float) -> Sample:
@@ -334,6 +347,7 @@ CONTRACTS = (
     a_failed_worker_has_waited_if_it_stood_in_its_last_collective,
     the_evidence_calls_a_worker_idle_only_if_it_stands_still,
     an_exit_is_a_failure_unless_it_was_clean_or_asked_for,
+    a_signal_of_the_guard_or_for_the_agent_is_no_failure_of_a_worker,
     work_counts_above_its_rate_unless_it_is_only_a_wait_that_spins,
     a_completed_collective_is_progress_and_silence_is_no_wait,
     a_hang_has_the_limit_that_the_manual_states,

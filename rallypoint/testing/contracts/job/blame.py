@@ -102,7 +102,7 @@ def a_hung_worker_is_named_only_if_all_others_wait_for_it(
         "broke": Evidence(Failure(PEER)),
         "fell": Evidence(Failure(SUDDEN)),
     }
-    evidence = place(culprit, own, Evidence(Failure(WAITED, message=message), (at(8, 5, WAITING),)), thirds.get(third))
+    evidence = place(culprit, own, Evidence(Failure(WAITED, 8, 1, message), (at(8, 5, WAITING),)), thirds.get(third))
     finding = find_root_cause(evidence, (culprit + 1) % 3)
     is_free = posture == IDLE or (posture == BUSY and message != "")
     do_all_wait = third in ("waits", "broke") or (third == "is unclear and ahead" and sign == "is behind")

@@ -11,7 +11,7 @@ from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.machine import actions as do
 from rallypoint.model.job.machine import background, events, life, phases, updates
 from rallypoint.model.job.machine.events import News
-from rallypoint.model.job.machine.values import Problem, Sequel, StopOrder, Trouble, Witness, WorkerStart
+from rallypoint.model.job.machine.values import Link, Problem, Sequel, StopOrder, Trouble, Witness, WorkerStart
 from rallypoint.model.job.record import (
     ACTIVE,
     ENDED,
@@ -164,7 +164,9 @@ def the_host_ends_the_job_before_it_takes_the_store_away(
     """A host that has only timed out before the first round closes nothing."""
     record = RECORD._replace(phase=phase) if phase else Record()
     node = (make_member if was_member else make_node)(link={"hosts_store": hosts_store, "has_joined": has_joined})
-    play = Play(phases.Joining(), node, record=record, is_closed=is_closed).run(event=events.Released(at_once=True))
+    play = Play(phases.Joining(), node, record=record, is_closed=is_closed).run(
+        event=events.Released(was_signalled=True)
+    )
     assert (play.did(do.Exit), play.elapsed_s, play.did(do.MarkStopped)) == (True, 0, was_member)
     assert not play.one(do.WatchAsStandby).is_on
     ends_job = hosts_store and not is_closed
@@ -245,8 +247,12 @@ def no_node_is_blocked_for_ever(share: float, is_member: bool, has_guard_struck:
     overdue_s, closed_s = share * LIMITS.unnoticed_s, share * LIMITS.closed_run_s
     heartbeat = background.decide_on_heartbeat(overdue_s, is_member=is_member, has_guard_struck=has_guard_struck)
     assert (heartbeat is not background.Heartbeat.STOPS) == (is_member and not has_guard_struck and share < 1)
-    phase = phases.Running(make_round(), 0) if is_member else phases.Exchanging(phases.Joining(), is_coordinator=False)
-    assert background.must_abort_wait(phase, closed_s, is_stale=is_stale) == (is_stale or (share > 1 and not is_member))
+    exchanging = phases.Exchanging(phases.Joining(), is_coordinator=False)
+    for phase in (exchanging, phases.Running(make_round(), 0)):
+        wait = background.KeyWait()
+        for now in (100.0, 100 + closed_s / 2, 100 + closed_s):
+            wait = background.step_key_wait(wait, phase, Link(is_member=is_member), now, is_stale=is_stale)
+        assert wait.must_abort == (is_stale or (share > 1 and not is_member and phase is exchanging))
 
 
 @for_all()

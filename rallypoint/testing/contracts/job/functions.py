@@ -402,7 +402,7 @@ CONTRACTS = (
     ),
     Contract(
         a_host_is_free_once_its_node_has_finished_and_left,
-        ("has_finished_and_left", "host_of"),
+        ("has_finished_and_left",),
         {"label": _four, "has_finished": _flag, "is_alive": _flag},
     ),
     Contract(
