@@ -50,6 +50,8 @@ trainer = lightning.Trainer(
     enable_progress_bar=False,
     enable_model_summary=False,
 )
+# find_checkpoint needs the process group, which Lightning would set up only in fit. Lightning then uses this one.
+torch.distributed.init_process_group("gloo")  # For GPUs, write "cpu:gloo,cuda:nccl".
 latest = find_checkpoint(args.checkpoints)
 data = generate_batches(step_of(latest) if latest else 0)
 trainer.fit(Model(), data, ckpt_path=latest / "state.ckpt" if latest else None)

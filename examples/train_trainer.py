@@ -16,8 +16,11 @@ args = parser.parse_args()
 class MarkingTrainer(Trainer):
     def _save_checkpoint(self, model, trial):
         """The callback on_save would miss the checkpoints of enable_jit_checkpoint."""
-        with new_checkpoint(args.checkpoints, self.state.global_step):
+        with new_checkpoint(args.checkpoints, self.state.global_step) as checkpoint:
+            output_dir = self.args.output_dir
+            self.args.output_dir = str(checkpoint.parent)  # Trainer appends checkpoint-STEP itself.
             super()._save_checkpoint(model, trial)
+            self.args.output_dir = output_dir
 
 
 set_seed(0)

@@ -101,7 +101,7 @@ def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recip
     job.runs(SCRIPT, "A", conf="preload=true").start("B")
     job.hears("saving")
     job.start("C", conf="preload=true")
-    cut = job.path / "checkpoints/checkpoint-20"
+    cut = job.path / "checkpoints/start-000001/checkpoint-20"
     job.until((cut / "saved-by-0-of-2").exists)
     for file in cut.iterdir():
         os.truncate(file, file.stat().st_size // 2)
