@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from functools import cache
 from types import FrameType
 
+PERFORM_ACTION = "_perform_action"
+"""The method of the agent's driver whose arguments tell the action and the phase."""
 FORMER_FUNCTIONS = {
     "Arriving": ("check_program",),
     "Inspecting": ("report_local_losses",),
@@ -42,29 +45,54 @@ FORMER_FUNCTIONS = {
 """Stored schedules name functions of earlier releases. These are today's places, with the names that they stand for."""
 
 
-def _frames() -> Iterator[FrameType]:
-    """This runs for every request, and ``traceback.walk_stack`` would also compute each line number."""
-    frame = sys._getframe().f_back
+def _stack() -> list[FrameType]:
+    """Return the frames above the caller. ``traceback.walk_stack`` would also compute each line number.
+
+    The caller's own frame would form a cycle with this list, and keep the variables of all others alive.
+    """
+    frames, frame = [], sys._getframe(1).f_back
     while frame is not None:
-        yield frame
+        frames.append(frame)
         frame = frame.f_back
+    return frames
+
+
+def _actions_and_phases(frame: FrameType) -> Iterator[str]:
+    arguments = frame.f_locals
+    yield type(arguments["action"]).__name__
+    phase = arguments["phase"]
+    while phase is not None:
+        yield type(phase).__name__
+        phase = getattr(phase, "caller", None)
+
+
+def _is_of_product(frame: FrameType) -> bool:
+    return ".rallypoint.impl." in frame.f_globals["__name__"]
 
 
 def current_places() -> Iterator[str]:
     """Yield the product's functions on the stack, and the actions and phases of its machine, the innermost first."""
-    for frame in _frames():
-        if frame.f_code.co_name == "_perform_action":
-            yield type(frame.f_locals["action"]).__name__
-            phase = frame.f_locals["phase"]
-            while phase is not None:
-                yield type(phase).__name__
-                phase = getattr(phase, "caller", None)
-        elif ".rallypoint.impl." in frame.f_globals["__name__"] and frame.f_code.co_name.isidentifier():
+    for frame in _stack():
+        if frame.f_code.co_name == PERFORM_ACTION:
+            yield from _actions_and_phases(frame)
+        elif _is_of_product(frame) and frame.f_code.co_name.isidentifier():
             yield frame.f_code.co_name
+
+
+@cache
+def _places_called(name: str) -> frozenset[str]:
+    return frozenset({name, *(place for place, former in FORMER_FUNCTIONS.items() if name in former)})
 
 
 def is_within(name: str) -> bool:
     """Any Python function can be named, also one of PyTorch. The empty name stands for everywhere."""
-    if not name or any(frame.f_code.co_name == name for frame in _frames()):
+    if not name:
         return True
-    return any(name == place or name in FORMER_FUNCTIONS.get(place, ()) for place in current_places())
+    places = _places_called(name)
+    for frame in _stack():
+        function = frame.f_code.co_name
+        if function == name or (function in places and _is_of_product(frame)):
+            return True
+        if function == PERFORM_ACTION and not places.isdisjoint(_actions_and_phases(frame)):
+            return True
+    return False
