@@ -113,7 +113,7 @@ class Promise(Generic[_History, _Situation]):
         for situation in self.about(history):
             if self.once and situation in settled:
                 continue
-            verdict = next((each.name for each in self.unless if each.applies(history, situation)), CHECKED)
+            verdict = self._find_excuse(history, situation) or CHECKED
             seen[verdict] = seen.get(verdict, 0) + 1
             total[verdict] = max(total[verdict], seen[verdict])  # To see the same situations again adds nothing.
             if verdict == CHECKED:
@@ -121,6 +121,12 @@ class Promise(Generic[_History, _Situation]):
             if self.once and not violations:
                 settled.add(situation)
         yield from violations
+
+    def _find_excuse(self, history: _History, situation: _Situation) -> str | None:
+        for each in self.unless:
+            if each.applies(history, situation):
+                return each.name
+        return None
 
 
 class Promises(dict[str, Promise[Any, Any]]):

@@ -81,10 +81,11 @@ class Search:
     def learn(self, run: SearchedRun, *, has_failed: bool) -> None:
         """Take note of the job that has just been played. A follow-up of one that has failed would only fail again."""
         self._faults &= run.cluster.supported_faults
-        for target, visit in self._probes.take_visits().items():
-            self.coverage.jobs[target] += 1
-            if not has_failed and (moment := run.find_moment(visit)):
-                self._moments[target] = moment
+        visits = self._probes.take_visits()
+        self.coverage.jobs.update(visits.keys())
+        if not has_failed:
+            moments = {visit: run.find_moment(visit) for visit in set(visits.values())}
+            self._moments |= {target: moment for target, visit in visits.items() if (moment := moments[visit])}
 
     def draw_follow_up(self) -> Schedule | None:
         """Aim at an error or a signal in a phase that has had none, or at the surroundings of a rare target."""

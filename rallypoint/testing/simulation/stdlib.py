@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Callable, Iterator, MutableMapping
 from functools import cache
 from random import Random
+from types import ModuleType
 from typing import Any, NoReturn
 
 from rallypoint.testing.cluster import ClusterError
@@ -34,13 +35,14 @@ PURE_MODULES = frozenset(
 OPEN_FILES = 1 << 20
 
 
-class SimulatedModule:
+class SimulatedModule(ModuleType):
     """Stands for a module through which a program could reach the machine."""
 
     def __init__(self, name: str) -> None:
-        vars(self).update(REPLACEMENTS.get(name, {}), __name__=name)
+        # As a method of the class, ``__getattr__`` would also slow down the look-up of every name that is there.
+        vars(self).update(REPLACEMENTS.get(name, {}), __name__=name, __getattr__=self._find_missing)
 
-    def __getattr__(self, name: str) -> Any:
+    def _find_missing(self, name: str) -> Any:
         value = getattr(importlib.import_module(self.__name__), name)
         is_error = isinstance(value, type) and issubclass(value, BaseException)
         if is_error or isinstance(value, int | float | str | tuple):
