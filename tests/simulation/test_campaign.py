@@ -2,6 +2,7 @@
 
 import pytest
 
+from rallypoint.cli.main import main
 from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated, simulate
 from rallypoint.testing.floors import MEMBERS_BEHIND_FIREWALL, fixed_schedules
 from rallypoint.testing.simulation import Program
@@ -24,6 +25,13 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
         raise shrink_simulated(result.violations[0])
     assert result.counts["jobs"] == jobs
     assert min(result.counts["rounds"], result.counts["faults"]) >= jobs / 2
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(1800)
+def test_a_campaign_of_the_default_size_holds(tmp_path, capsys):
+    assert main(["simulate", "--seed", "1", "--save", str(tmp_path)]) == 0
+    assert "holds: 1,000 jobs" in capsys.readouterr().out
 
 
 @pytest.mark.ci

@@ -17,8 +17,8 @@ from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.tla.tools.trace_job import validate_jobs
 
-JOBS_PER_EXAMPLE = {"rallypoint-c10d": 30, "rallypoint-etcd3": 16, "rallypoint-etcd": 2, "rallypoint-etcd-v2": 2}
-"""With the default of ``--examples``, these are 1,000 jobs. A few more are traced."""
+JOBS_PER_EXAMPLE = {"rallypoint-c10d": 11, "rallypoint-etcd3": 7, "rallypoint-etcd": 1, "rallypoint-etcd-v2": 1}
+"""With the default of ``--examples``, these are 400 jobs. A few more are traced, and CI plays 1,000 others."""
 
 
 def check_simulation(backends: Sequence[str], examples: int, seed: int) -> Checked:
@@ -26,7 +26,7 @@ def check_simulation(backends: Sequence[str], examples: int, seed: int) -> Check
     rows, traces = [], []
     for backend in backends:
         batches = plan_batches(JOBS_PER_EXAMPLE[backend] * examples, seed, [backend])
-        batches.append(Batch(backend, examples // 4, seed + len(batches), is_traced=True))
+        batches.append(Batch(backend, max(1, examples // 10), seed + len(batches), is_traced=True))
         schedules = fixed_schedules(backend)
         result = sum([*map(play_batch, batches), *map(_play_fixed_job, schedules)], Result())
         failure = str(shrink_simulated(result.violations[0])) if result.violations else ""
