@@ -1,13 +1,14 @@
 """Count how many random mutants of the agent, its model and the drivers the tests kill.
 
 First come the property tests of `rallypoint check`: its contracts and its simulated jobs. Then the survivors meet the
-tests of CI, the most promising first. Run the same command again to go on after an interruption.
+tests of CI, the most promising first. Run the same command again to go on after an interruption or a time limit.
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
+import inspect
 import json
 import os
 import random
@@ -16,23 +17,26 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import groupby, zip_longest
 from pathlib import Path
 
 import pytest
 from _pytest.runner import runtestprotocol
 from hypothesis import Phase, settings
 from mutate import Mutant, candidates, describe
+from relevance import Ranking, Text
 from switches import Switches, add_switches
-from trials import Case, try_cases
+from trials import PATIENCE, Case, try_cases
 
 from rallypoint.cli.check.contracts import CASES_PER_EXAMPLE
 from rallypoint.cli.check.simulation import JOBS_PER_EXAMPLE
 from rallypoint.testing.campaign import plan_batches, play_batch, simulate
 from rallypoint.testing.contracts import CONTRACTS, drivers
+from rallypoint.testing.contracts.contract import Contract
 from rallypoint.testing.contracts.drivers import isolation
 from rallypoint.testing.floors import fixed_schedules
 from rallypoint.testing.results import Result
@@ -48,19 +52,15 @@ CHECK_EXAMPLES, CHECK_SEED = 20, 0
 JOBS_PER_PROCESS = 25
 CONTRACT_TIMEOUT_S = 8.0
 """Many mutants make a case with real processes wait until its deadline. Without a mutant, one takes about a second."""
-FIRST_TESTS = (
-    "model/test_job",
-    "model/test_limits",
-    "impl/agent/",
-    "simulation/",
-    "model/test_contracts",
-    "tla/test_job",
-    "torchrun/",
-    "differential/",
-    "npu/",
+AGENT_TESTS = (
+    *("impl/agent/", "model/test_job", "model/test_limits", "tla/test_job"),
+    *("simulation/", "torchrun/", "differential/test_agent", "differential/test_composed_jobs"),
 )
-LAST_TESTS = ("simulation/test_campaign", "simulation/test_job_machine")
-"""The survivors have already met jobs like theirs."""
+LIKELY_TESTS = 150
+"""So many of those are chosen for each survivor, before all other tests run file by file."""
+TESTS_PER_TURN = 3
+SPARE_TEST_S = 20
+"""A test that takes so much longer than expected is cut short, and run again without a mutant to learn its time."""
 OWN_PROCESS_IDS = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child")
 """A mutated guard may take any process for a worker, so it must not see the others on this machine."""
 PROPERTIES, SUITE = "the property tests of check", "the whole suite"
@@ -83,6 +83,9 @@ class Progress:
     @property
     def living(self) -> set[int]:
         return {number for number, mutant in enumerate(self.mutants) if "stage" not in mutant}
+
+    def is_complete(self, stage: str) -> bool:
+        return not self.living or len(self.tried.get(stage, ())) == self.planned.get(stage)
 
     def save(self, folder: Path) -> None:
         (folder / "progress.new").write_text(json.dumps(asdict(self)))
@@ -115,8 +118,16 @@ def prepare(folder: Path, seed: int, count: int, examples: int) -> None:
     for file in {file for file, _ in drawn}:
         own = [(number, mutant) for number, (other, mutant) in enumerate(drawn) if other == file]
         (tree / file).write_text(add_switches((ROOT / file).read_text(), own, header))
-    mutants = [{"name": mutant.name, "file": file, "change": describe(mutant)} for file, mutant in drawn]
+    mutants = [
+        {"name": mutant.name, "file": file, "change": describe(mutant), "code": _read_code_around(file, mutant)}
+        for file, mutant in drawn
+    ]
     Progress(git(["git", "describe", "--always", "--dirty"]).strip(), len(possible), examples, mutants).save(folder)
+
+
+def _read_code_around(file: str, mutant: Mutant) -> str:
+    lines = (ROOT / file).read_text().splitlines()
+    return "\n".join(lines[max(0, mutant.lines.start - 4) : mutant.lines.stop + 2])
 
 
 class Measurement:
@@ -135,13 +146,15 @@ class Measurement:
             for batch in plan_batches(jobs * progress.examples, CHECK_SEED, [backend]):
                 self._record(f"{batch.shape} jobs {batch.seed} on {backend}", partial(play_batch, batch))
             self._record(f"fixed jobs on {backend}", partial(_play_fixed_jobs, backend))
-        examples = CASES_PER_EXAMPLE * CHECK_EXAMPLES
-        isolation.CASE_TIMEOUT_S = CONTRACT_TIMEOUT_S
-        contracts = (*CONTRACTS, *drivers.CONTRACTS)
-        cases = [Case(it.name, partial(it.try_cases, examples, CHECK_SEED, shrinks=False)) for it in contracts]
+        cases = []
+        for contract in *CONTRACTS, *drivers.CONTRACTS:
+            run, run_patiently = (partial(_try_contract, contract, it * CONTRACT_TIMEOUT_S) for it in (1, PATIENCE))
+            cases.append(Case(contract.name, run, run_patiently=run_patiently))
         for number, (seconds, text, reaches) in enumerate(sorted(it for jobs in progress.jobs.values() for it in jobs)):
             cases.append(Case(f"job {number}", partial(_play_job, text), reaches, seconds))
-        self._try(PROPERTIES, [cases[at : at + JOBS_PER_PROCESS] for at in range(0, len(cases), JOBS_PER_PROCESS)])
+        progress.planned[PROPERTIES] = len(cases)
+        for at in range(0, len(cases), JOBS_PER_PROCESS):
+            self._try(PROPERTIES, cases[at : at + JOBS_PER_PROCESS])
 
     def _record(self, name: str, play: Callable[..., Result]) -> None:
         if name in self._progress.jobs:
@@ -170,27 +183,54 @@ class Measurement:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        groups = []
-        for _, of_file in groupby(sorted(session.items, key=_rank_test), lambda item: item.path):
-            items = list(of_file)
-            pairs = zip(items, [*items[1:], None], strict=True)
-            groups.append([Case(item.nodeid, partial(_run_test, item, following)) for item, following in pairs])
-        self._try(SUITE, groups)
+        """The survivors take turns with their likeliest tests. Then the rest runs, the shortest tests first."""
+        progress = self._progress
+        seconds = self._expected_s = _estimate_seconds(session.items)
+        progress.planned[SUITE] = len(session.items)
+        of_agent = (item for item in session.items if item.nodeid.removeprefix("tests/").startswith(AGENT_TESTS))
+        items = {Text(item.nodeid, _read_source(item)): item for item in of_agent}
+        ranking = Ranking({text: seconds[item.path] for text, item in items.items()})
+        likely = {}
+        for number in sorted(progress.living):
+            mutant = progress.mutants[number]
+            texts = ranking.sort_for(Text(mutant["name"].split()[0], mutant["code"]))
+            likely[number] = [items[text] for text in _spread_variants(texts)]
+        for at in range(0, LIKELY_TESTS, TESTS_PER_TURN):
+            for number, tests in likely.items():
+                if number in progress.living:
+                    self._try_tests(sorted(tests[at : at + TESTS_PER_TURN], key=lambda item: item.path))
+        for _, of_file in groupby(
+            sorted(session.items, key=lambda it: (seconds[it.path], it.path)), lambda it: it.path
+        ):
+            self._try_tests(list(of_file))
         return True
 
-    def _try(self, stage: str, groups: Sequence[Sequence[Case]]) -> None:
+    def _try_tests(self, items: Sequence[pytest.Item]) -> None:
+        """Fixtures last until the next test needs them no more, so each test must know the one that really follows."""
+        tried = set(self._progress.tried.get(SUITE, ()))
+        new = [item for item in items if item.nodeid not in tried]
+        cases = [
+            Case(item.nodeid, partial(_run_test, item, following), timeout_s=SPARE_TEST_S + self._expected_s[item.path])
+            for item, following in zip_longest(new, new[1:])
+        ]
+        self._try(SUITE, cases)
+
+    def _try(self, stage: str, cases: Sequence[Case]) -> None:
         progress = self._progress
-        progress.planned[stage] = sum(map(len, groups))
         tried = progress.tried.setdefault(stage, [])
-        for group in groups:
-            for outcome in try_cases([it for it in group if it.name not in tried], progress.living, self._switches):
-                tried += [case.name for case in outcome.cases]
-                if outcome.is_unusable:
-                    progress.unusable.append(tried[-1])
-                for number in outcome.killed:
-                    progress.mutants[number].update(stage=stage, test=tried[-1])
-                progress.save(self._folder)
-                print(f"{len(progress.living)} alive after {len(tried)} of {progress.planned[stage]}: {tried[-1]}")
+        for outcome in try_cases([it for it in cases if it.name not in tried], progress.living, self._switches):
+            tried += [case.name for case in outcome.cases]
+            if outcome.is_unusable:
+                progress.unusable.append(tried[-1])
+            for number in outcome.killed:
+                progress.mutants[number].update(stage=stage, test=tried[-1])
+            progress.save(self._folder)
+            print(f"{len(progress.living)} alive after {len(tried)} of {progress.planned[stage]}: {tried[-1]}")
+
+
+def _try_contract(contract: Contract, timeout_s: float) -> None:
+    isolation.CASE_TIMEOUT_S = timeout_s
+    contract.try_cases(CASES_PER_EXAMPLE * CHECK_EXAMPLES, CHECK_SEED, shrinks=False)
 
 
 def _play_fixed_jobs(backend: str, on_success: Callable[[JobRun], None]) -> Result:
@@ -214,18 +254,38 @@ def _run_test(item: pytest.Item, following: pytest.Item | None) -> None:
         assert not report.failed, report.longreprtext[-1000:]
 
 
-def _rank_test(item: pytest.Item) -> tuple[bool, int]:
-    name = item.nodeid.removeprefix("tests/")
-    ranks = (rank for rank, prefix in enumerate(FIRST_TESTS) if name.startswith(prefix))
-    return name.startswith(LAST_TESTS), next(ranks, len(FIRST_TESTS))
+def _estimate_seconds(items: Sequence[pytest.Item]) -> dict[Path, float]:
+    """Return the average time of a test in each file."""
+    stored = json.loads((ROOT / "tests/durations.json").read_text())["ci"]
+    counts = Counter(item.path for item in items)
+    return {file: stored.get(file.relative_to(ROOT).as_posix(), count) / count for file, count in counts.items()}
+
+
+def _read_source(item: pytest.Item) -> str:
+    return inspect.getsource(item.function) if isinstance(item, pytest.Function) else ""
+
+
+def _spread_variants(tests: Sequence[Text]) -> list[Text]:
+    """A test with many sets of parameters must not use up all turns. So each further set moves farther back."""
+    seen: Counter[str] = Counter()
+    first_places: dict[str, int] = {}
+    places = {}
+    for test in tests:
+        function = test.name.partition("[")[0]
+        seen[function] += 1
+        places[test] = seen[function] ** 2 * first_places.setdefault(function, len(first_places) + 1)
+    return sorted(tests, key=places.__getitem__)
 
 
 def describe_result(progress: Progress, reached: set[int]) -> Iterator[str]:
+    is_decided = progress.is_complete(PROPERTIES) and progress.is_complete(SUITE)
     for number, mutant in sorted(enumerate(progress.mutants), key=lambda pair: pair[1]["name"]):
         if mutant.get("stage") != PROPERTIES:
-            fate = "survives" if number in reached else "survives, not reached"
+            fate = "survives" if is_decided else "undecided"
             if "test" in mutant:
                 fate = f"killed by {mutant['test']}"
+            elif number not in reached:
+                fate += ", not reached"
             yield f"{mutant['name']}: {fate}\n    {mutant['change']}"
     yield f"{len(progress.mutants)} of {progress.possible:,} mutants at {progress.commit}"
     for stages in [PROPERTIES], [PROPERTIES, SUITE]:
@@ -233,15 +293,17 @@ def describe_result(progress: Progress, reached: set[int]) -> Iterator[str]:
         for folder in "", *FOLDERS:
             kills = [it.get("stage") in stages for it in progress.mutants if it["file"].startswith(folder)]
             shares.append(f"{folder} {sum(kills)} of {len(kills)}".strip())
-        tried, planned = len(progress.tried.get(stages[-1], ())), progress.planned.get(stages[-1], "its")
-        extent = f"all {tried} tests" if tried == planned else f"INCOMPLETE, {tried} of {planned} tests"
+        extent = f"{len(progress.tried.get(stages[-1], ()))} of {progress.planned.get(stages[-1], 'its')} tests"
+        if not all(map(progress.is_complete, stages)):
+            extent = f"INCOMPLETE, {len(progress.living)} undecided after {extent}"
         yield f"killed by {stages[-1]}: {shares[0]} ({extent}; {', '.join(shares[1:])})"
-    yield f"{len(progress.unusable)} tests fail in the copy without a mutant, and count for nothing"
+    yield f"{len(progress.unusable)} tests have failed in the copy without a mutant, and count for nothing"
+    yield from (f"    {name.splitlines()[0]}" for name in progress.unusable)
 
 
-def measure_in_copy(folder: Path, minutes: float | None) -> int:
+def measure_in_copy(folder: Path, stage: str, minutes: float | None) -> int:
     tree = folder / "tree"
-    arguments = [*sys.argv[1:], "--folder", folder, "--in-copy"]
+    arguments = [*sys.argv[1:], "--folder", folder, "--in-copy", stage]
     command = [*OWN_PROCESS_IDS, sys.executable, "-u", tree / "tests/mutation/agent_mutants.py", *arguments]
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch, (folder / "log").open("a") as log:
         environment = {**os.environ, "PYTHONPATH": str(tree), "TMPDIR": scratch}
@@ -257,24 +319,29 @@ def main() -> None:
     options.add_argument("--seed", type=int, required=True, help="chooses the mutants")
     options.add_argument("--mutants", type=int, default=100, help="how many to draw")
     options.add_argument("--examples", type=int, default=CHECK_EXAMPLES, help="as many jobs as `check` then plays")
-    options.add_argument("--minutes", type=float, help="stop after this time, and report what is known")
+    options.add_argument("--minutes", type=float, help="stop a stage after this time, and report what is known")
+    options.add_argument("--suite-minutes", type=float, help="the same, for the tests of pytest alone")
     options.add_argument("--only-properties", action="store_true", help="stop before the tests of pytest")
     options.add_argument("--folder", type=Path, help="for the copy and the results; the default is build/mutants-SEED")
-    options.add_argument("--in-copy", action="store_true", help=argparse.SUPPRESS)
+    options.add_argument("--in-copy", choices=(PROPERTIES, SUITE), help=argparse.SUPPRESS)
     given = options.parse_args()
     folder = (given.folder or ROOT / "build" / f"mutants-{given.seed}").resolve()
     if given.in_copy:
         measurement = Measurement(folder)
-        measurement.try_properties()
-        if not given.only_properties:
+        if given.in_copy == PROPERTIES:
+            measurement.try_properties()
+        else:
             measurement.try_suite()
         return
     if (folder / "progress.json").exists():
         print(f"going on with the mutants and the sources in {folder}; delete it to start anew", flush=True)
     else:
         prepare(folder, given.seed, given.mutants, given.examples)
-    status = measure_in_copy(folder, given.minutes)
+    status = 0 if Progress.load(folder).is_complete(PROPERTIES) else measure_in_copy(folder, PROPERTIES, given.minutes)
     progress = Progress.load(folder)
+    if progress.is_complete(PROPERTIES) and not progress.is_complete(SUITE) and not given.only_properties:
+        status = measure_in_copy(folder, SUITE, given.suite_minutes or given.minutes)
+        progress = Progress.load(folder)
     print(*describe_result(progress, Switches(folder / "switches", len(progress.mutants)).ever_reached()), sep="\n")
     if status:
         sys.exit(f"the measurement has failed: see the end of {folder / 'log'}")

@@ -6,6 +6,7 @@ import random
 import pytest
 from agent_mutants import PROPERTIES, ROOT, SUITE, Progress, describe_result, list_mutants
 from mutate import Mutant, candidates, compiled
+from relevance import Ranking, Text
 from switches import Switches, add_switches
 from trials import Case, try_cases
 
@@ -41,6 +42,45 @@ def test_the_tests_kill_exactly_the_mutants_that_fail_them_alone(switched):
     assert 0 < len(wrong) < len(mutants)
 
 
+@pytest.mark.parametrize(("slow_runs", "is_unusable"), [({0}, False), ({0, 2, 3}, True)])
+def test_a_busy_machine_kills_nothing(switched, tmp_path, slow_runs, is_unusable):
+    """The runs are: with the mutant, without it, with it and patiently, and without it."""
+    _, switches, function = switched
+    runs = tmp_path / "runs"
+    runs.touch()
+
+    def test():
+        function(-9), function(1), function(137)
+        number = len(runs.read_text())
+        runs.write_text("." * (number + 1))
+        if number in slow_runs:
+            raise TimeoutError
+
+    [outcome] = try_cases([Case("slow", test)], [0], switches)
+    assert (list(outcome.killed), outcome.is_unusable) == ([], is_unusable)
+    assert len(runs.read_text()) == 3 + is_unusable
+
+
+@pytest.mark.parametrize("is_only_slow", [False, True])
+def test_a_timeout_kills_only_if_it_recurs_with_a_longer_deadline(tmp_path, is_only_slow):
+    source = "def pause():\n    return 0\n"
+    at = [getattr(node, "value", None) for node in ast.walk(ast.parse(source).body[0])].index(0)
+    switches, namespace = load(source, [Mutant("", "pause", "constant", 1, at)], tmp_path)
+
+    def test(deadline):
+        assert namespace["pause"]() < deadline
+
+    case = Case("waits", lambda: test(1), run_patiently=lambda: test(1 + is_only_slow))
+    outcomes = list(try_cases([case, Case("next", lambda: None)], [0], switches))
+    assert [list(outcome.killed) for outcome in outcomes] == ([[], []] if is_only_slow else [[0]])
+
+
+def test_short_tests_with_the_words_of_a_mutant_come_first():
+    other, long, short = (Text(name, "") for name in ("test_ranks", "test_hooks_in_jobs", "test_a_hook"))
+    ranking = Ranking({other: 0, long: 60, short: 1})
+    assert ranking.sort_for(Text("WorkerHooks._accept", "")) == [short, long, other]
+
+
 def test_a_number_in_a_pattern_is_switched(tmp_path):
     source = "def is_zero(x):\n    match x:\n        case 0:\n            return 'yes'\n"
     at = [getattr(node, "value", None) for node in ast.walk(ast.parse(source).body[0])].index(0)
@@ -58,11 +98,15 @@ def test_drawn_mutants_compile():
         compile(source, file, "exec")
 
 
-def test_an_unreached_mutant_survives_and_an_interrupted_run_says_so():
+@pytest.mark.parametrize(
+    ("tried", "fate", "extent"),
+    [(["b"], "undecided", "INCOMPLETE, 1 undecided after 1 of 2 tests"), (["b", "c"], "survives", "2 of 2 tests")],
+)
+def test_a_mutant_survives_only_after_all_tests_even_if_none_reaches_it(tried, fate, extent):
     mutant = {"name": "m", "file": "impl/job/driver.py", "change": ""}
     mutants = [mutant, {**mutant, "stage": PROPERTIES, "test": "a"}, {**mutant, "stage": SUITE, "test": "b"}]
-    progress = Progress("", 9, 20, mutants, planned={PROPERTIES: 1, SUITE: 2}, tried={PROPERTIES: ["a"], SUITE: ["b"]})
+    progress = Progress("", 9, 20, mutants, planned={PROPERTIES: 1, SUITE: 2}, tried={PROPERTIES: ["a"], SUITE: tried})
     text = "\n".join(describe_result(progress, reached={1, 2}))
-    assert "m: survives, not reached" in text
-    assert f"{PROPERTIES}: 1 of 3 (all 1 tests" in text
-    assert f"{SUITE}: 2 of 3 (INCOMPLETE, 1 of 2 tests" in text
+    assert f"m: {fate}, not reached" in text
+    assert f"{PROPERTIES}: 1 of 3 (1 of 1 tests" in text
+    assert f"{SUITE}: 2 of 3 ({extent}" in text

@@ -4,8 +4,10 @@ import os
 import shutil
 import signal
 import subprocess
+import tempfile
 import threading
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -26,6 +28,8 @@ from rallypoint.testing.contracts.drivers.isolation import (
 )
 
 CASES = 100
+DEADLINES_S = (4, 12, 36, 108)
+"""A busy machine needs the longer ones."""
 EVERY_CONTRACT = [
     pytest.param(it, id=it.name, marks=[pytest.mark.ci] if isinstance(it, ProcessContract) else [])
     for it in drivers.CONTRACTS
@@ -58,19 +62,46 @@ def plant_everywhere(name, folder):
         guard.__file__ = str(changed)
 
 
+def is_found(try_planted, try_unchanged):
+    """Both take a deadline and return whether the contract holds.
+
+    A failure counts only if it recurs with a longer deadline, and the unchanged code then meets the shorter one.
+    """
+    for short_s, long_s in pairwise(DEADLINES_S):
+        if try_planted(short_s) or try_planted(long_s):
+            return False
+        if try_unchanged(short_s):
+            return True
+    pytest.fail("the contract also fails without the planted bug")
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("contract", EVERY_CONTRACT)
 def test_a_planted_bug_is_found(contract, tmp_path):
-    def finds_it():
-        plant_everywhere(PLANTS[contract.name], tmp_path)
-        isolation.CASE_TIMEOUT_S = 10
-        try:
-            contract.try_cases(CASES, seed=0, shrinks=False)
-        except Exception:
+    def holds(deadline_s, *, is_planted):
+        def try_contract():
+            if is_planted:
+                plant_everywhere(PLANTS[contract.name], Path(tempfile.mkdtemp(dir=tmp_path)))
+            isolation.CASE_TIMEOUT_S = deadline_s
+            try:
+                contract.try_cases(CASES, seed=0, shrinks=False)
+            except Exception:  # A planted bug may also make the code raise an error.
+                return False
             return True
-        return False
 
-    assert call_in_fork(finds_it)
+        return call_in_fork(try_contract)
+
+    assert is_found(partial(holds, is_planted=True), partial(holds, is_planted=False))
+
+
+def test_a_deadline_that_the_unchanged_code_misses_too_finds_no_bug():
+    def needs_20_s(deadline_s):
+        return deadline_s > 20
+
+    assert not is_found(needs_20_s, needs_20_s)
+    assert is_found(lambda _: False, needs_20_s)
+    with pytest.raises(pytest.fail.Exception, match="without the planted bug"):
+        is_found(lambda _: False, lambda _: False)
 
 
 def disturb(file, ending):

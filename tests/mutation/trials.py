@@ -1,8 +1,8 @@
 """Finds the mutants that a list of tests kills, at little more than the cost of running each test once.
 
 A test runs with all living mutants at once. Only if it fails are they halved, until single ones remain. A mutant counts
-as killed if the test passes without any, and fails with that one alone. One mutant can hide another, so the count may
-be too low.
+as killed if the test fails again with that one alone and with longer deadlines, and then passes without it and with the
+short ones. So a busy machine kills nothing. One mutant can hide another, so the count may be too low.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from switches import Switches
 
 TEST_TIMEOUT_S = 300
+PATIENCE = 3
+"""The deadlines are so many times as long when a failure is repeated. Only then does a failure count."""
 CHEAP_CASE_S = 0.1
 """Such a case tries its mutants one by one, because a failure can take a hundred times as long as a pass."""
 POLL_INTERVAL_S = 0.02
@@ -36,6 +38,10 @@ class Case(NamedTuple):
     """The mutants that it reaches, if that was recorded. Such a case is deterministic, and known to pass."""
     cpu_s: float = math.inf
     """What it took when it was recorded."""
+    run_patiently: Callable[[], object] | None = None
+    """If the test has a deadline of its own: the same test with one that is ``PATIENCE`` times as long."""
+    timeout_s: float = TEST_TIMEOUT_S
+    """After this time, its run with all living mutants is given up, and the search for the killed ones begins."""
 
     @property
     def cpu_limit_s(self) -> float:
@@ -48,13 +54,13 @@ class Outcome(NamedTuple):
     killed: Collection[int] = ()
     """What the last of these cases has killed."""
     is_unusable: bool = False
-    """Whether the last one also fails without a mutant."""
+    """Whether the last one has also failed without a mutant. Then it has killed nothing."""
 
 
 def try_cases(cases: Sequence[Case], living: Collection[int], switches: Switches) -> Iterator[Outcome]:
-    """The cases share one process up to a failure, and so its fixtures."""
+    """The cases share one process up to a failure, and so its fixtures. None runs after the last mutant's death."""
     living = set(living)
-    while cases:
+    while cases and living:
         passed = _count_passes(cases, living, switches)
         if passed == len(cases):
             yield Outcome(cases)
@@ -65,10 +71,15 @@ def try_cases(cases: Sequence[Case], living: Collection[int], switches: Switches
 
 
 def _find_killed(case: Case, living: set[int], switches: Switches) -> list[int] | None:
-    reaches, timeout_s = case.reaches, TEST_TIMEOUT_S
+    """Return None if the case fails without a mutant, before the search or after a kill."""
+    reaches, timeout_s = case.reaches, float(TEST_TIMEOUT_S)
+
+    def passes_unmutated() -> bool:
+        return bool(_count_passes([case._replace(reaches=None)], set(), switches, timeout_s))
+
     if reaches is None:
         started = time.monotonic()
-        if not _count_passes([case], set(), switches):
+        if not passes_unmutated():
             return None
         reaches, timeout_s = switches.reached(), 20 + 4 * (time.monotonic() - started)
 
@@ -77,20 +88,22 @@ def _find_killed(case: Case, living: set[int], switches: Switches) -> list[int] 
 
     def halve(group: list[int]) -> Iterator[int]:
         for half in filter(fails, (group[::2], group[1::2])):
-            if len(half) > 1:
-                yield from halve(half)
-            elif case.reaches is not None or fails(half):  # A test with real processes can fail by chance.
-                yield half[0]
+            yield from halve(half) if len(half) > 1 else half
 
     suspects = sorted(living.intersection(reaches))
-    if case.cpu_s < CHEAP_CASE_S:
-        return [number for number in suspects if fails([number])]
-    return list(halve(suspects))
+    accused: Iterable[int] = suspects
+    if len(suspects) > 1:
+        accused = (number for number in suspects if fails([number])) if case.cpu_s < CHEAP_CASE_S else halve(suspects)
+    patient_case, killed = case._replace(run=case.run_patiently or case.run), []
+    for number in accused:
+        if not _count_passes([patient_case], {number}, switches, max(TEST_TIMEOUT_S, PATIENCE * timeout_s)):
+            if not passes_unmutated():
+                return None
+            killed.append(number)
+    return killed
 
 
-def _count_passes(
-    cases: Sequence[Case], mutants: set[int], switches: Switches, timeout_s: float = TEST_TIMEOUT_S
-) -> int:
+def _count_passes(cases: Sequence[Case], mutants: set[int], switches: Switches, timeout_s: float | None = None) -> int:
     """Run the cases in a forked process, and return how many pass before the first failure."""
     passed = multiprocessing.RawValue("i", 0)
     sys.stdout.flush()
@@ -111,7 +124,8 @@ def _count_passes(
     seen, deadline = -1, math.inf
     while os.waitpid(-1 if is_init else child, os.WNOHANG)[0] != child:
         if passed.value != seen:
-            seen, deadline = passed.value, time.monotonic() + timeout_s
+            seen = passed.value
+            deadline = time.monotonic() + (timeout_s or cases[min(seen, len(cases) - 1)].timeout_s)
         if time.monotonic() > deadline:
             os.kill(child, signal.SIGKILL)
         time.sleep(POLL_INTERVAL_S)
