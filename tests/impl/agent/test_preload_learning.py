@@ -1,9 +1,12 @@
 """``preload=true`` learns the workers' libraries, and leaves out whatever could make a warm worker differ."""
 
+import importlib.util
 import os
 import signal
+import sys
 import zlib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from scripts import ScriptJob
@@ -11,6 +14,7 @@ from torch.distributed import HashStore
 
 from rallypoint.impl.job.imports import SharedImports
 from rallypoint.impl.workers.startup.rallypoint_environment import LIGHTNING_STATEMENT
+from rallypoint.impl.workers.startup.rallypoint_imports import ImportRecorder
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.workers.imports import MAX_ENTRIES, extend_imports
@@ -166,3 +170,19 @@ def test_a_list_from_the_store_is_checked_and_bounded():
     shared.publish("program", b"b\n")
     store.set("imports/program", zlib.compress(b"b\n")[::-1])
     assert shared.fetch("program", 4) == b""
+
+
+def test_the_recorder_leaves_an_import_to_the_first_finder_that_knows_it(tmp_path, monkeypatch):
+    """An editable installation or an import hook must win over a module of the same name on the path."""
+    for name in "hooked", "library":
+        (tmp_path / f"{name}.py").write_text(f"source = {name!r}")
+    spec = importlib.util.spec_from_file_location("library", tmp_path / "hooked.py")
+    finder = SimpleNamespace(find_spec=lambda name, *_: spec if name == "library" else None)
+    (log := tmp_path / "imports").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [ImportRecorder(str(log)), finder, *sys.meta_path])
+    try:
+        assert importlib.import_module("library").source == "hooked"
+    finally:
+        sys.modules.pop("library", None)
+    assert log.read_text().startswith("library ")

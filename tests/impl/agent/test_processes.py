@@ -120,3 +120,28 @@ def test_a_worker_that_has_only_begun_to_exit_ends_no_wait_without_its_alarm(gua
     finally:
         processes.close()
         worker.communicate()
+
+
+def test_a_worker_that_has_exited_ends_only_one_wait(guard):
+    """Otherwise the agent would spin until the other workers have ended, too."""
+    with closing(WorkerProcesses(guard)) as processes, subprocess.Popen(["true"], start_new_session=True) as worker:
+        processes.watch({0: worker.pid}, {})
+        processes.wait(30)
+        assert processes.exit_codes == {0: 0}
+        began = time.monotonic()
+        processes.wait(0.2)
+        assert time.monotonic() - began > 0.19
+
+
+def test_a_child_that_is_too_new_to_be_listed_gets_the_signal_of_its_worker(guard, monkeypatch):
+    command = ["sh", "-c", "sleep 60 & echo $!; wait"]
+    with (
+        subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as worker,
+        closing(WorkerProcesses(guard)) as processes,
+    ):
+        processes.watch({0: worker.pid}, {})
+        child = int(worker.stdout.readline())
+        with monkeypatch.context() as patch:
+            patch.setattr("rallypoint.impl.workers.guard.list_processes", list)
+            processes.send_signal(0, signal.SIGTERM)
+        assert wait_until(lambda: not is_alive(child), 30)
