@@ -22,6 +22,5 @@ REASONS: dict[str, str] = {
     "job.codec.decode constant 1": _QUOTE,
     "job.identity._merge constant 1": "Both callers pass tuples of equal length, so zip's strict never matters.",
     "job.ranks.natural_key constant 2": "Text and numbers alternate in every key, so this number only meets itself.",
-    "job.system.moves constant 1": "Coming late matters only without a roster or in a second call: not in this model.",
     "job.system.role_of branches 1": "It swaps the names of the two roles, and ranks depend only on who shares a role.",
 }

@@ -1,6 +1,6 @@
 """Do the project's checks tell a model that is wrong in one place? A sample in CI, and the whole matrix when slow.
 
-No test here compares the stored matrix with today's sources: the page of ``rallypoint check --html`` says if it is old.
+The project ships no matrix. If a run has stored one, the page of ``rallypoint check --html`` says whether it is old.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from matrix import record, store, stored  # noqa: E402
 from mutate import Mutant, compiled  # noqa: E402
 from reference import reference  # noqa: E402
 from subjects import SUBJECTS  # noqa: E402
+from survivors import REASONS  # noqa: E402
 from tla_mutants import TLA_MUTANTS, judge_tla  # noqa: E402
 
 from rallypoint.cli.check import mutants  # noqa: E402
@@ -114,10 +115,10 @@ def test_the_matrix_of_a_release_still_opens(release: str, tmp_path: Path, monke
     assert len(stored(mutants.MATRIX, "etcd", current=False)) == count
 
 
-def test_the_stored_matrix_explains_each_survivor_of_each_protocol() -> None:
-    found = mutants.matrix()
-    assert [*found["protocols"]] == [*SUBJECTS]
-    assert found["unexplained"] == []
+@pytest.mark.ci
+def test_each_reason_is_about_a_mutant_of_today() -> None:
+    names = {it.name for subject in SUBJECTS.values() for it in (*subject.every_mutant(), *subject.tla_mutants)}
+    assert REASONS.keys() <= names
 
 
 def test_the_documented_example_plants_something() -> None:
