@@ -11,13 +11,14 @@ import job_plants
 import worker_plants
 
 from rallypoint.testing.contracts import job, workers
+from rallypoint.testing.contracts.contract import contracts_of
 
 CONTRACTS = {
     "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
     "etcd3": etcd3_contracts.CONTRACTS,
     "dynamic": dynamic_contracts.CONTRACTS,
     "job": job.CONTRACTS,
-    "workers": workers.CONTRACTS,
+    "workers": contracts_of(workers),
 }
 PLANTS = {
     "etcd": etcd_plants.PLANTS,

@@ -10,9 +10,10 @@ from rallypoint.model.workers.hangs import SAMPLE_INTERVAL_S
 from rallypoint.spec.node_life import limits_table, phase_diagram
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.contracts import limits
+from rallypoint.testing.contracts.contract import contracts_of
 
 
-@pytest.mark.parametrize("contract", limits.CONTRACTS, ids=lambda contract: contract.name)
+@pytest.mark.parametrize("contract", contracts_of(limits), ids=lambda contract: contract.name)
 def test_the_relation_holds(contract):
     given(**contract.arguments)(contract.check)()
 

@@ -1,5 +1,6 @@
 """Properties of the rules for jobs and workers, and of the time limits. No process runs here, and no simulation."""
 
 from rallypoint.testing.contracts import job, limits, workers
+from rallypoint.testing.contracts.contract import contracts_of
 
-CONTRACTS = (*workers.CONTRACTS, *limits.CONTRACTS, *job.CONTRACTS)
+CONTRACTS = (*contracts_of(workers, limits), *job.CONTRACTS)

@@ -8,6 +8,7 @@ import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from types import ModuleType
 from typing import Any
 
 import hypothesis
@@ -31,6 +32,19 @@ class Contract:
     @property
     def name(self) -> str:
         return self.check.__name__
+
+    @classmethod
+    def drawing(cls, *about: str, **given: Any) -> Callable[[Callable[..., None]], Contract]:
+        """Make a contract of a function, with a strategy for each argument. Its other arguments are False or True.
+
+        A keyword that is no argument of the function sets a field of the contract.
+        """
+
+        def make_contract(check: Callable[..., None]) -> Contract:
+            arguments = {name: given.get(name, st.booleans()) for name in inspect.signature(check).parameters}
+            return cls(check, about, arguments, **{name: given[name] for name in given.keys() - arguments.keys()})
+
+        return make_contract
 
     def try_cases(self, count: int, seed: int, *, shrinks: bool = True) -> int:
         """Return how many cases were tried, or raise the property's error with its arguments as a note."""
@@ -82,3 +96,8 @@ def for_all(**values: Sequence[object]) -> Callable[[Callable[..., None]], Contr
         return Contract(check, (), arguments, symbolic=False, choices=choices)
 
     return make_contract
+
+
+def contracts_of(*modules: ModuleType) -> tuple[Contract, ...]:
+    """Return the contracts of these modules, so that none can be defined and then forgotten."""
+    return tuple(value for module in modules for value in vars(module).values() if isinstance(value, Contract))

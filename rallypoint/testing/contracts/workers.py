@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from hypothesis import strategies as st
 
@@ -35,10 +34,7 @@ LEFTOVERS = st.builds(Leftover, st.just(7), FLAG, st.just(False), FLAG, st.integ
 SIGNALS = st.sampled_from([stopping.SIGINT, stopping.SIGTERM])
 STOPS = st.builds(Stop, SIGNALS, st.integers(0, 20), FLAG, FLAG, FLAG)
 SURVEYS = st.builds(Survey, *(st.lists(kind, max_size=1).map(tuple) for kind in (WORKERS, LEFTOVERS, SIGNALS)))
-HISTORY: dict[str, st.SearchStrategy[Any]] = {
-    "stop": STOPS,
-    "surveys": st.lists(st.tuples(st.integers(0, 8), SURVEYS), min_size=1, max_size=5),
-}
+HISTORIES = st.lists(st.tuples(st.integers(0, 8), SURVEYS), min_size=1, max_size=5)
 
 
 def play(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> Iterator[tuple[int, Survey, stopping.StopStep]]:
@@ -52,11 +48,13 @@ def play(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> Iterator[tuple[in
         state = step.state
 
 
+@Contract.drawing("plan_stop", sequel=st.sampled_from(Sequel))
 def only_a_final_success_leaves_processes_alone(sequel: Sequel, has_succeeded: bool) -> None:
     stop = stopping.plan_stop(StopOrder(sequel), (), 30, has_succeeded, False)
     assert (stop is None) == (has_succeeded and sequel is not Sequel.NEXT_ROUND)
 
 
+@Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
 def every_stop_ends_within_its_timeout(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     for now, survey, step in play(stop, surveys):
         if step.wake_at is None:
@@ -65,6 +63,7 @@ def every_stop_ends_within_its_timeout(stop: Stop, surveys: Sequence[tuple[int, 
             assert now < step.wake_at <= stop.timeout_s
 
 
+@Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
 def nobody_is_killed_early_unless_the_log_has_offered_it(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     has_offered = False
     for now, survey, step in play(stop, surveys):
@@ -77,23 +76,29 @@ def nobody_is_killed_early_unless_the_log_has_offered_it(stop: Stop, surveys: Se
             has_offered |= isinstance(action, TellOfWait)
 
 
+@Contract.drawing("is_cleaning_up", stop=STOPS)
 def a_worker_that_may_be_training_gets_its_signal_at_once(stop: Stop, has_errors: bool) -> None:
     worker = LivingWorker(0, WorkerStatus(("E",) if has_errors else (), collectives={"0": 9}), has_handler=True)
     [(_, _, step)] = play(stop, [(0, Survey((worker,)))])
     assert SignalWorkers(frozenset({0}), stop.number) in step.actions
 
 
+@Contract.drawing("step_stop", stop=STOPS, pauses=st.lists(st.integers(0, 8), min_size=1, max_size=5))
 def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> None:
     surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
     for now, _, step in play(stop, surveys):
         assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
 
 
+@Contract.drawing("classify_failure", exit_code=st.sampled_from([1, -6, 134]), symptom=st.sampled_from(Symptom))
 def a_worker_that_has_waited_is_not_accused(exit_code: int, symptom: Symptom) -> None:
     last = WorkerStatus(has_runtime_error=symptom is not Symptom.NONE, uses_torch=True)
     assert failures.classify_failure(exit_code, symptom, last, may_have_waited=True) not in (OWN, SUDDEN)
 
 
+@Contract.drawing(
+    "observe", "find_hang", timeout=st.integers(1, 3), work=st.sampled_from(["", "computes", "loops", "syncs"])
+)
 def a_hang_is_noticed_at_its_limit(timeout: int, work: str, is_waiting: bool) -> None:
     last = WorkerStatus(collectives={"0": 50}, is_in_collective=is_waiting)
     watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not work else 10 * timeout
@@ -104,10 +109,17 @@ def a_hang_is_noticed_at_its_limit(timeout: int, work: str, is_waiting: bool) ->
         assert (hangs.find_hang(watch, {0: track}, now) is not None) == (now > limit)
 
 
+@Contract.drawing("count_time", seconds=st.integers(2, 9999), timeout=st.integers(1, 999))
 def a_suspension_counts_for_little(seconds: int, timeout: int) -> None:
     assert hangs.count_time(seconds, timeout) <= timeout / 10
 
 
+@Contract.drawing(
+    "why_devices_are_busy",
+    kinds=st.frozensets(st.sampled_from(["npu", "cuda"])),
+    holders=st.lists(st.just(7), max_size=1),
+    now=st.integers(0, 60),
+)
 def the_wait_for_devices_ends_and_spares_cpus(
     kinds: frozenset[str], is_clean: bool, holders: Sequence[int], now: int
 ) -> None:
@@ -116,6 +128,7 @@ def the_wait_for_devices_ends_and_spares_cpus(
     assert is_busy or not ("npu" in kinds and not is_clean and now < 10)
 
 
+@Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
 def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     sent = forwarded = 0
     for now, survey, step in play(stop, surveys):
@@ -127,6 +140,7 @@ def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: S
             assert stopping.SIGTERM in numbers or stopping.SIGTERM not in survey.signals
 
 
+@Contract.drawing("step_stop", are_forks=st.lists(FLAG, min_size=1, max_size=3))
 def idle_forks_end_after_three_seconds_and_other_programs_after_them(are_forks: Sequence[bool]) -> None:
     state = StopState(Stop(stopping.SIGTERM, 30), 0)
     signalled_at: dict[int, int] = {}
@@ -137,21 +151,38 @@ def idle_forks_end_after_three_seconds_and_other_programs_after_them(are_forks: 
     assert signalled_at == {pid: 3 if is_fork or not any(are_forks) else 6 for pid, is_fork in enumerate(are_forks)}
 
 
+@Contract.drawing("killing_signal", number=st.integers(1, 64))
 def a_shell_hides_no_signal(number: int) -> None:
     assert failures.killing_signal(-number) == failures.killing_signal(128 + number) == number
     assert not any(map(failures.killing_signal, (None, 0, number, 128, 192 + number)))
 
 
+@Contract.drawing(
+    "follow_save",
+    "may_be_checkpoint",
+    name=st.sampled_from(["model.pt", "train.log.1"]),
+    head=st.sampled_from([b"", b"PK\x03\n", b'{"a": 1}', LOG_LINE]),
+    age_s=st.sampled_from([0, 29, 30]),
+    symbolic=False,
+)
 def only_a_recent_file_that_is_no_log_is_a_save(name: str, head: bytes, age_s: int) -> None:
     seen_at, is_saving = saves.follow_save(0, [], [saves.WrittenFile(name, head, age_s)], 100)
     assert is_saving == (name == "model.pt" and head != LOG_LINE and age_s < 30)
     assert [saves.follow_save(seen_at, [], [], now)[1] for now in (100.5, 101)] == [is_saving, False]
 
 
+@Contract.drawing(
+    "extend_imports",
+    "format_imports",
+    entries=st.dictionaries(st.sampled_from(["a", "a.b", "$HOME"]), st.sampled_from(["", "/a b"])),
+    rest=st.sampled_from([b"", b"torn /li", b"../a /lib\n", b"\xff\n"]),
+    symbolic=False,
+)
 def a_list_of_imports_keeps_its_order_and_drops_the_rest(entries: dict[str, str], rest: bytes) -> None:
     assert list(imports.extend_imports({}, imports.format_imports(entries) + rest).items()) == list(entries.items())
 
 
+@Contract.drawing("find_posture", pending=st.sampled_from([None, 0, 1]))
 def a_worker_is_idle_only_if_nothing_can_be_pending(
     is_asynchronous: bool, has_graphs: bool, is_in_collective: bool, pending: int | None
 ) -> None:
@@ -163,6 +194,13 @@ def a_worker_is_idle_only_if_nothing_can_be_pending(
     assert status.find_posture(last._replace(is_unreadable=True)) == UNCLEAR
 
 
+@Contract.drawing(
+    "observe",
+    "take_counters",
+    timeout=st.integers(16, 20),
+    others=st.sampled_from([hangs.Counters(1, 0), hangs.Counters(0, 1)]),
+    symbolic=False,
+)
 def another_nodes_work_postpones_a_hang_at_few_requests(timeout: int, others: hangs.Counters) -> None:
     """At each sample, the other nodes add ``others`` to the job's counters."""
     sample = Sample(WorkerStatus(collectives={"0": 50}, is_in_collective=True))
@@ -176,89 +214,3 @@ def another_nodes_work_postpones_a_hang_at_few_requests(timeout: int, others: ha
         assert hangs.find_hang(watch, {0: track}, now) is None
     assert (hangs.find_hang(watch, {0: track}, 10 * timeout + 1) is None) == bool(others.progress)
     assert requests <= 10 * hangs.EXCHANGES_PER_TIMEOUT
-
-
-CONTRACTS = (
-    Contract(
-        only_a_final_success_leaves_processes_alone,
-        ("plan_stop",),
-        {"sequel": st.sampled_from(Sequel), "has_succeeded": FLAG},
-    ),
-    Contract(every_stop_ends_within_its_timeout, ("step_stop",), HISTORY),
-    Contract(nobody_is_killed_early_unless_the_log_has_offered_it, ("step_stop",), HISTORY),
-    Contract(
-        a_worker_that_may_be_training_gets_its_signal_at_once, ("is_cleaning_up",), {"stop": STOPS, "has_errors": FLAG}
-    ),
-    Contract(
-        a_leftover_that_works_gets_its_time,
-        ("step_stop",),
-        {"stop": STOPS, "pauses": st.lists(st.integers(0, 8), min_size=1, max_size=5)},
-    ),
-    Contract(
-        a_worker_that_has_waited_is_not_accused,
-        ("classify_failure",),
-        {"exit_code": st.sampled_from([1, -6, 134]), "symptom": st.sampled_from(Symptom)},
-    ),
-    Contract(
-        a_hang_is_noticed_at_its_limit,
-        ("observe", "find_hang"),
-        {"timeout": st.integers(1, 3), "work": st.sampled_from(["", "computes", "loops", "syncs"]), "is_waiting": FLAG},
-    ),
-    Contract(
-        a_suspension_counts_for_little,
-        ("count_time",),
-        {"seconds": st.integers(2, 9999), "timeout": st.integers(1, 999)},
-    ),
-    Contract(
-        the_wait_for_devices_ends_and_spares_cpus,
-        ("why_devices_are_busy",),
-        {
-            "kinds": st.frozensets(st.sampled_from(["npu", "cuda"])),
-            "is_clean": FLAG,
-            "holders": st.lists(st.just(7), max_size=1),
-            "now": st.integers(0, 60),
-        },
-    ),
-    Contract(a_worker_gets_one_signal_and_those_that_are_forwarded, ("step_stop",), HISTORY),
-    Contract(
-        idle_forks_end_after_three_seconds_and_other_programs_after_them,
-        ("step_stop",),
-        {"are_forks": st.lists(FLAG, min_size=1, max_size=3)},
-    ),
-    Contract(a_shell_hides_no_signal, ("killing_signal",), {"number": st.integers(1, 64)}),
-    Contract(
-        only_a_recent_file_that_is_no_log_is_a_save,
-        ("follow_save", "may_be_checkpoint"),
-        {
-            "name": st.sampled_from(["model.pt", "train.log.1"]),
-            "head": st.sampled_from([b"", b"PK\x03\n", b'{"a": 1}', LOG_LINE]),
-            "age_s": st.sampled_from([0, 29, 30]),
-        },
-        symbolic=False,
-    ),
-    Contract(
-        a_list_of_imports_keeps_its_order_and_drops_the_rest,
-        ("extend_imports", "format_imports"),
-        {
-            "entries": st.dictionaries(st.sampled_from(["a", "a.b", "$HOME"]), st.sampled_from(["", "/a b"])),
-            "rest": st.sampled_from([b"", b"torn /li", b"../a /lib\n", b"\xff\n"]),
-        },
-        symbolic=False,
-    ),
-    Contract(
-        a_worker_is_idle_only_if_nothing_can_be_pending,
-        ("find_posture",),
-        {
-            "is_asynchronous": FLAG,
-            "has_graphs": FLAG,
-            "is_in_collective": FLAG,
-            "pending": st.sampled_from([None, 0, 1]),
-        },
-    ),
-    Contract(
-        another_nodes_work_postpones_a_hang_at_few_requests,
-        ("observe", "take_counters"),
-        {"timeout": st.integers(16, 20), "others": st.sampled_from([hangs.Counters(1, 0), hangs.Counters(0, 1)])},
-        symbolic=False,
-    ),
-)

@@ -3,6 +3,7 @@
 Importing this package takes torch. Many of its contracts start small processes, which import no torch.
 """
 
+from rallypoint.testing.contracts.contract import contracts_of
 from rallypoint.testing.contracts.drivers import (
     background,
     guard,
@@ -16,15 +17,4 @@ from rallypoint.testing.contracts.drivers import (
     signals,
 )
 
-CONTRACTS = (
-    *rules.CONTRACTS,
-    *reports.CONTRACTS,
-    *rounds.CONTRACTS,
-    *launch.CONTRACTS,
-    *background.CONTRACTS,
-    *signals.CONTRACTS,
-    *hook.CONTRACTS,
-    *processes.CONTRACTS,
-    *guard.CONTRACTS,
-    *preload.CONTRACTS,
-)
+CONTRACTS = contracts_of(rules, reports, rounds, launch, background, signals, hook, processes, guard, preload)

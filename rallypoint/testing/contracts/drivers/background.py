@@ -180,13 +180,3 @@ def a_trace_has_each_new_event_and_never_ends_the_job(events: Sequence[Sent | Wr
         assert (opened.split()[0], began.split()[0]) == (b"Opened", b"Began")
         assert lines == [line for line, _ in groupby(map(encode_event, events))]
         file.unlink()
-
-
-CONTRACTS = (
-    a_node_that_was_held_up_takes_no_value_of_another_round,
-    only_a_nodes_last_word_proves_its_end,
-    a_standby_learns_the_imports_of_the_first_rank_of_its_program,
-    a_waiting_node_logs_each_change_and_reminds_at_growing_intervals,
-    a_silent_store_delays_the_announcement_of_a_signal_but_not_the_workers,
-    a_trace_has_each_new_event_and_never_ends_the_job,
-)

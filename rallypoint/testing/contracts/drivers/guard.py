@@ -23,11 +23,11 @@ from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.workers import guard, health, orphans
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.processes import WorkerProcesses
+from rallypoint.live.processes import tree
 from rallypoint.testing.contracts.drivers.isolation import (
     SLEEP,
     ForkingContract,
     ProcessContract,
-    adopt_descendants,
     await_that,
     is_alive,
     is_subreaper,
@@ -103,10 +103,11 @@ def _ignores(pid: int, number: int) -> bool:
     return bool(int(mask, 16) & 1 << number - 1)
 
 
+@ForkingContract.drawing(situation=st.sampled_from([*((it, True) for it in Ending), (Ending.KILLED, False)]))
 def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, bool]) -> None:
     """An agent can die before it has watched its workers. Then only their environment identifies them."""
     ending, is_watched = situation
-    adopt_descendants()
+    tree.adopt_orphans()
     listener, watcher = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
     listener.bind("liveness")
     listener.listen()
@@ -141,6 +142,7 @@ def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, 
     assert all(map(is_alive, others))
 
 
+@ProcessContract.drawing(renewed_s=st.sampled_from([None, 7200]))
 def only_the_last_lifetime_of_the_current_round_counts(renewed_s: float | None) -> None:
     with closing(Guard()) as round_guard:
         for expires in True, False:
@@ -166,6 +168,7 @@ def only_the_last_lifetime_of_the_current_round_counts(renewed_s: float | None) 
     assert not list_children(os.getpid())
 
 
+@ForkingContract.drawing(highest=st.integers(4, 5))
 def a_mark_fits_the_limit_and_differs_from_the_agents_own(highest: int) -> None:
     """A hard limit can only be lowered."""
     if resource.getrlimit(guard.RLIMIT_LOCKS)[1] != resource.RLIM_INFINITY:
@@ -177,11 +180,12 @@ def a_mark_fits_the_limit_and_differs_from_the_agents_own(highest: int) -> None:
             assert token <= hard_limit or hard_limit < 2
 
 
+@ForkingContract.drawing(rounds=st.lists(st.integers(1, 2), min_size=8, max_size=12), max_cases=3)
 def the_agent_adopts_orphans_while_any_round_runs(rounds: Sequence[int]) -> None:
     """Each number begins that round, or ends it if it runs."""
     for was_subreaper in False, True:
         if was_subreaper:
-            adopt_descendants()
+            tree.adopt_orphans()
         running: set[int] = set()
         for token in [*rounds, *reversed(rounds)]:
             (orphans.stop_adopting if token in running else orphans.adopt_orphans)(token)
@@ -190,6 +194,7 @@ def the_agent_adopts_orphans_while_any_round_runs(rounds: Sequence[int]) -> None
     assert not orphans.has_ended_child()
 
 
+@ProcessContract.drawing(exit_code=st.sampled_from([0, 1, 127, None]), printed_lines=st.sampled_from([0, 1, 200]))
 def a_health_command_passes_only_with_zero_and_leaves_nothing(exit_code: int | None, printed_lines: int) -> None:
     """A command without an exit code hangs."""
     output = "".join(f"line {number} " for number in range(printed_lines))
@@ -209,33 +214,3 @@ def a_health_command_passes_only_with_zero_and_leaves_nothing(exit_code: int | N
         assert ("printed" in problem) == bool(output)
         assert output[-300:].strip() in problem
         assert len(problem) < 600
-
-
-CONTRACTS = (
-    ForkingContract(
-        the_processes_of_a_round_end_with_it_and_no_others,
-        ("ProcessFamily", "Guard", "KillOnAgentDeath"),
-        {"situation": st.sampled_from([*((it, True) for it in Ending), (Ending.KILLED, False)])},
-    ),
-    ProcessContract(
-        only_the_last_lifetime_of_the_current_round_counts,
-        ("Guard", "limit_lifetime"),
-        {"renewed_s": st.sampled_from([None, 7200])},
-    ),
-    ForkingContract(
-        a_mark_fits_the_limit_and_differs_from_the_agents_own,
-        ("create_token",),
-        {"highest": st.integers(4, 5)},
-    ),
-    ForkingContract(
-        the_agent_adopts_orphans_while_any_round_runs,
-        ("adopt_orphans", "stop_adopting"),
-        {"rounds": st.lists(st.integers(1, 2), min_size=8, max_size=12)},
-        max_cases=3,
-    ),
-    ProcessContract(
-        a_health_command_passes_only_with_zero_and_leaves_nothing,
-        ("check_health",),
-        {"exit_code": st.sampled_from([0, 1, 127, None]), "printed_lines": st.sampled_from([0, 1, 200])},
-    ),
-)

@@ -114,6 +114,22 @@ def _observe(hooks: WorkerHooks, script: Script, label: str, local_rank: int = 0
     return status
 
 
+KINDS_OF_ERRORS = st.sampled_from(["ValueError", "RuntimeError", "NotImplementedError"])
+BACKENDS = st.sampled_from(["gloo", "nccl", "hccl"])
+SCENE = st.builds(
+    Scene,
+    st.lists(st.tuples(BACKENDS, st.integers(1, 99)), max_size=3),
+    st.integers(0, 1),
+    st.lists(BACKENDS, max_size=1),
+    st.sampled_from(list(PLACES)),
+    st.sampled_from(["", "long_phase", "saving"]),
+    st.lists(KINDS_OF_ERRORS, max_size=2),
+)
+
+
+@ProcessContract.drawing(
+    scenes=st.lists(SCENE, min_size=8, max_size=12), device=st.sampled_from(["", "cuda", "npu"]), max_cases=8
+)
 def the_status_tells_what_the_worker_does(scenes: Sequence[Scene], device: str, has_graphs: bool) -> None:
     hooks = WorkerHooks()
     plain = [(it.groups, it.pending, it.unrecorded, PLACES[it.place], it.phase, it.errors) for it in scenes]
@@ -146,6 +162,7 @@ def the_status_tells_what_the_worker_does(scenes: Sequence[Scene], device: str, 
         )
 
 
+@ProcessContract.drawing(collectives=st.integers(10, 11))
 def an_exception_no_longer_counts_once_the_script_trains_in_its_block(collectives: int) -> None:
     hooks = WorkerHooks()
     block = f"stand('before'); join([('gloo', {50 + collectives})]); stand('after')"
@@ -170,6 +187,7 @@ ENDINGS = {
 """The last statement of a script, and the errors that its agent must know of afterwards."""
 
 
+@ProcessContract.drawing(ending=st.sampled_from([*ENDINGS]))
 def the_last_status_tells_how_the_script_has_ended(ending: str) -> None:
     hooks = WorkerHooks()
     script = Script(ending, hooks.environment(0))
@@ -183,6 +201,7 @@ def the_last_status_tells_how_the_script_has_ended(ending: str) -> None:
     assert (hooks.pids(), hooks.pid_of(0), hooks.descriptors()) == ({script.pid}, None, [])
 
 
+@ProcessContract.drawing()
 def only_the_worker_itself_tells_of_its_exit_and_does_so_unasked(exits: bool) -> None:
     """A fork has exited before. The worker's interpreter may take long to end after its exit handlers."""
     hooks = WorkerHooks()
@@ -194,6 +213,7 @@ def only_the_worker_itself_tells_of_its_exit_and_does_so_unasked(exits: bool) ->
     assert not read_log()
 
 
+@ProcessContract.drawing(backend=st.sampled_from(["gloo", "hccl"]))
 def a_worker_tells_that_it_leaves_before_the_exit_handler_of_its_backend(backend: str) -> None:
     hooks = WorkerHooks()
     source = f"{TRAINING}import atexit; atexit.register(stand, 'exit'); join([({backend!r}, 20)]); stand('step')"
@@ -204,6 +224,7 @@ def a_worker_tells_that_it_leaves_before_the_exit_handler_of_its_backend(backend
     assert not read_log()
 
 
+@ProcessContract.drawing()
 def the_error_of_a_function_is_known_although_pytorch_catches_it(fails: bool) -> None:
     hooks, (reader, writer) = WorkerHooks(), os.pipe()
 
@@ -220,6 +241,7 @@ def the_error_of_a_function_is_known_although_pytorch_catches_it(fails: bool) ->
     assert hooks.read_status()[0].is_uncaught == fails
 
 
+@ProcessContract.drawing(python_path=st.sampled_from(["", "missing:own"]))
 def the_hook_leaves_no_trace_in_a_worker_or_its_children(python_path: str) -> None:
     write_file("own/sitecustomize.py", "import sys; sys.customized = 1")
     write_file("child.py", PRELUDE + VIEW)
@@ -238,6 +260,7 @@ def the_hook_leaves_no_trace_in_a_worker_or_its_children(python_path: str) -> No
     assert not read_log()
 
 
+@ProcessContract.drawing(chosen=st.sampled_from([frozenset({1}), frozenset({0, 1})]))
 def the_stacks_of_the_chosen_workers_are_read_even_if_they_are_stopped(chosen: frozenset[int]) -> None:
     hooks, scripts = WorkerHooks(), []
     for local_rank in range(2):
@@ -264,6 +287,12 @@ def _connect(hooks: WorkerHooks) -> socket.socket:
     return connection
 
 
+LINES = ["{'device': 'npu'}", "{'is_exiting': True}", "None", "!{'is_saving': True}", "{torn", '{"new": 1}', "Thread 1"]
+
+
+@IsolatedContract.drawing(
+    lines=st.lists(st.sampled_from(LINES), max_size=5), chunk_bytes=st.sampled_from([3, 100]), max_cases=40
+)
 def the_agent_keeps_the_last_answer_however_the_lines_arrive(lines: Sequence[str], chunk_bytes: int) -> None:
     expected = WorkerStatus()
     with closing(WorkerHooks()) as hooks, _connect(hooks) as connection:
@@ -284,6 +313,9 @@ def the_agent_keeps_the_last_answer_however_the_lines_arrive(lines: Sequence[str
         assert hooks.read_status() == {0: expected._replace(is_exiting=True)}
 
 
+@IsolatedContract.drawing(
+    programs=st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=2), max_cases=20
+)
 def the_program_that_communicates_counts_or_else_the_latest(programs: Sequence[tuple[bool, bool]]) -> None:
     """A wrapper script runs these programs. Each one may have collectives, and may have ended."""
     with closing(WorkerHooks()) as hooks:
@@ -299,6 +331,7 @@ def the_program_that_communicates_counts_or_else_the_latest(programs: Sequence[t
             connection.close()
 
 
+@ProcessContract.drawing(late_answer=st.sampled_from(["{'device': 'npu'}", "None"]))
 def a_worker_that_does_not_answer_is_asked_once_and_counts_as_silent(late_answer: str) -> None:
     hooks = WorkerHooks()
     connection = _connect(hooks)
@@ -308,71 +341,3 @@ def a_worker_that_does_not_answer_is_asked_once_and_counts_as_silent(late_answer
     status = hooks.read_status()[0]
     assert status.is_unreadable or status.device
     assert len(connection.recv(100)) == 1
-
-
-KINDS_OF_ERRORS = st.sampled_from(["ValueError", "RuntimeError", "NotImplementedError"])
-BACKENDS = st.sampled_from(["gloo", "nccl", "hccl"])
-SCENE = st.builds(
-    Scene,
-    st.lists(st.tuples(BACKENDS, st.integers(1, 99)), max_size=3),
-    st.integers(0, 1),
-    st.lists(BACKENDS, max_size=1),
-    st.sampled_from(list(PLACES)),
-    st.sampled_from(["", "long_phase", "saving"]),
-    st.lists(KINDS_OF_ERRORS, max_size=2),
-)
-LINES = ["{'device': 'npu'}", "{'is_exiting': True}", "None", "!{'is_saving': True}", "{torn", '{"new": 1}', "Thread 1"]
-CONTRACTS = (
-    ProcessContract(
-        the_status_tells_what_the_worker_does,
-        ("Hook",),
-        {
-            "scenes": st.lists(SCENE, min_size=8, max_size=12),
-            "device": st.sampled_from(["", "cuda", "npu"]),
-            "has_graphs": st.booleans(),
-        },
-        max_cases=8,
-    ),
-    ProcessContract(
-        an_exception_no_longer_counts_once_the_script_trains_in_its_block,
-        ("Hook",),
-        {"collectives": st.integers(10, 11)},
-    ),
-    ProcessContract(the_last_status_tells_how_the_script_has_ended, ("Hook",), {"ending": st.sampled_from([*ENDINGS])}),
-    ProcessContract(only_the_worker_itself_tells_of_its_exit_and_does_so_unasked, ("Hook",), {"exits": st.booleans()}),
-    ProcessContract(
-        a_worker_tells_that_it_leaves_before_the_exit_handler_of_its_backend,
-        ("Hook",),
-        {"backend": st.sampled_from(["gloo", "hccl"])},
-    ),
-    ProcessContract(
-        the_error_of_a_function_is_known_although_pytorch_catches_it, ("HookedFunction",), {"fails": st.booleans()}
-    ),
-    ProcessContract(
-        the_hook_leaves_no_trace_in_a_worker_or_its_children,
-        ("startup_path",),
-        {"python_path": st.sampled_from(["", "missing:own"])},
-    ),
-    ProcessContract(
-        the_stacks_of_the_chosen_workers_are_read_even_if_they_are_stopped,
-        ("read_stacks",),
-        {"chosen": st.sampled_from([frozenset({1}), frozenset({0, 1})])},
-    ),
-    IsolatedContract(
-        the_agent_keeps_the_last_answer_however_the_lines_arrive,
-        ("read_status",),
-        {"lines": st.lists(st.sampled_from(LINES), max_size=5), "chunk_bytes": st.sampled_from([3, 100])},
-        max_cases=40,
-    ),
-    IsolatedContract(
-        the_program_that_communicates_counts_or_else_the_latest,
-        ("read_status",),
-        {"programs": st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=2)},
-        max_cases=20,
-    ),
-    ProcessContract(
-        a_worker_that_does_not_answer_is_asked_once_and_counts_as_silent,
-        ("read_status",),
-        {"late_answer": st.sampled_from(["{'device': 'npu'}", "None"])},
-    ),
-)

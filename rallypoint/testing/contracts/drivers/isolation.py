@@ -23,12 +23,13 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
+from rallypoint.live.processes import tree
 from rallypoint.testing.contracts.contract import Contract
 
 CASE_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.005
 KEPT_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPYCACHEPREFIX")
-PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 36, 37
+PR_GET_CHILD_SUBREAPER = 37
 SLEEP = ("sleep", "300")
 
 _T = TypeVar("_T")
@@ -46,7 +47,7 @@ class IsolatedContract(Contract):
 
     def _keep(self, count: int, seed: int, shrinks: bool) -> int:
         _reset_process()
-        adopt_descendants()
+        tree.adopt_orphans()
         environment = dict(os.environ)
         with tempfile.TemporaryDirectory(prefix="rallypoint-contract-") as folder:
 
@@ -170,10 +171,6 @@ def is_alive(pid: int) -> bool:
 def list_children(parent: int) -> list[int]:
     pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
     return [pid for pid in pids if _read_stat(pid)[1:2] == [b"%d" % parent]]
-
-
-def adopt_descendants() -> None:
-    ctypes.pythonapi.prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def is_subreaper() -> bool:

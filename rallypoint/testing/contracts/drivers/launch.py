@@ -310,21 +310,3 @@ def a_missing_private_name_stops_only_the_jobs_that_need_it(missing: PrivateName
             message = f"{error} {vars(error)}"
     assert bool(message) == (f"has changed {missing}" in message) == (is_on or not option)
     assert ("=false" in message) == bool(is_on and option)
-
-
-CONTRACTS = (
-    the_launch_line_has_what_the_user_has_given,
-    only_the_time_of_the_launch_is_removed_from_a_command,
-    a_relaunch_may_differ_only_in_its_time,
-    a_difference_between_commands_is_named_without_secrets,
-    only_a_later_step_of_the_same_slurm_job_succeeds_a_closed_run,
-    an_argument_is_described_by_its_value_and_not_by_its_process,
-    a_plain_argument_is_described_as_earlier_releases_did,
-    hang_timeout_turns_on_the_recorders_that_the_user_has_left_alone,
-    only_scripts_and_modules_of_torchruns_python_get_spares,
-    only_an_explained_error_of_torchrun_loses_its_traceback,
-    only_an_error_in_parsing_the_options_gets_the_advice_on_lists,
-    the_log_follows_the_program_and_then_loglevel,
-    a_replacement_leaves_no_trace,
-    a_missing_private_name_stops_only_the_jobs_that_need_it,
-)

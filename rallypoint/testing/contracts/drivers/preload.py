@@ -156,6 +156,7 @@ def _check_start(run: Run, why_cold: str) -> None:
     assert why_cold in read_log()
 
 
+@ProcessContract.drawing(library=st.sampled_from(NAMED))
 def a_worker_behaves_like_a_cold_one_and_starts_cold_in_any_doubt(library: Library) -> None:
     _install({"site-packages/library.py": library.source, "site-packages/mine.py": "", "job/mine.py": "value = str"})
     if "OLD" in library.source:
@@ -167,6 +168,7 @@ def a_worker_behaves_like_a_cold_one_and_starts_cold_in_any_doubt(library: Libra
     assert run.behaviour == _run(words).behaviour
 
 
+@ProcessContract.drawing(path=st.sampled_from(list(CHANGES)))
 def a_worker_runs_the_code_that_is_on_disk(path: str) -> None:
     _install({"site-packages/library.py": ""})
     words, (why_cold, text) = [sys.executable, "job/train.py", "library"], CHANGES[path]
@@ -179,6 +181,7 @@ def a_worker_runs_the_code_that_is_on_disk(path: str) -> None:
     assert (run.behaviour[0] != [None]) == bool(why_cold)
 
 
+@ProcessContract.drawing(value=st.sampled_from(["1", "2"]))
 def a_worker_warns_once_if_it_sets_a_variable_that_an_import_has_read(value: str) -> None:
     _install({"site-packages/library.py": "os.getenv('THREADS'); os.getenv('OTHER')"})
     changes = f"os.environ.update(UNREAD='1', THREADS={value!r}, OTHER={value!r})\n"
@@ -191,6 +194,7 @@ def a_worker_warns_once_if_it_sets_a_variable_that_an_import_has_read(value: str
     assert ["have read THREADS before" in line for line in warnings] == ([] if value == "1" else [True])
 
 
+@ProcessContract.drawing(problem=st.sampled_from(["is gone", "no warm interpreter", "its command"]))
 def a_spare_that_does_not_fit_is_ended_and_not_used(problem: str) -> None:
     _install({})
     words = [sys.executable, "job/train.py"]
@@ -209,6 +213,7 @@ def a_spare_that_does_not_fit_is_ended_and_not_used(problem: str) -> None:
     assert problem in read_log()
 
 
+@ProcessContract.drawing(source=st.sampled_from(["", "raise ValueError"]))
 def a_spare_ends_with_its_agent_and_never_runs_the_script(source: str) -> None:
     _install({"site-packages/library.py": source})
     words = [sys.executable, "job/train.py"]
@@ -228,6 +233,7 @@ def _has_learned(spares: Spares, shared: bytes, expected: set[str]) -> bool:
     return True
 
 
+@ProcessContract.drawing(order=st.permutations([*LEARNED, *OWN_MODULES]), max_cases=3)
 def a_spare_learns_the_installed_libraries_that_are_safe(order: Sequence[str], is_standby: bool) -> None:
     files = {f"site-packages/{name}.py": it.source for name, it in LEARNED.items() if not name.startswith("package")}
     files["target/targeted.py"] = files.pop("site-packages/targeted.py")
@@ -254,6 +260,14 @@ def a_spare_learns_the_installed_libraries_that_are_safe(order: Sequence[str], i
     assert all(LEARNED[line.split()[0]].why_cold in line for line in refusals)
 
 
+PROGRAMS = [
+    ("job/train.py", ("job/train.py",)),
+    ("job/train.py", ("-u", "-m", "job.train")),
+    ("a/__main__.py", ("-m", "a")),
+]
+
+
+@ProcessContract.drawing(program=st.sampled_from(PROGRAMS))
 def a_changed_script_does_not_get_the_imports_of_the_old_one(program: tuple[str, tuple[str, ...]]) -> None:
     path, arguments = program
     _install({"site-packages/last.py": ""}, path)
@@ -267,42 +281,3 @@ def a_changed_script_does_not_get_the_imports_of_the_old_one(program: tuple[str,
         write_file(path, f"{SCRIPT}\n")
         assert not _run(words, spares).preloaded
     assert "learns anew" in read_log()
-
-
-PROGRAMS = [
-    ("job/train.py", ("job/train.py",)),
-    ("job/train.py", ("-u", "-m", "job.train")),
-    ("a/__main__.py", ("-m", "a")),
-]
-CONTRACTS = (
-    ProcessContract(
-        a_worker_behaves_like_a_cold_one_and_starts_cold_in_any_doubt,
-        ("Preload", "EnvironmentWatch"),
-        {"library": st.sampled_from(NAMED)},
-    ),
-    ProcessContract(a_worker_runs_the_code_that_is_on_disk, ("Preload",), {"path": st.sampled_from(list(CHANGES))}),
-    ProcessContract(
-        a_worker_warns_once_if_it_sets_a_variable_that_an_import_has_read,
-        ("Preload",),
-        {"value": st.sampled_from(["1", "2"])},
-    ),
-    ProcessContract(
-        a_spare_that_does_not_fit_is_ended_and_not_used,
-        ("Spares",),
-        {"problem": st.sampled_from(["is gone", "no warm interpreter", "its command"])},
-    ),
-    ProcessContract(
-        a_spare_ends_with_its_agent_and_never_runs_the_script,
-        ("Spares",),
-        {"source": st.sampled_from(["", "raise ValueError"])},
-    ),
-    ProcessContract(
-        a_spare_learns_the_installed_libraries_that_are_safe,
-        ("Spares", "ImportRecorder", "LibraryGate"),
-        {"order": st.permutations([*LEARNED, *OWN_MODULES]), "is_standby": st.booleans()},
-        max_cases=3,
-    ),
-    ProcessContract(
-        a_changed_script_does_not_get_the_imports_of_the_old_one, ("Spares",), {"program": st.sampled_from(PROGRAMS)}
-    ),
-)

@@ -100,6 +100,7 @@ def _open_round() -> Iterator[WorkerProcesses]:
         yield processes
 
 
+@ForkingContract.drawing(exit_codes=st.permutations([0, 3, -9, -15, 255]), max_cases=3)
 def every_exit_is_seen_with_its_code_and_left_for_pytorch(exit_codes: Sequence[int]) -> None:
     """Each worker leaves an orphan, which ends by itself. PyTorch reaps the first one before the agent sees it."""
     round_guard = Guard()
@@ -136,6 +137,10 @@ def every_exit_is_seen_with_its_code_and_left_for_pytorch(exit_codes: Sequence[i
     assert not is_subreaper()
 
 
+STOP_SIGNALS = st.sampled_from([int(signal.SIGTERM), int(signal.SIGUSR1)])
+
+
+@ProcessContract.drawing(number=STOP_SIGNALS)
 def a_fork_runs_its_own_handler_and_never_an_inherited_one(number: int, is_wrapped: bool, spares: bool) -> None:
     """The heir is a fork that has kept the script's handler, and the saver has installed its own."""
     with _open_round() as processes:
@@ -169,6 +174,7 @@ def a_fork_runs_its_own_handler_and_never_an_inherited_one(number: int, is_wrapp
         assert sorted(read_file("handled").splitlines()) == sorted(handled)
 
 
+@ProcessContract.drawing(number=STOP_SIGNALS)
 def without_a_hook_the_whole_group_gets_the_signal(number: int) -> None:
     with _open_round() as processes:
         script = Script(FORKS.format(number=number), processes.environment(0), has_hook=False)
@@ -189,6 +195,7 @@ def without_a_hook_the_whole_group_gets_the_signal(number: int) -> None:
         assert not any(map(is_alive, (worker, heir, saver, loader, program)))
 
 
+@ProcessContract.drawing(where=st.sampled_from(["main thread", "thread", "child"]))
 def work_is_counted_for_the_process_and_the_thread_that_do_it(where: str) -> None:
     with _open_round() as processes:
         script = Script(f"WHERE = {where!r}{WORK}", processes.environment(0), wrapper=WRAPPER)
@@ -217,6 +224,7 @@ def work_is_counted_for_the_process_and_the_thread_that_do_it(where: str) -> Non
             assert max(it.work for it in processes.list_leftovers()) >= 1_000_000
 
 
+@ProcessContract.drawing()
 def a_process_that_a_handler_starts_gets_no_signal_of_its_own(is_signalled: bool) -> None:
     """It may be writing a checkpoint."""
     with _open_round() as processes:
@@ -234,6 +242,7 @@ def a_process_that_a_handler_starts_gets_no_signal_of_its_own(is_signalled: bool
         assert [it.was_signalled for it in processes.list_leftovers() if it.pid == child] == [is_signalled]
 
 
+@IsolatedContract.drawing(name=st.text("() Z1\n", max_size=8), max_cases=10)
 def a_process_is_described_truly_whatever_its_name(name: str, has_session: bool) -> None:
     os.symlink("/bin/sh", f"./{name}x")
     pipes = subprocess.PIPE
@@ -255,6 +264,11 @@ def a_process_is_described_truly_whatever_its_name(name: str, has_session: bool)
     assert not list(procfs.list_written_files(pid))
 
 
+@IsolatedContract.drawing(
+    uses=st.lists(st.sampled_from(["written", "read", "deleted", "pipe", "device"]), max_size=9),
+    age_s=st.sampled_from([0, 1000]),
+    max_cases=20,
+)
 def only_regular_files_that_are_open_for_writing_are_listed(uses: Sequence[str], age_s: int) -> None:
     files = {}
     for number, use in enumerate(uses):
@@ -280,6 +294,7 @@ def only_regular_files_that_are_open_for_writing_are_listed(uses: Sequence[str],
         assert all(age_s - 5 < it.age_s < age_s + 500 for it in listed)
 
 
+@ProcessContract.drawing(device=st.sampled_from(["cuda", "npu"]))
 def the_next_round_waits_for_the_workers_that_the_gpu_lists(device: str, is_listed: bool) -> None:
     with _open_round() as processes:
         worker = subprocess.Popen(SLEEP)
@@ -289,48 +304,3 @@ def the_next_round_waits_for_the_workers_that_the_gpu_lists(device: str, is_list
     os.environ["PATH"] = os.path.abspath("bin")
     is_held = is_listed and device == "cuda" and os.access("bin/nvidia-smi", os.X_OK)
     assert processes.find_device_holders({device}) == ({worker.pid} if is_held else set())
-
-
-STOP_SIGNALS = st.sampled_from([int(signal.SIGTERM), int(signal.SIGUSR1)])
-CONTRACTS = (
-    ForkingContract(
-        every_exit_is_seen_with_its_code_and_left_for_pytorch,
-        ("wait", "close"),
-        {"exit_codes": st.permutations([0, 3, -9, -15, 255])},
-        max_cases=3,
-    ),
-    ProcessContract(
-        a_fork_runs_its_own_handler_and_never_an_inherited_one,
-        ("send_signal", "list_leftovers", "terminate_leftover"),
-        {"number": STOP_SIGNALS, "is_wrapped": st.booleans(), "spares": st.booleans()},
-    ),
-    ProcessContract(without_a_hook_the_whole_group_gets_the_signal, ("send_signal",), {"number": STOP_SIGNALS}),
-    ProcessContract(
-        work_is_counted_for_the_process_and_the_thread_that_do_it,
-        ("read_samples", "awaits_child"),
-        {"where": st.sampled_from(["main thread", "thread", "child"])},
-    ),
-    ProcessContract(
-        a_process_that_a_handler_starts_gets_no_signal_of_its_own, ("list_leftovers",), {"is_signalled": st.booleans()}
-    ),
-    IsolatedContract(
-        a_process_is_described_truly_whatever_its_name,
-        ("read_process", "catches"),
-        {"name": st.text("() Z1\n", max_size=8), "has_session": st.booleans()},
-        max_cases=10,
-    ),
-    IsolatedContract(
-        only_regular_files_that_are_open_for_writing_are_listed,
-        ("list_written_files",),
-        {
-            "uses": st.lists(st.sampled_from(["written", "read", "deleted", "pipe", "device"]), max_size=9),
-            "age_s": st.sampled_from([0, 1000]),
-        },
-        max_cases=20,
-    ),
-    ProcessContract(
-        the_next_round_waits_for_the_workers_that_the_gpu_lists,
-        ("find_device_holders",),
-        {"device": st.sampled_from(["cuda", "npu"]), "is_listed": st.booleans()},
-    ),
-)

@@ -175,16 +175,3 @@ def a_problem_is_raised_as_the_error_that_it_came_from(kind: Trouble) -> None:
         assert (str(error), problems.from_error(error)) == (text, Problem(kind, text))
         other = type(error)("another")
         assert problems.to_error(problems.from_error(other)) is other
-
-
-CONTRACTS = (
-    an_error_keeps_its_symptom_whatever_its_handler_raises,
-    the_exceptions_of_a_traceback_are_found_last_first,
-    the_summary_shows_the_root_cause_whatever_its_error_file_holds,
-    no_round_overwrites_the_logs_of_another,
-    a_hint_of_a_death_never_counts_as_proof_or_replaces_it,
-    what_a_member_has_stored_is_read_back_until_it_is_deleted,
-    the_record_is_replaced_only_by_a_node_that_knows_its_latest_version,
-    a_standby_fetches_each_list_of_imports_once,
-    a_problem_is_raised_as_the_error_that_it_came_from,
-)

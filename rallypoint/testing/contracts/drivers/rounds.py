@@ -215,13 +215,3 @@ def pytorch_starts_a_worker_cold_only_without_a_spare(has_spare: bool, is_redire
     with replaced(SubprocessHandler, "_popen", lambda *_: "cold"), patches.starting_from(spares):
         assert handler._popen(["python"], {}) == ("warm" if has_spare else "cold")
     spares.take.assert_called_once_with(3, ["python"], {}, [7 if is_redirected else 1, 2])
-
-
-CONTRACTS = (
-    a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen,
-    a_failed_worker_is_logged_once_and_reported_unless_the_guard_has_struck,
-    a_stop_logs_the_stacks_and_whom_it_waits_for,
-    the_next_workers_wait_for_npus_only_after_a_failure,
-    the_launcher_gets_our_agent_unless_the_program_has_chosen_one,
-    pytorch_starts_a_worker_cold_only_without_a_spare,
-)

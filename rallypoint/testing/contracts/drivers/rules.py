@@ -335,27 +335,3 @@ def a_full_list_of_imports_takes_no_further_module(room: int) -> None:
     known = dict.fromkeys(map("m{}".format, range(imports.MAX_ENTRIES - room)), "")
     entries = imports.extend_imports(known, b"new /lib\nm0 /moved\n")
     assert (len(entries), entries["m0"]) == (imports.MAX_ENTRIES, "/moved")
-
-
-CONTRACTS = (
-    workers_get_the_signal_of_their_agent_or_else_a_handled_one_of_a_peer,
-    a_worker_that_cleans_up_gets_its_signal_after_nine_tenths,
-    a_second_ctrl_c_kills_once_the_log_has_offered_it,
-    a_leftover_gets_sigterm_when_the_manual_says,
-    a_worker_is_named_only_on_proof,
-    a_handled_exception_is_a_failure_only_if_training_cannot_go_on,
-    a_failed_worker_has_waited_if_it_stood_in_its_last_collective,
-    the_evidence_calls_a_worker_idle_only_if_it_stands_still,
-    an_exit_is_a_failure_unless_it_was_clean_or_asked_for,
-    a_signal_of_the_guard_or_for_the_agent_is_no_failure_of_a_worker,
-    work_counts_above_its_rate_unless_it_is_only_a_wait_that_spins,
-    a_completed_collective_is_progress_and_silence_is_no_wait,
-    a_hang_has_the_limit_that_the_manual_states,
-    devices_that_work_unseen_have_no_limit_while_every_worker_moves,
-    a_node_tells_the_others_of_its_work_in_time_and_seldom,
-    the_log_says_whether_hangs_are_watched,
-    new_workers_wait_for_held_devices_and_for_npus_after_a_failure,
-    a_living_worker_that_saves_or_a_binary_file_is_a_save,
-    each_refused_module_is_told_of_once,
-    a_full_list_of_imports_takes_no_further_module,
-)

@@ -113,11 +113,3 @@ def a_signal_is_lost_neither_at_the_end_nor_in_a_fork(has_other_error: bool) -> 
     except (KeyError, SignalException) as error:
         raised = error
     assert isinstance(raised, KeyError if has_other_error else SignalException)
-
-
-CONTRACTS = (
-    the_first_unacknowledged_signal_is_raised_unless_it_is_put_off,
-    a_handler_is_taken_over_when_the_workers_start_and_given_back,
-    a_swallowed_signal_is_raised_again_but_spares_the_clean_up,
-    a_signal_is_lost_neither_at_the_end_nor_in_a_fork,
-)
