@@ -89,13 +89,6 @@ PLANTS = (
         instead(lambda state, *_: (state, frozenset({7}))),
         "a_leftover_that_works_gets_its_time",
     ),
-    Plant(
-        failures,
-        "killing_signal",
-        "an abort is a kill",
-        after(lambda number: 9 if number else 0),
-        "a_worker_that_has_waited_is_not_accused",
-    ),
     Plant(status, "_has_worked", "nobody is busy", instead(lambda *_: False), "a_hang_is_noticed_at_its_limit"),
     Plant(
         hangs,

@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 
 from hypothesis import strategies as st
 
-from rallypoint.model.job.evidence import OWN, SUDDEN, UNCLEAR, WAITING
+from rallypoint.model.job.evidence import UNCLEAR, WAITING
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers import devices, failures, hangs, imports, saves, status, stopping
-from rallypoint.model.workers.failures import Symptom
 from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
@@ -88,12 +87,6 @@ def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> No
     surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
     for now, _, step in play(stop, surveys):
         assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
-
-
-@Contract.drawing("classify_failure", exit_code=st.sampled_from([1, -6, 134]), symptom=st.sampled_from(Symptom))
-def a_worker_that_has_waited_is_not_accused(exit_code: int, symptom: Symptom) -> None:
-    last = WorkerStatus(has_runtime_error=symptom is not Symptom.NONE, uses_torch=True)
-    assert failures.classify_failure(exit_code, symptom, last, may_have_waited=True) not in (OWN, SUDDEN)
 
 
 @Contract.drawing(

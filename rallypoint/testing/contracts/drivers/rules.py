@@ -95,7 +95,7 @@ def a_leftover_gets_sigterm_when_the_manual_says(
         assert times[0] == (0 if is_loader and not has_worker else min(works_until + 3, 9))
 
 
-@for_all(exit_code=[None, 1, -6, -9, 137], symptom=list(Symptom))
+@for_all(exit_code=[None, 1, -6, 134, -9, 137], symptom=list(Symptom))
 def a_worker_is_named_only_on_proof(
     exit_code: int | None, symptom: Symptom, is_runtime_error: bool, uses_torch: bool, is_silent: bool, has_waited: bool
 ) -> None:
