@@ -78,3 +78,13 @@ def test_the_store_comes_back_empty_and_has_a_round_of_the_same_number(kind, los
         return Start("A"), Start("B"), hold, Wait(1), *relaunch, Wait(20), Settle()
 
     assert violations(JobSpec(C10D, 2, 2, 1, {"ports": "29500-29503"}), steps) == {}
+
+
+@pytest.mark.parametrize("backend", [C10D, ETCD3])
+def test_a_signal_for_a_node_that_exits_with_an_error_frees_the_port_all_the_same(backend):
+    def steps(number):
+        nodes = Start("A"), Start("B"), Start("C", NodeSpec(conf="health_command=true"))
+        failure = Fault(FaultKind.FAIL_HEALTH, "C"), Fault(FaultKind.FAIL_WORKER, "C")
+        return *nodes, Settle(), *failure, Fault(FaultKind.TERMINATE, "C", at_request=number), Settle()
+
+    assert violations(JobSpec(backend, 1, 3, 3, {"last_call_timeout": "1", "ports": "29500"}), steps) == {}

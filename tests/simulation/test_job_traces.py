@@ -9,6 +9,7 @@ from rallypoint.cli.main import main
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.job.events import Sent, Written
+from rallypoint.model.job.machine.recording import VERSION
 from rallypoint.model.job.record import Record
 from rallypoint.testing.campaign import Batch, play_batch
 from rallypoint.testing.simulation import BACKENDS, Program
@@ -50,6 +51,15 @@ def test_a_planted_bug_is_rejected(problem):
     validation = validate_random_jobs(BACKENDS[:1], 12, Program(sources={file: source.replace(right, wrong)}))
     assert validation.verdict == "violated"
     assert any(problem in line for line in validation.problems), validation.problems
+
+
+@pytest.mark.ci
+def test_the_steps_of_an_earlier_machine_count_until_it_decides_otherwise():
+    edits = BUGS["makes another step"], ("model/job/machine/recording.py", f"VERSION = {VERSION}", "VERSION = 1")
+    sources = {file: (PACKAGE / file).read_text().replace(old, new) for file, old, new in edits}
+    earlier, today = (validate_random_jobs(BACKENDS[:1], 2, program) for program in (Program(sources=sources), None))
+    assert (earlier.verdict, earlier.problems) == ("holds", ())
+    assert 0 < earlier.checked["step"] < today.checked["step"]
 
 
 @pytest.mark.ci

@@ -165,9 +165,12 @@ def _validate_steps(places: Mapping[NodeStep, str], timeout_s: float) -> list[st
 
 
 def _replay(trace: AgentTrace, places: dict[NodeStep, str], checked: Counter[str]) -> str:
-    """Add the steps to ``places``, and return the first difference. The steps of another machine are left out."""
+    """Add the steps to ``places``, and return the first difference.
+
+    The machine of another release may decide otherwise. Its steps count up to the first difference, which is no fault.
+    """
     began = next((event for _, event in trace.events if isinstance(event, Began)), None)
-    if began is None or began.version != recording.VERSION:
+    if began is None:
         return ""
     observer, lines = StepObserver(), [(number, event) for number, event in trace.events if isinstance(event, Stepped)]
     try:
@@ -177,7 +180,7 @@ def _replay(trace: AgentTrace, places: dict[NodeStep, str], checked: Counter[str
             for step in steps:
                 places.setdefault(step, f"{trace.name}, line {number}")
     except recording.ReplayError as error:
-        return f"{trace.name}, {error}"
+        return f"{trace.name}, {error}" if began.version == recording.VERSION else ""
     return ""
 
 

@@ -61,6 +61,9 @@ def step_leaving(phase: Leaving, event: Event, node: NodeState, now: float) -> R
             return enter(Hosting(), node, "the others may need its store").after(Leave())
         case Done():
             return enter(ClosingStore(), node, "it was told to exit")
+        case Aborted() if not phase.at_once:
+            # Without the mark, the others would keep the port of its workers for their whole lifetime.
+            return enter(Leaving(at_once=True), node, "the others must still learn that it leaves")
         case Failed() | Aborted():
             return enter(Exited(), node, "it was interrupted")
     return None

@@ -16,8 +16,8 @@ from rallypoint.model.job.machine.actions import AwaitNews, ReadMembership, Trac
 from rallypoint.model.job.machine.events import Event
 from rallypoint.model.job.machine.state import Ready
 
-VERSION = 2
-"""Raise it when the machine decides otherwise than in the last release, whose steps can then not be replayed."""
+VERSION = 3
+"""Raise it when the machine decides otherwise than in the last release, so that a replay of its steps may differ."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _CLASSES: dict[str, Any] = {

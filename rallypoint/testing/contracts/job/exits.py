@@ -189,6 +189,12 @@ def a_host_that_has_left_stays_while_the_others_need_it(sequel: str) -> None:
     assert play.count_lines("keeps hosting") == 1
 
 
+@for_all()
+def only_a_second_signal_keeps_a_leaving_node_from_telling_the_others(was_signalled: bool) -> None:
+    play = Play(phases.Leaving(at_once=was_signalled), make_member()).run(event=events.Aborted())
+    assert (play.did(do.Exit), play.did(do.MarkStopped)) == (True, not was_signalled)
+
+
 @for_all(has_joined=(None, False), high=(1, 3))
 def a_host_that_leaves_early_waits_one_last_call_for_the_others(has_joined: bool | None, high: int) -> None:
     node = make_node(rules=Rules(1, high), link={"hosts_store": True, "has_joined": has_joined})
