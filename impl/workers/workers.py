@@ -6,6 +6,7 @@ import logging
 import math
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from rallypoint.impl.core.log import tell
@@ -43,6 +44,7 @@ class LocalWorkers:
         self._signalled: set[int] = set()
         self._forewarned: set[int] = set()
         """The workers that have got the signal of a node that leaves."""
+        self._times_sent: Counter[str] = Counter()
         self._reported: set[int] = set()
         self._saving_at = -math.inf
         self._last = LastWorkers()
@@ -221,7 +223,10 @@ class LocalWorkers:
             self._signalled.update(local_ranks)
             for local_rank in local_ranks:
                 self.processes.send_signal(local_rank, number, spares_children=spares_children)
-            tell(f"sent {signal.Signals(number).name} to {self._name_ranks(local_ranks)}", logging.WARNING)
+            line = f"sent {signal.Signals(number).name} to {self._name_ranks(local_ranks)}"
+            self._times_sent[line] += 1
+            count = self._times_sent[line]
+            tell(line if count == 1 else f"{line} again ({count} times in all)", logging.WARNING)
 
     def _name_ranks(self, local_ranks: Collection[int]) -> str:
         ranks = ", ".join(str(self._first_rank + local_rank) for local_rank in sorted(local_ranks))
