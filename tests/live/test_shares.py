@@ -92,3 +92,32 @@ def test_if_the_reader_is_killed_no_share_goes_on(tmp_path: Path) -> None:
         assert wait_until(lambda: len(_begun(tmp_path)) == 1, 60)
         reader.kill()
     assert wait_until(lambda: not any(map(_lives, _begun(tmp_path))), 20)
+
+
+def test_a_forked_share_has_our_imports_and_prints_to_stderr(monkeypatch, capfd) -> None:
+    monkeypatch.setitem(sys.modules, "only_here", sys)
+    ask = "__import__('os').write(1, b'x') and 'only_here' in __import__('sys').modules"
+    results = shares.run_as_completed(eval, [ask, f"({ask})"], 60.0, 1, forked=[ask])
+    assert dict(results) == {0: True, 1: False}
+    assert capfd.readouterr() == ("", "xx")
+
+
+def test_a_fork_does_not_begin_before_its_turn_nor_after_the_reader_has_stopped(tmp_path: Path) -> None:
+    forked = ["1 / 0", _endless(tmp_path)]
+    results = shares.run_as_completed(eval, forked, 60.0, 1, forked=forked)
+    assert isinstance(next(results)[1], shares.NoResultError)
+    results.close()
+    assert _begun(tmp_path) == []
+
+
+def test_if_the_reader_is_killed_no_fork_goes_on(tmp_path: Path) -> None:
+    code = f"""
+from rallypoint.live.processes.parallel import run_as_completed
+forked = [{_endless(tmp_path)!r}] * 3
+list(run_as_completed(eval, forked, 100, 2, forked=forked))
+"""
+    with subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE) as reader:
+        assert wait_until(lambda: len(_begun(tmp_path)) == 2, 60)
+        reader.kill()
+        reader.communicate(timeout=20)  # Each fork holds this pipe, also the one that waits for its turn.
+    assert len(_begun(tmp_path)) == 2

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from rallypoint.cli.check.formal import check_tla
+from rallypoint.cli.check.parts import is_left_to_model
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import without
 from rallypoint.model.etcd.system import Config as ModelConfig
@@ -96,6 +97,13 @@ def test_what_check_has_no_time_for() -> None:
     rows = check_tla(select(load_manifest(), names)).rows
     assert [row for row in rows if row.verdict != "holds"] == []
     assert Counter(row.part for row in rows) == {"TLC": len(names), "TLC = model": 2}
+
+
+@pytest.mark.ci
+def test_tlc_finds_the_violations_that_check_leaves_to_the_model() -> None:
+    configs = [config for config in load_manifest() if config.time == "quick" and is_left_to_model(config)]
+    assert configs
+    assert [row.verdict for row in check_tla(configs).rows] == ["holds"] * len(configs)
 
 
 @pytest.mark.slow

@@ -139,9 +139,10 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
                 results[task.name] = task.run()
                 console.print(f"checked: {task.name}")
 
-    others = [task for task in tasks if not task.in_main_process]
+    others = sorted((task for task in tasks if not task.in_main_process), key=lambda task: task.is_short)
+    forked = [task.run for task in others if task.needs_torch]
     at_once = sum(task.mostly_waits for task in others) + (os.cpu_count() or 1)
-    completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once, run_own_tasks)
+    completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once, run_own_tasks, forked)
     with spinners(console) as progress, closing(completed):
         spinner = progress.add_task(f"still to check: {', '.join(task.name for task in tasks)}")
         for index, result in completed:

@@ -25,10 +25,11 @@ from rallypoint.live.processes import network
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.spec.protocols import JOB
 from rallypoint.testing.handlers.registry import PROTOCOLS
-from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.manifest import Config, load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
 CAN_PROVE = importlib.util.find_spec("z3") is not None
+SHORT_PROOFS = ("meeting", "etcd3")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +47,17 @@ class Task:
 
     name: str
     run: Callable[[], Checked]
-    """It is pickled, so it must be a module's function or a ``partial`` of one."""
+    """It may be pickled, so it must be a module's function or a ``partial`` of one."""
     kind: str
     """The kind of the row that stands in for its results if its process dies."""
     subject: str = ""
     """The protocol that it is about, or "" if there are several."""
     mostly_waits: bool = False
     """It needs no processor of its own."""
+    is_short: bool = False
+    """It starts after the others, so that no processor is idle for long at the end."""
+    needs_torch: bool = False
+    """It runs in a fork of the command's process, which has imported torch already."""
     in_main_process: bool = False
     """Its results cannot be pickled, so it runs in the command's process, beside the first tasks."""
 
@@ -84,21 +89,27 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
         else:
             backends.append(name)
     run = partial(check_live, backends, options.examples, whole_jobs, options.seed, options.devices)
-    yield Task("live jobs", run, "live", mostly_waits=True)
+    yield Task("live jobs", run, "live", mostly_waits=True, needs_torch=True)
 
 
 def _plan_simulation(options: Options) -> Iterator[Task]:
     for backends_of_task in (("rallypoint-c10d", "rallypoint-etcd-v2"), ("rallypoint-etcd3", "rallypoint-etcd")):
         run = partial(check_simulation, backends_of_task, options.examples, options.seed)
-        yield Task(f"simulated jobs on {' and '.join(backends_of_task)}", run, "simulation", JOB.title)
+        name = f"simulated jobs on {' and '.join(backends_of_task)}"
+        yield Task(name, run, "simulation", JOB.title, needs_torch=True)
     yield Task("contracts", partial(check_contracts, options.examples, options.seed), "simulation", JOB.title)
     run = partial(check_driver_contracts, options.examples, options.seed)
     yield Task("contracts of the drivers", run, "simulation", JOB.title)
 
 
+def is_left_to_model(config: Config) -> bool:
+    """The model's search shows that the property can be violated. ``rallypoint tlc`` and CI let TLC show it, too."""
+    return config.expected.verdict == "violated" and not spaces.left_to_tlc(config)
+
+
 def _plan_tlc(options: Options) -> Iterator[Task]:
     quick = [config for config in load_manifest() if config.time == "quick"]
-    yield Task("TLC", partial(check_tla, quick), "TLC")
+    yield Task("TLC", partial(check_tla, [config for config in quick if not is_left_to_model(config)]), "TLC")
 
 
 def _plan_proofs(options: Options) -> Iterator[Task | Row]:
@@ -111,14 +122,14 @@ def _plan_proofs(options: Options) -> Iterator[Task | Row]:
         yield not_checked("proof", "the proofs", str(error))
         return
     for name, module in PROOFS.items():
-        yield Task(f"proof of {module}", partial(prove_unless_unchanged, name), "proof")
+        yield Task(f"proof of {module}", partial(prove_unless_unchanged, name), "proof", is_short=name in SHORT_PROOFS)
 
 
 def _plan_torchrun(options: Options) -> Iterator[Task | Row]:
     no_network = network.why_unavailable()
     if no_network:
         yield not_checked("torchrun", "a job on rallypoint-c10d", no_network, subject_of_backend("rallypoint-c10d"))
-    yield Task("torchrun", partial(check_torchrun, options.devices, no_network), "torchrun")
+    yield Task("torchrun", partial(check_torchrun, options.devices, no_network), "torchrun", needs_torch=True)
 
 
 def _plan_model(options: Options) -> Iterator[Task]:
@@ -145,7 +156,7 @@ PARTS = {
     "live": Part(_plan_live, _find_etcd_and_tlc),
     "simulation": Part(_plan_simulation),
     "tlc": Part(_plan_tlc, _find_tlc),
-    "proof": Part(_plan_proofs, _find_tlc),
     "torchrun": Part(_plan_torchrun, lambda: {"etcd": find_etcd().version}),
+    "proof": Part(_plan_proofs, _find_tlc),
 }
-"""They start in this order. The longest come first, so that no processor is idle at the end."""
+"""Their tasks start in this order, but for the short ones. Those that are long or that also wait come first."""

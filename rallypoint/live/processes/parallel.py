@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from multiprocessing.connection import Connection, wait
@@ -31,6 +31,7 @@ CLEAN_UP_S = 60.0
 """An interrupted share has this long to end its nodes, its etcd and TLC."""
 INTERRUPT_INTERVAL_S = 6.0
 """A share is interrupted repeatedly, because Python drops what is raised while it collects garbage."""
+GRACE_S = CLEAN_UP_S + 2 * INTERRUPT_INTERVAL_S
 BUSY_S = 30.0
 """An older fork is taken to be idle. Up to ``IDLE_FACTOR`` times as many forks as usual may then run."""
 IDLE_FACTOR = 4
@@ -66,26 +67,56 @@ def run_as_completed(
     seconds: float,
     at_once: int,
     meanwhile: Callable[[], object] = lambda: None,
+    forked: Container[Share] = (),
 ) -> Generator[tuple[int, Result | NoResultError], None, None]:
-    """Run each share in a new interpreter for at most so many seconds, and yield its index with its result.
+    """Run each share in a process of its own for at most so many seconds, and yield its index with its result.
 
     ``meanwhile`` is called once in this process, when the first shares have been started.
+    The shares in ``forked`` run in forks, which saves them their imports, and all others in new interpreters.
+    This call makes those forks at once, so the caller may start threads afterwards.
     """
-
-    def start(share: Share) -> Child:
-        return spawn(partial(_run_share, pickle.dumps((play, share))), CLEAN_UP_S + 2 * INTERRUPT_INTERVAL_S)
-
     shares = list(shares)
-    with closing(_run_pool(start, shares, lambda ages_s: len(ages_s) < at_once, seconds, meanwhile)) as completed:
-        for index, result, child in completed:
-            if isinstance(result, ChildTimeoutError):
-                where = f"share {shares[index]!r:.60}: no result after {seconds:g} s"
-                yield index, NoResultError("a share of the run stands still", where)
-            elif isinstance(result, ChildError):
-                sys.stderr.write(f"share {shares[index]!r:.60}: {result}\n")
-                yield index, NoResultError("a process that ran a share of the run has died", child.describe_exit())
-            else:
-                yield index, result
+    waiting: dict[int, Child] = {}
+
+    def wait_and_run(share: Share, pipe: Connection) -> object:
+        for earlier in waiting.values():  # Otherwise they would not notice that the parent is killed.
+            earlier.pipe.close()
+        os.dup2(2, 1)  # The parent's stdout may be for JSON.
+        pipe.recv()
+        return _run_share(lambda: partial(play, share), pipe)
+
+    def start(index: int) -> Child:
+        if index not in waiting:
+            load = partial(pickle.loads, pickle.dumps(partial(play, shares[index])))
+            return spawn(partial(_run_share, load), GRACE_S)
+        waiting[index].send("start")
+        return waiting[index]
+
+    def collect_results() -> Generator[tuple[int, Result | NoResultError], None, None]:
+        pool = _run_pool(start, range(len(shares)), lambda ages_s: len(ages_s) < at_once, seconds, meanwhile)
+        try:
+            for index, result, child in pool:
+                yield index, _explain(result, child, shares[index], seconds)
+        finally:
+            pool.close()
+            for child in waiting.values():
+                child.close()
+
+    for index, share in enumerate(shares):
+        if share in forked:
+            waiting[index] = fork(partial(wait_and_run, share), grace_s=GRACE_S)
+    return collect_results()
+
+
+def _explain(result: Result | ChildError, child: Child, share: object, seconds: float) -> Result | NoResultError:
+    """Return the result of a share, or an error that tells the user why there is none."""
+    if isinstance(result, ChildTimeoutError):
+        where = f"share {share!r:.60}: no result after {seconds:g} s"
+        return NoResultError("a share of the run stands still", where)
+    if isinstance(result, ChildError):
+        sys.stderr.write(f"share {share!r:.60}: {result}\n")
+        return NoResultError("a process that ran a share of the run has died", child.describe_exit())
+    return result
 
 
 def run_in_processes(
@@ -151,7 +182,7 @@ def _collect(child: Child) -> object:
     return result
 
 
-def _run_share(pickled: bytes, pipe: Connection) -> object:
+def _run_share(load: Callable[[], Callable[[], object]], pipe: Connection) -> object:
     """Play a share, and interrupt it if the parent hangs up. During the imports there is nothing to clean up yet."""
     has_begun = threading.Event()
 
@@ -165,10 +196,10 @@ def _run_share(pickled: bytes, pipe: Connection) -> object:
 
     threading.Thread(target=watch_parent, daemon=True).start()
     with lasting_objects():
-        play, share = pickle.loads(pickled)
+        play = load()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background jobs ignore it.
     try:
         has_begun.set()
-        return play(share)
+        return play()
     finally:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
