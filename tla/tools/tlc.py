@@ -32,6 +32,7 @@ _LARGE = ("-XX:+UseParallelGC", "-XX:MaxRAMPercentage=50")
 _STACK = "-Xss64m"  # a recorded run of 48 workers needs more than Java's 1 MB
 _NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # a killed JVM would leave them behind
 _IGNORE_BAD_ARCHIVE = ("-XX:+VerifySharedSpaces", "-Xlog:disable")  # else Java crashes on damage, and warns of a misfit
+_NO_FLIGHT_RECORDER = "-Djfr.unsupported.vm=true"  # registering TLC's events for it takes a tenth of a short run
 _SPEAK_ENGLISH = ("-Duser.language=en", "-Duser.country=US", "-Dfile.encoding=UTF-8")
 
 
@@ -194,7 +195,7 @@ class _Run:
     def _start(self, temporary: str, arguments: list[str], output: int) -> subprocess.Popen[bytes]:
         """A JVM. ``temporary``: where its files go, below our place."""
         (self._place / temporary).mkdir()
-        settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, *_SPEAK_ENGLISH]
+        settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, _NO_FLIGHT_RECORDER, *_SPEAK_ENGLISH]
         if (archive := class_archive(self._java, self._jar)).is_file():
             settings += [f"-XX:SharedArchiveFile={archive}", *_IGNORE_BAD_ARCHIVE]
         settings.append(_without_statistics(self._place / temporary))

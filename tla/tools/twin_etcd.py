@@ -7,6 +7,7 @@ Must not live here: rules of the protocol.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
@@ -77,12 +78,14 @@ def _seen(worker: Worker) -> dict[str, object]:
     return _document(None if worker.seen is None else docs.parse(worker.seen))
 
 
+@lru_cache(maxsize=1 << 14)
 def _worker(worker: Worker) -> Value:
     lease = [] if worker.lease is None else _key(worker.lease)
     guests = [_id(guest) for guest in worker.guests]
     return twin.worker(worker, id=_id(worker.id), seen=_seen(worker), lease=lease, guests=guests, mixed=worker.mixed)
 
 
+@lru_cache(maxsize=1 << 14)
 def _store(rules: Rules, store: Store) -> Value:
     active, count = store.get(machine.active_version_key(rules)), store.value(machine.version_counter_key(rules))
     names = [

@@ -7,11 +7,12 @@ state into TLA+ values. Must not live here: rules of the protocol.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache, partial
 from typing import Any
 
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.store import Created, Delete, Node, Put, Request, Revoke, Txn, View
+from rallypoint.model.etcd3.store import Created, Delete, Node, Put, Request, Revoke, Store, Txn, View
 from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules, Worker
 from rallypoint.tla.tools import manifest, twin
@@ -79,6 +80,7 @@ def _view(rules: Rules, view: View) -> dict[str, object]:
     }
 
 
+@lru_cache(maxsize=1 << 14)
 def _worker(rules: Rules, worker: Worker) -> Value:
     seen = UNSEEN if worker.seen is None else _view(rules, worker.seen)
     return twin.worker(worker, id=_id(worker.id), seen=seen, lease=_id(worker.lease), then=worker.then)
@@ -92,6 +94,7 @@ def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
     return (mark.outcome, int(mark.version)) if mark.version else (UNTOLD, -1)
 
 
+@lru_cache(maxsize=1 << 14)
 def _request(rules: Rules, request: Request) -> Value:
     """A write that is under way, as the specification names it: by its first write, and what it compares with."""
     named = {"rev": 0, "doc": NO_DOCUMENT, "outcome": UNTOLD}
@@ -113,9 +116,8 @@ def _request(rules: Rules, request: Request) -> Value:
     return canonical({"what": what, "by": by, "rev": rev, "doc": document, "outcome": outcome[0]})
 
 
-def tla_state(config: Config, state: State) -> tla.State:
-    """A model state as TLC prints it, in canonical values."""
-    rules, keys = config.rules, state.store.keys
+@lru_cache(maxsize=1 << 14)
+def _store(rules: Rules, keys: Store) -> Value:
     closed = keys.get(machine.closed_key(rules))
     store = {
         "rev": keys.revision,
@@ -123,5 +125,11 @@ def tla_state(config: Config, state: State) -> tla.State:
         "leases": set(map(_id, keys.leases)),
         **_view(rules, keys.nodes),
     }
+    return canonical(store)
+
+
+def tla_state(config: Config, state: State) -> tla.State:
+    """A model state as TLC prints it, in canonical values."""
+    rules = config.rules
     late = frozenset(_request(rules, request) for request in state.store.late)
-    return twin.variables(state, lambda worker: _worker(rules, worker), store=canonical(store), late=late)
+    return twin.variables(state, partial(_worker, rules), store=_store(rules, state.store.keys), late=late)
