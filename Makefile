@@ -11,6 +11,8 @@ LOG := $(VENV)/setup.log
 RESULTS := $(VENV)/tests.xml
 # A run of all that CI runs, or more: what the requirements are reviewed by.
 WHOLE := $(if $(ARGS),,$(CI)$(SLOW))
+# Each process imports torch and collects all tests. The long tests wait more than the quick ones, and repay that.
+PROCESSES := $(if $(CI)$(SLOW)$(ARGS),6,4)
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
 FRAMEWORKS := $(VENV)/frameworks/ready
@@ -45,7 +47,7 @@ check: setup $(ARCHIVE)
 	@$(BIN)/rallypoint check $(ARGS)
 
 test: setup $(NPU) $(ARCHIVE) $(if $(CI)$(SLOW),frameworks)
-	@$(BIN)/python -m pytest -n 6 --dist loadfile --no-loadscope-reorder $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
+	@$(BIN)/python -m pytest -n $(PROCESSES) --dist loadfile --no-loadscope-reorder $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
 	@$(if $(WHOLE),$(BIN)/rallypoint explore --json $(EXPLORED) >$(VENV)/explored.txt || { tail -n 3 $(VENV)/explored.txt; exit 1; }; \
 	    $(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
 	    status=$$?; grep -v '[│┃━─]' $(VENV)/review.txt; exit $$status)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import glob
 import os
+import re
 import secrets
 import signal
 import subprocess
@@ -46,7 +47,8 @@ pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "e
 IN_CI = bool(os.environ.get("CI"))
 TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "ci")
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
-left_out: Counter[str] = Counter()  # by folder
+WHOLLY_CI = re.compile(r"^pytestmark = \[?pytest\.mark\.ci\b", re.MULTILINE)
+left_out: dict[str, Counter[str]] = {"tests": Counter(), "whole files": Counter()}  # by folder
 RUN = "quick" if "ci" in TOO_LONG else "ci"
 
 # hypothesis mixes the literals of all imported modules into its examples. With a fixed seed, these would still depend
@@ -102,6 +104,20 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
 
 
+def has_named_tests(config: pytest.Config) -> bool:
+    return config.args_source is config.ArgsSource.ARGS or bool(config.option.markexpr)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The quick run does not import a file that is marked ``ci`` as a whole. Each process would have to."""
+    if RUN != "quick" or has_named_tests(config) or not collection_path.match("test_*.py"):
+        return None
+    if not WHOLLY_CI.search(collection_path.read_text(encoding="utf-8")):
+        return None
+    left_out["whole files"][str(collection_path.parent.relative_to(config.rootpath))] += 1
+    return True
+
+
 @pytest.hookimpl(trylast=True)  # after -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.xmlpath:  # `rallypoint review` counts a result only for the sources that it was made from.
@@ -109,21 +125,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.user_properties.append(("sources", tests_checksum()))
     if hasattr(config, "workerinput"):
         sort_longest_first(items, RUN)
-    if config.args_source is config.ArgsSource.ARGS or config.option.markexpr:
+    if has_named_tests(config):
         return
     long = {item for item in items if any(item.get_closest_marker(name) for name in TOO_LONG)}
     if long:
         items[:] = [item for item in items if item not in long]
         config.hook.pytest_deselected(items=list(long))
-        left_out.update(str(item.path.parent.relative_to(config.rootpath)) for item in long)
+        left_out["tests"].update(str(item.path.parent.relative_to(config.rootpath)) for item in long)
     if hasattr(config, "workeroutput"):
-        config.workeroutput["left_out"] = dict(left_out)
+        config.workeroutput["left_out"] = {unit: dict(counts) for unit, counts in left_out.items()}
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
     """A process of pytest-xdist has ended; each of them has left out the same."""
-    left_out.update(Counter(getattr(node, "workeroutput", {}).get("left_out", {})) - left_out)
+    for unit, counts in getattr(node, "workeroutput", {}).get("left_out", {}).items():
+        left_out[unit] = Counter(counts)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -134,9 +151,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reasons = {str(report.longrepr[2]) for report in reports if isinstance(report.longrepr, tuple)}
     for reason in sorted(reason for reason in reasons if "not checked" in reason):
         terminalreporter.write_line(reason.removeprefix("Skipped: "))
-    if left_out:
-        folders = ", ".join(f"{folder} {count}" for folder, count in left_out.most_common())
-        terminalreporter.write_line(f"left out: {left_out.total()} tests that take longer ({folders})")
+    for unit, counts in left_out.items():
+        if counts:
+            folders = ", ".join(f"{folder} {count}" for folder, count in counts.most_common())
+            terminalreporter.write_line(f"left out: {counts.total()} {unit} that take longer ({folders})")
+    if any(left_out.values()):
         more = "" if IN_CI else "`make test CI=1` runs them but for the slow ones, "
         terminalreporter.write_line(f"{more}`make test SLOW=1` runs all, `make test ARGS=FOLDER` those of a folder")
 

@@ -224,6 +224,7 @@ def test_expiry(machine: type[EtcdMachine]) -> None:
     assert OneEtcd.performed["expiry", "done"] >= max(1, few // 8)  # others end before one is due
 
 
+@pytest.mark.ci
 def test_a_wrong_model_is_noticed(machine: type[EtcdMachine], monkeypatch: pytest.MonkeyPatch) -> None:
     right = model.apply
 

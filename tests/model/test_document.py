@@ -86,6 +86,7 @@ def rows_of(config: Config) -> set[tuple[str, str, str]]:
     return rows
 
 
+@pytest.mark.ci
 def test_the_explorer_exercises_every_row_of_the_table_and_no_other() -> None:
     table = {(row.source, row.name, row.target) for row in docs.TRANSITIONS}
     assert len(table) == len(docs.TRANSITIONS)

@@ -160,6 +160,7 @@ def test_the_kill_table_has_a_line_for_every_hardening() -> None:
     assert {config.expected.verdict for config in KILLS.values()} == {"violated"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "config", [config for config in KILLS.values() if config.specification == "Spec"], ids=lambda config: config.name
 )

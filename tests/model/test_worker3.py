@@ -40,6 +40,7 @@ def every_state(config: Config, note: Callable[[State], None]) -> None:
     assert Explorer(config).explore({"": judge}).complete
 
 
+@pytest.mark.ci
 def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
     reached: set[str] = set()
     for config in SMALL.values():

@@ -24,6 +24,7 @@ def switched(tmp_path):
     return mutants, switches, namespace["killing_signal"]
 
 
+@pytest.mark.ci
 def test_the_tests_kill_exactly_the_mutants_that_fail_them_alone(switched):
     mutants, switches, function = switched
 

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import networkx
@@ -38,15 +39,16 @@ MAY_IMPORT = {
 }
 
 
+@cache
 def imports_of(file):
-    """Yield what a file imports of rallypoint, also inside functions and for type checkers only."""
+    """Return what a file imports of rallypoint, also inside functions and for type checkers only."""
+    names = []
     for node in ast.walk(ast.parse(file.read_text())):
-        names = []
         if isinstance(node, ast.ImportFrom):
-            names = [f"{node.module}.{alias.name}" for alias in node.names]
+            names += [f"{node.module}.{alias.name}" for alias in node.names]
         elif isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
-        yield from (name.removeprefix("rallypoint.") for name in names if name.startswith("rallypoint."))
+            names += [alias.name for alias in node.names]
+    return [name.removeprefix("rallypoint.") for name in names if name.startswith("rallypoint.")]
 
 
 @pytest.mark.parametrize("folder", MAY_IMPORT)

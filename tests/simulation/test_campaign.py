@@ -12,10 +12,12 @@ from rallypoint.testing.simulation.loader import PACKAGE
 @pytest.mark.parametrize(
     ("backend", "shape", "jobs"),
     [
-        ("rallypoint-c10d", "simple", 130),
-        ("rallypoint-c10d", "small", 30),
-        ("rallypoint-etcd3", "simple", 30),
-        ("rallypoint-etcd3", "small", 10),
+        ("rallypoint-c10d", "simple", 10),
+        ("rallypoint-etcd3", "simple", 10),
+        pytest.param("rallypoint-c10d", "simple", 130, marks=pytest.mark.ci),
+        pytest.param("rallypoint-c10d", "small", 30, marks=pytest.mark.ci),
+        pytest.param("rallypoint-etcd3", "simple", 30, marks=pytest.mark.ci),
+        pytest.param("rallypoint-etcd3", "small", 10, marks=pytest.mark.ci),
     ],
 )
 def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):

@@ -52,6 +52,7 @@ def test_the_model_accepts_a_node_that_closes_the_run_after_it_has_left(backend)
     assert replay(run.rules, run.histories).requests > 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", PROTOCOLS)
 def test_the_model_rejects_a_member_that_forgets_its_round_when_it_closes_the_run(backend):
     run = record_job(backend, forget_round)

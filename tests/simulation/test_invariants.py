@@ -188,6 +188,7 @@ FORGERIES = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", [name for name in ALL if name not in BUGS])
 def test_each_invariant_notices_its_forgery(name):
     job = Forger()

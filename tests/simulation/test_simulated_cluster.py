@@ -39,6 +39,7 @@ def fingerprints(seed):
     return [zlib.crc32(repr(run_job_with_faults(backend, seed).logs()).encode()) for backend in BACKENDS]
 
 
+@pytest.mark.ci
 def test_the_seed_decides_the_run():
     first, other, again = fingerprints(1), fingerprints(2), fingerprints(1)
     assert first == again

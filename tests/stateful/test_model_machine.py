@@ -11,6 +11,7 @@ def test_every_job_keeps_the_invariants() -> None:
     play(job_machine(MODULES), settings().max_examples, shrink=True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("switch", "fault", "violated"),
     [

@@ -51,6 +51,7 @@ def test_the_proof() -> None:
 # --- the interface of earlier releases, which compat/ keeps, reads the text as TLC does -------------------------------
 
 
+@pytest.mark.ci
 def test_a_wrong_definition_is_found_for_any_number_of_workers() -> None:
     module = proof.meeting()
     [twice] = [part for part in module.parts("Propose") if "NobodyTwice" in module.text(part)]
