@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 from rallypoint.tla.tools.prover.terms import Sort, Symbol, Term
@@ -20,6 +23,8 @@ except Exception as error:
 
 VERSION: str = z3.get_version_string()
 MAX_DROPPED_PREFERENCES = 30
+KEPT_BYTES = 32 << 20
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of glibc's mallopt
 
 _PRELUDE = """(declare-sort Text 0)
 (declare-datatypes ((Value 0)) (((ofInt (asInt Int)) (ofBool (asBool Bool)) (ofText (asText Text))
@@ -59,6 +64,7 @@ def ask(
     if len(script.texts) > 1:
         script.lines.append(f"(assert (distinct {' '.join(script.texts.values())}))")
     text = "\n".join(script.lines)
+    _keep_freed_memory()
     for seed, attempt in enumerate(attempts):
         solver = z3.SimpleSolver(ctx=z3.Context())
         solver.set(rlimit=attempt.effort, random_seed=seed, auto_config=False, ctrl_c=False, **attempt.options)
@@ -69,6 +75,14 @@ def ask(
         if result == z3.sat:
             return Answer(True, dict(_read_model(_choose_model(solver, len(preferred)), wanted, script.texts)))
     return Answer(None)
+
+
+@cache
+def _keep_freed_memory() -> None:
+    """Each context of z3 has tables of several MB. Getting them from the kernel anew takes a tenth of a proof."""
+    if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        mallopt(M_MMAP_THRESHOLD, KEPT_BYTES)
+        mallopt(M_TRIM_THRESHOLD, 4 * KEPT_BYTES)
 
 
 def _choose_model(solver: Any, preferences: int) -> Any:
