@@ -151,10 +151,10 @@ class JobStore:
             if (mark := marks.with_stopped_workers(stored)) != stored:
                 self._store.set(f"dead/{ticket}", mark)
 
-    def find_marked(self, tickets: Sequence[str], *, with_hints: bool = True) -> set[str]:
-        """Return those of the tickets that are marked as dead or as stopped."""
+    def find_marked(self, tickets: Sequence[str]) -> set[str]:
+        """Return those of the tickets whose mark proves that they are dead or have stopped."""
         found = zip(tickets, self._read_many([f"dead/{ticket}" for ticket in tickets]), strict=True)
-        return {ticket for ticket, mark in found if marks.proves_stop(mark) or (mark and with_hints)}
+        return {ticket for ticket, mark in found if marks.proves_stop(mark)}
 
     def find_stopped(self, record: Record, roster: Roster, offers: Sequence[Offer] = ()) -> tuple[int, ...]:
         """Return the ranks of the members that are known to have stopped. Those with offers cost no request."""
@@ -162,8 +162,7 @@ class JobStore:
         unknown = [member.ticket for rank, member in enumerate(roster.members) if rank not in rejoined]
         reports = self._read_many([f"report/{ticket}" for ticket in unknown])
         by_ticket = {ticket: report.decode(errors="replace") for ticket, report in zip(unknown, reports, strict=True)}
-        confirmed = self.find_marked(unknown, with_hints=False)
-        return find_stopped_members(record, roster.members, by_ticket, confirmed, offers)
+        return find_stopped_members(record, roster.members, by_ticket, self.find_marked(unknown), offers)
 
     def write_evidence(self, ticket: str, evidence: Evidence) -> None:
         """Write the evidence before the report that answers the roll call. No key means that the workers still run."""

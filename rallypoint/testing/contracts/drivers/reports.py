@@ -111,8 +111,7 @@ def a_hint_of_a_death_never_counts_as_proof_or_replaces_it(marks: Sequence[str])
         else:
             job.mark_dead("b1", is_proved=mark == "proof")
     is_proved = bool(set(marks) - {"hint"})
-    assert job.find_marked(["a1", "b1"]) == ({"b1"} if marks else set())
-    assert job.find_marked(["a1", "b1"], with_hints=False) == ({"b1"} if is_proved else set())
+    assert job.find_marked(["a1", "b1"]) == ({"b1"} if is_proved else set())
     assert job.find_stopped(Record(), Roster(members)) == ((1,) if is_proved else ())
     is_gone = "proof" in marks or list(marks[:1]) == ["hint"]
     assert job.read_fates(members) == Fates(dead=frozenset({"b1"} if is_gone else ()))
