@@ -53,7 +53,8 @@ def command(
     gc.freeze()
     total, shown_at = Result(), time.monotonic()
     with multiprocessing.get_context("fork").Pool(processes, _leave_signals_to_parent) as pool:
-        for result in pool.imap(play_batch, plan_batches(jobs, seed, backends or BACKEND_ORDER)):
+        # The small jobs come first, because they find the most in a given time.
+        for result in pool.imap(play_batch, reversed(plan_batches(jobs, seed, backends or BACKEND_ORDER))):
             total += result
             for violation in result.violations:  # An interrupted campaign keeps what it has found.
                 _save(violation, save / f"{_name(violation)}.json")
