@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from rallypoint.model.job.fencing import Sign
 from rallypoint.model.job.machine.actions import Leave, Log, MarkStopped, ReadRecord, ReadRound, UpdateRecord
-from rallypoint.model.job.machine.common import end_outage, queue, ride_out
+from rallypoint.model.job.machine.common import end_outage, ride_out
 from rallypoint.model.job.machine.events import (
     Entered,
     Event,
@@ -21,7 +21,7 @@ from rallypoint.model.job.machine.events import (
     RoundRead,
     Woken,
 )
-from rallypoint.model.job.machine.phases import Doubting, Inspecting
+from rallypoint.model.job.machine.phases import Doubting, Inspecting, Joining, Queuing
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import EndDoubt
 from rallypoint.model.job.machine.values import Problem, Trouble
@@ -38,10 +38,10 @@ def step_doubting(phase: Doubting, event: Event, node: NodeState, now: float) ->
         case RecordRead(record) if not _is_still_doubted(phase, record):
             if record.job_id == node.predecessor.job_id:
                 return perform(phase, node, ReadRound(record, stopped=True))
-            return _go_on(node, now)
+            return _go_on(phase, node, now)
         case RoundRead(record, roster, stopped=stopped) if not _is_still_doubted(phase, record):
             # Other nodes end a doubt only if a member has stopped. Otherwise a member has answered, and its job lives.
-            return _go_on(node._replace(predecessor=NO_RECORD) if roster.members and not stopped else node, now)
+            return _go_on(phase, node._replace(predecessor=NO_RECORD) if roster.members and not stopped else node, now)
         case RecordRead(_, asked_at) if not node.has_inspected_machine:
             return enter(Inspecting(replace(phase, confirmed_at=asked_at)), node, "the store was unreachable before")
         case RecordRead(_, asked_at):
@@ -51,7 +51,7 @@ def step_doubting(phase: Doubting, event: Event, node: NodeState, now: float) ->
         case RoundRead(_, roster, stopped=stopped):
             return _settle(phase, node, now, roster.members, stopped)
         case RecordUpdated():
-            return _go_on(node, now)
+            return _go_on(phase, node, now)
         case Failed(Problem(Trouble.UNREACHABLE)):
             return ride_out(event, _wait(phase, node, now), now, node.limits.join_s)
     return None
@@ -84,8 +84,9 @@ def _wait(phase: Doubting, node: NodeState, now: float) -> Ready:
     return sleep(phase, node, now + DOUBT_POLL_INTERVAL_S, "the workers of the last round may still be running")
 
 
-def _go_on(node: NodeState, now: float) -> Ready:
-    return end_outage(queue(node, "the doubt has ended", is_standby=True), now)
+def _go_on(phase: Doubting, node: NodeState, now: float) -> Ready:
+    queuing = Queuing(Joining(attempts=phase.attempts), is_standby=True)
+    return end_outage(enter(queuing, node, "the doubt has ended"), now)
 
 
 def note_empty_store(node: NodeState, now: float) -> NodeState:

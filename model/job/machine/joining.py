@@ -82,7 +82,7 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
         case Entered() | Returned():
             return perform(phase, node, ReadRecord())
         case RecordRead(record) if record.doubt and record.phase not in ENDED:
-            return enter(Doubting(record, since=now), node, "the last round is in doubt")
+            return enter(Doubting(record, since=now, attempts=phase.attempts), node, "the last round is in doubt")
         case RecordRead(record):
             return _join(phase, node if record.round_id else note_empty_store(node, now))
         case Failed(Problem(Trouble.UNREACHABLE), ReadRecord()):

@@ -123,6 +123,8 @@ class Doubting(Phase):
     confirmed_at: float = 0.0
     """When the last read was sent that still found the doubt."""
     has_left: bool = False
+    attempts: int = 0
+    """Those of ``Joining``. The node goes on backing off if a member without a lease clears each doubt."""
 
 
 @dataclass(frozen=True)
