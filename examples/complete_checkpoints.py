@@ -32,8 +32,13 @@ def list_checkpoints(folder: Path) -> list[Path]:
     return sorted(found, key=lambda checkpoint: (step_of(checkpoint), checkpoint), reverse=True)
 
 
+def newest_checkpoint(folder: Path) -> Path | None:
+    """Return the newest complete checkpoint. This changes nothing, so an evaluation may call it beside the training."""
+    return next(filter(is_complete, list_checkpoints(folder)), None)
+
+
 def last_start(folder: Path) -> int:
-    return max((int(start.name.split("-")[1]) for start in folder.glob("start-[0-9]*")), default=0)
+    return max((int(start.name.removeprefix("start-")) for start in folder.glob("start-" + 6 * "[0-9]")), default=0)
 
 
 def decide_on_rank_0(decide: Callable):
@@ -60,11 +65,11 @@ def register_start(folder: Path) -> int:
 
 
 def find_checkpoint(folder: Path) -> Path | None:
-    """Return the newest complete checkpoint. Call this once on every rank, after the process group is set up."""
+    """Return the checkpoint to resume from. Call this once on every rank, after the process group is set up."""
     register_start(folder)  # This comes first, because it stops earlier starts from deleting.
 
     def choose():  # The path is relative, because the nodes may mount the folder in different places.
-        return next((path.relative_to(folder) for path in list_checkpoints(folder) if is_complete(path)), None)
+        return (path := newest_checkpoint(folder)) and path.relative_to(folder)
 
     newest = decide_on_rank_0(choose)
     if newest and RANK == 0:
@@ -92,6 +97,8 @@ def delete_old_checkpoints(folder: Path, start: int, step: int) -> None:
     checkpoints = [checkpoint for checkpoint in list_checkpoints(folder) if step_of(checkpoint) <= step]
     kept = list(filter(is_complete, checkpoints))[:KEPT_CHECKPOINTS]
     # Look for a later start only now. One that begins after this check finds what is kept, and needs nothing older.
-    if len(kept) == KEPT_CHECKPOINTS and last_start(folder) == start:
+    if last_start(folder) != start:
+        print(f"deleting no checkpoints, because {folder} has a later start than {start}", flush=True)
+    elif len(kept) == KEPT_CHECKPOINTS:
         for old in checkpoints[checkpoints.index(kept[-1]) + 1 :]:
             shutil.rmtree(old, ignore_errors=True)  # A stale worker may be writing or deleting there.

@@ -55,3 +55,4 @@ torch.distributed.init_process_group("gloo")  # For GPUs, write "cpu:gloo,cuda:n
 latest = find_checkpoint(args.checkpoints)
 data = generate_batches(step_of(latest) if latest else 0)
 trainer.fit(Model(), data, ckpt_path=latest / "state.ckpt" if latest else None)
+torch.distributed.destroy_process_group()
