@@ -32,13 +32,14 @@ from rallypoint.impl.dynamic.client import StateClient, StoreLocation, job_key
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.kv import JobKeys
 from rallypoint.impl.dynamic.leader import LeaderClient
-from rallypoint.impl.dynamic.rendezvous import STORE_LINGER_S, DynamicRendezvous
+from rallypoint.impl.dynamic.rendezvous import DynamicRendezvous
 from rallypoint.impl.dynamic.wire import FIRST_FOLLOWER_ID
 from rallypoint.impl.job.record import JobStore
 from rallypoint.model.dynamic.worker import Rules
+from rallypoint.model.job.limits import closed_store_s
 from rallypoint.model.job.record import Member
 
-HOST_SHUTDOWN_TIMEOUT_S = 30 + 2 * STORE_LINGER_S  # For a job without a roster, with torchrun's default time to stop.
+HOST_SHUTDOWN_TIMEOUT_S = closed_store_s(())  # For a job without a roster.
 USUAL_WORKERS_PER_NODE = 8  # A handler is not told their number. Our agent reserves more files if it has more.
 PYTORCH_HEARTBEAT_TTL_S = 12  # seconds: PyTorch's handler sends one every 5 s
 
@@ -93,12 +94,12 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
 
 
 def _host_exit_timeout(store: TcpStoreBackend, run_id: str) -> float:
-    """Return for how many seconds the host of a closed run may live. It exits once its workers have stopped."""
+    """Return for how many seconds the host of a closed run may live."""
     job = JobStore(JobKeys(job_key(run_id), store.rounds))
     members: tuple[Member, ...] = ()
     with suppress(RendezvousError):
         members = job.read_roster(job.read_record().round_id).members
-    return max((member.stop_timeout + 2 * STORE_LINGER_S for member in members), default=HOST_SHUTDOWN_TIMEOUT_S)
+    return closed_store_s(members) if members else HOST_SHUTDOWN_TIMEOUT_S
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:

@@ -49,7 +49,7 @@ from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.impl.workers.spares import Spares
 from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.impl.workers.workers import LocalWorkers
-from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job import FAILED
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.machine.actions import (
     CheckDevices,
@@ -83,7 +83,6 @@ from rallypoint.model.job.machine.events import (
 )
 from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import RUNNING
 from rallypoint.model.workers import outcome
 from rallypoint.model.workers.stopping import plan_stop
 
@@ -337,23 +336,23 @@ class RallypointAgent(_AgentSelector):
         if self._result.state == WorkerState.HEALTHY:
             self._spares.refill_when_due()
         self._workers.wait(seconds, alarms, is_job_ending=is_job_ending)
-        if self._workers.has_failed:
-            return FAILED
+        if not self._workers.has_failed:
+            self._collect_exits(self._workers)
+        has_failed = self._workers.has_failed or self._result.is_failed()
+        have_all_exited = self._result.state == WorkerState.SUCCEEDED
+        state = outcome.sum_up_workers(has_failed=has_failed, have_all_exited=have_all_exited)
+        if have_all_exited and state == FAILED:
+            self._result = RunResult(WorkerState.HEALTHY)
+        return state
+
+    def _collect_exits(self, workers: LocalWorkers) -> None:
         # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
         with replaced(self._pcontext, "close", lambda *_, **__: None):
             self._poll_pytorch()
-        state = self._result.state
-        if state == WorkerState.FAILED:
-            self._workers.note_failures({each.local_rank: each.exitcode for each in self._result.failures.values()})
-            return FAILED
-        if state == WorkerState.SUCCEEDED:
-            self._workers.note_failures({})
-            if self._workers.has_failed:  # They have only just exited, on another node's signal.
-                self._result = RunResult(WorkerState.HEALTHY)
-                return FAILED
-        if state not in (WorkerState.HEALTHY, WorkerState.SUCCEEDED):
+        if (state := self._result.state) in (WorkerState.FAILED, WorkerState.SUCCEEDED):
+            workers.note_failures({each.local_rank: each.exitcode for each in self._result.failures.values()})
+        elif state != WorkerState.HEALTHY:
             raise UnhealthyNodeError(f"the workers of this node are {state.name}: repair it and start it again")
-        return RUNNING if state == WorkerState.HEALTHY else SUCCEEDED
 
     def _poll_pytorch(self, *, has_failed: bool = False) -> None:
         group = self.get_worker_group()

@@ -28,7 +28,7 @@ from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.dynamic.batch import Batcher
-from rallypoint.impl.dynamic.client import MAX_POLL_INTERVAL_S, StateClient, StoreLocation, job_key, round_key
+from rallypoint.impl.dynamic.client import StateClient, StoreLocation, job_key, round_key
 from rallypoint.impl.dynamic.kv import JobKeys, RoundStore
 from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
@@ -43,6 +43,7 @@ from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import MembershipStatus
 from rallypoint.model.job.fencing import may_close_store
+from rallypoint.model.job.limits import Limits
 
 logger = logging.getLogger(__name__)
 
@@ -50,9 +51,7 @@ STANDBY_WARNING = (
     "run %r has all its nodes: this one is a standby, until one of them is lost. "
     "If it belongs to another job, give that an --rdzv-id of its own"
 )
-STORE_LINGER_S = (
-    5 * MAX_POLL_INTERVAL_S
-)  # seconds at most that the store outlasts a closed run, for the others to learn how it has ended
+STORE_LINGER_S = Limits.linger_s
 
 
 class _StateReplacedError(Exception):

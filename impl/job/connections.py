@@ -23,6 +23,7 @@ from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, is_por
 from rallypoint.impl.job.progress import progress_logged
 from rallypoint.impl.job.standby import StandbyWatch
 from rallypoint.model.job.assignments import Address
+from rallypoint.model.job.fencing import choose_port
 from rallypoint.model.job.machine.actions import (
     AgreeWhetherMixed,
     AwaitAddress,
@@ -182,17 +183,14 @@ class Connections:
         return None
 
     def _open_worker_store(self, action: OpenWorkerStore) -> Address | None:
-        """A lookup can be slow, so the hosts of the ports in use are looked at only if no other port is free."""
         store = self._worker_store
         assert store is not None
-        host, anywhere = store.host(action.peer), {given.port for given in action.in_use}
-        if action.opened is not None and action.opened not in anywhere:
-            return Address(host, action.opened)
-        if (port := store.open_avoiding(anywhere)) is None:
-            here = (
-                given for given in action.in_use if given.host == host or is_this_host(given.host, LOOKUP_TIMEOUT_S)
-            )
-            port = store.open_avoiding({given.port for given in here})
+        host = store.host(action.peer)
+
+        def is_here(other: str) -> bool:
+            return other == host or is_this_host(other, LOOKUP_TIMEOUT_S)
+
+        port = choose_port(action.opened, action.in_use, store.open_avoiding, is_here)
         return None if port is None else Address(host, port)
 
 

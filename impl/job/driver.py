@@ -173,7 +173,7 @@ class Driver:
                 outage.logger.warning("%s", line)
             case BestEffort(inner):
                 with suppress(*EXPECTED_ERRORS):
-                    self._perform_action(phase, inner)
+                    return self._perform_action(phase, inner)
             case Retried(inner, seconds):
                 request = partial(self._perform_action, phase, inner)
                 return outage.retry_during_outage(request, seconds, self._rendezvous.where)

@@ -55,6 +55,7 @@ from rallypoint.model.job.machine.events import (
     MarksRead,
     MembersCounted,
     MembershipRead,
+    OutcomeRejected,
     PortsRead,
     PortsReplaced,
     RecordRead,
@@ -159,8 +160,8 @@ def perform_on_run(action: RunAction, handler: AnyHandler) -> Event | None:
         case PostRefusal():
             rendezvous.post_refusal()
         case CloseRun(outcome):
-            if not rendezvous.is_closed() and not handler.end_job(outcome):
-                handler.set_closed()
+            if not rendezvous.is_closed() and not handler.end_job(outcome) and outcome:
+                return OutcomeRejected(outcome)
         case EndMixedJob(outcome):
             handler.end_job(outcome)
         case AskAsPyTorch(whether_closed):

@@ -13,7 +13,7 @@ A single stale worker can outlive its round for that same time. Its ``MASTER_POR
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
@@ -45,6 +45,22 @@ class GivenPort(NamedTuple):
     port: int
     lifetime: float
     nodes: int = 0
+
+
+def choose_port(
+    opened: int | None,
+    in_use: Sequence[GivenPort],
+    open_avoiding: Callable[[set[int]], int | None],
+    is_this_host: Callable[[str], bool],
+) -> int | None:
+    """Return a port for the workers' store to which no stale worker can connect, or None.
+
+    A lookup can be slow, so the hosts of the ports in use are looked at only if no other port is free.
+    """
+    anywhere = {given.port for given in in_use}
+    if opened is not None and opened not in anywhere:
+        return opened
+    return open_avoiding(anywhere) or open_avoiding({given.port for given in in_use if is_this_host(given.host)})
 
 
 def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:

@@ -114,6 +114,8 @@ class Limits:
     """New workers wait for their devices at most."""
     closed_run_s: float = 60.0
     """A node goes on waiting for its ranks after somebody has closed the run."""
+    linger_s: float = 5.0
+    """The store's host waits for the other nodes to exit, once the run is closed."""
 
     def takeover_s(self, members: Iterable[Member]) -> float:
         """Return how long a doubt must last until the workers of all these members have ended.
@@ -167,6 +169,15 @@ def compute_limits(
 def silence_s(stop_s: float) -> float:
     """Return how long a member may stay silent. It may have been told to leave, and wait for its workers to stop."""
     return max(GRACE_S, stop_s + GRACE_S / 2)
+
+
+def closed_store_s(members: Iterable[Member]) -> float:
+    """Return how long a TCPStore may outlast its closed run. The next job waits for that long, to get a new one.
+
+    Its host stops its workers, and then waits for the others. A job without a roster gets torchrun's time to stop.
+    """
+    stop_s = max((member.stop_timeout for member in members), default=DEFAULT_LIMITS.stop_s)
+    return stop_s + Limits.late_reader_s + Limits.cut_off_reader_s + 2 * Limits.linger_s
 
 
 def poll_interval_s(nodes: int) -> float:

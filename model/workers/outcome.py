@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 
+from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.evidence import ABORT_CODES, HUNG, PEER, WAITED, Evidence, Failure, Progress
 from rallypoint.model.job.machine.values import Sequel, StopOrder
+from rallypoint.model.job.record import RUNNING
 from rallypoint.model.workers.failures import describe_progress, has_waited_to_the_end, killing_signal, most_telling
 from rallypoint.model.workers.status import Track, WorkerStatus
 
@@ -24,6 +26,13 @@ def have_failed(
     """A forewarned worker may exit with 0 before its work is done, so its exit is no success."""
     has_forewarned_ended = any(local_rank in exit_codes for local_rank in forewarned)
     return bool(find_failed_exits(exit_codes, signalled)) or has_forewarned_ended or hang is not None
+
+
+def sum_up_workers(*, has_failed: bool, have_all_exited: bool) -> str:
+    """Workers that have all exited with 0 may still have failed: they may have done so on another node's signal."""
+    if has_failed:
+        return FAILED
+    return SUCCEEDED if have_all_exited else RUNNING
 
 
 def was_killed(failed_exits: Mapping[int, int], *, has_guard_struck: bool) -> bool:

@@ -128,6 +128,23 @@ def test_another_job_that_starts_before_the_run_is_closed_does_not_take_the_succ
         assert cluster.wait_until(lambda: cluster.exit_codes() == {"A": 0, "B": 1}, 5), cluster.timeline()
 
 
+@pytest.mark.parametrize("loss", [FaultKind.KILL, FaultKind.POWER_OFF])
+def test_a_node_of_the_next_job_waits_while_the_last_host_waits_for_a_lost_member(loss):
+    with punctual_cluster(JobSpec(C10D, 2, 2, 0, {"last_call_timeout": "1"})) as cluster:
+        cluster.start_node("A", NodeSpec(finish_s=5), shutdown_timeout=5)
+        cluster.start_node("B", shutdown_timeout=5)
+        assert cluster.wait_until(cluster.training_nodes, 20)
+        cluster.finish_training()
+        cluster.advance(2)
+        cluster.inject(Fault(loss, "B"))
+        assert cluster.wait_until(lambda: "the job has succeeded" in log_of(cluster, "A"), 60)
+        cluster.advance(0.5)
+        cluster.start_node("C", shutdown_timeout=5)
+        assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 60)
+        cluster.start_node("H", NodeSpec(host="A"), shutdown_timeout=5)
+        assert cluster.wait_until(lambda: {"C", "H"} <= {worker.node for worker in cluster.workers()}, 30)
+
+
 def test_a_node_of_the_next_job_waits_for_the_last_store_to_end_although_a_reply_is_lost():
     with punctual_cluster(JobSpec(C10D, 3, 3)) as cluster:
         start(cluster, "HAB", H=NodeSpec(finish_s=2))

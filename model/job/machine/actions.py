@@ -305,7 +305,7 @@ class ReadClosed(RunAction):
 class CloseRun(RunAction):
     """Close the run, so that waiting nodes learn of the end.
 
-    The record has the last word. So if the rendezvous rejects this node's ``outcome``, it is closed without one.
+    It is answered by ``OutcomeRejected`` if the rendezvous has gone on without this node.
     """
 
     outcome: str

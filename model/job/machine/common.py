@@ -80,11 +80,12 @@ def fail_as_ended(phase: Phase, node: NodeState, record: Record) -> Ready:
     return Ready(phase, node, event=Failed(problem), reason=f"the job has {record.phase}")
 
 
-def close_run(node: NodeState, outcome: str) -> Action:
+def close_run(node: NodeState, outcome: str, *, names_outcome: bool = True) -> Action:
     """A success is worth waiting for etcd. The host of a TCPStore closes the run itself."""
+    close = CloseRun(outcome if names_outcome else "")
     if node.setup.store_outlives_job and outcome == SUCCEEDED:
-        return BestEffort(Retried(CloseRun(outcome), node.limits.join_s))
-    return BestEffort(RetriedOnce(CloseRun(outcome)))
+        return BestEffort(Retried(close, node.limits.join_s))
+    return BestEffort(RetriedOnce(close))
 
 
 def begin_round(node: NodeState, assignment: Assignment) -> tuple[NodeState, Round]:

@@ -176,6 +176,11 @@ class ClosedRead(Event):
 
 
 @dataclass(frozen=True)
+class OutcomeRejected(Event):
+    outcome: str
+
+
+@dataclass(frozen=True)
 class HandlerAnswered(Event):
     is_called_back: bool
     is_closed: bool

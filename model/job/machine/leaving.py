@@ -54,15 +54,16 @@ def step_leaving(phase: Leaving, event: Event, node: NodeState, now: float) -> R
         case Entered():
             marks = [BestEffort(MarkStopped(node.member_ticket))] if node.member_ticket else []
             closing = WatchAsStandby(False), WatchNeighbour(None), CloseWorkerStore()
-            return perform(phase, node._replace(outage_since=None), *closing, *marks)
+            return perform(replace(phase, since=now), node._replace(outage_since=None), *closing, *marks)
         case Done() if not node.link.hosts_store:
             return enter(Exited(), node, "nobody needs it")
         case Done() if not phase.at_once:
             return enter(Hosting(), node, "the others may need its store").after(Leave())
         case Done():
             return enter(ClosingStore(), node, "it was told to exit")
-        case Aborted() if not phase.at_once:
+        case Aborted() if not phase.at_once and now < phase.since + node.limits.probe_s + node.link.slack_s:
             # Without the mark, the others would keep the port of its workers for their whole lifetime.
+            # But a store that has been silent for longer is not asked again.
             return enter(Leaving(at_once=True), node, "the others must still learn that it leaves")
         case Failed() | Aborted():
             return enter(Exited(), node, "it was interrupted")

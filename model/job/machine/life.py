@@ -24,9 +24,10 @@ from typing import Any, NamedTuple
 from rallypoint.model.job.machine.advising import step_advising
 from rallypoint.model.job.machine.announcing import step_announcing
 from rallypoint.model.job.machine.arriving import step_arriving, step_inspecting
+from rallypoint.model.job.machine.common import close_run
 from rallypoint.model.job.machine.doubting import step_doubting
 from rallypoint.model.job.machine.ending import step_concluding, step_failing, step_reporting, step_shut_out
-from rallypoint.model.job.machine.events import Aborted, Event, Failed, Released
+from rallypoint.model.job.machine.events import Aborted, Event, Failed, OutcomeRejected, Released
 from rallypoint.model.job.machine.exchanging import step_coordinating, step_exchanging
 from rallypoint.model.job.machine.joining import step_benched, step_entering, step_joining, step_withdrawing
 from rallypoint.model.job.machine.leaving import (
@@ -90,7 +91,7 @@ from rallypoint.model.job.machine.starting import (
     step_confirming,
     step_starting,
 )
-from rallypoint.model.job.machine.state import NodeState, Ready, Setup, enter, finish
+from rallypoint.model.job.machine.state import NodeState, Ready, Setup, enter, finish, perform
 from rallypoint.model.job.machine.stopping import give_up, step_returning, step_stopping
 from rallypoint.model.job.machine.values import Link, Problem, Trouble
 
@@ -162,6 +163,9 @@ def step(phase: Phase, event: Event, node: NodeState, now: float) -> Ready:
             return give_up(phase, problem, node, now)
         case Aborted(signal):
             return give_up(phase, Problem(Trouble.ABORTED), node, now, signal)
+        case OutcomeRejected(outcome):
+            close = close_run(node, outcome, names_outcome=False)
+            return perform(phase, node, close, reason="the record has the last word, not the rendezvous")
         case Released(was_signalled):
             return enter(Leaving(at_once=was_signalled), node, "PyTorch's agent is done")
     raise UnexpectedEventError(f"{event} in the phase {type(phase).__name__}")

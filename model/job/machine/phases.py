@@ -370,6 +370,7 @@ class Leaving(Phase):
     """The node records that its workers have stopped, because the next round would otherwise wait for them."""
 
     at_once: bool
+    since: float = 0.0
 
 
 @dataclass(frozen=True)

@@ -189,10 +189,16 @@ def a_host_that_has_left_stays_while_the_others_need_it(sequel: str) -> None:
     assert play.count_lines("keeps hosting") == 1
 
 
-@for_all()
-def only_a_second_signal_keeps_a_leaving_node_from_telling_the_others(was_signalled: bool) -> None:
-    play = Play(phases.Leaving(at_once=was_signalled), make_member()).run(event=events.Aborted())
-    assert (play.did(do.Exit), play.did(do.MarkStopped)) == (True, not was_signalled)
+@for_all(outcome=ENDED)
+def a_run_is_closed_without_an_outcome_that_the_rendezvous_rejects(outcome: str) -> None:
+    play = Play(phases.ClosingStore(), make_member()).run(event=events.OutcomeRejected(outcome))
+    assert (play.all(do.CloseRun), play.did(do.Exit)) == ([do.CloseRun("")], True)
+
+
+@for_all(waited_s=(0.1, 0.3))
+def a_first_signal_lets_a_leaving_node_tell_a_store_that_answers(was_signalled: bool, waited_s: float) -> None:
+    play = Play(phases.Leaving(was_signalled, START_TIME - waited_s), make_member()).run(event=events.Aborted())
+    assert (play.did(do.Exit), play.did(do.MarkStopped)) == (True, not was_signalled and waited_s < LIMITS.probe_s)
 
 
 @for_all(has_joined=(None, False), high=(1, 3))
