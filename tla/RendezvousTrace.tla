@@ -105,9 +105,9 @@ Wrong(e) ==
 Woke(i) == Look(i, TheirStep(w[i], TRUE, store.doc, FALSE))
 
 \* Rejoin; also of a member that has left, and after an attempt that failed, which may have a lease to give up.
-Again(i) ==
+Again(i, hasLeft) ==
     LET next == [w[i] EXCEPT !.id = NextId(w[i])]
-        kept == w[i].pc = "member" /\ w[i].lease \in store.keys
+        kept == ~hasLeft /\ w[i].pc = "member" /\ w[i].lease \in store.keys
         leases == IF kept THEN {w[i].lease} ELSE {w[i].lease, None}
     IN  \E lease \in leases : Become(i, Reenter([next EXCEPT !.lease = lease])) /\ UNCHANGED left
 
@@ -121,7 +121,7 @@ Move(e) ==
                  ELSE IF e.guests # <<>> THEN Look(i, [Lead(w[i]) EXCEPT !.guests = e.guests])
                  ELSE Progress(i)
           [] e.kind = "key" /\ e.ask.op = "delete" /\ e.ok -> Drop(e.ask.key) /\ UNCHANGED left
-          [] e.kind = "attempt" -> Again(i)
+          [] e.kind = "attempt" -> Again(i, e.has_left)
           [] e.kind = "close" ->
                  /\ Become(i, [At(w[i], "close_read") EXCEPT !.version = e.version, !.outcome = e.outcome])
                  /\ UNCHANGED left

@@ -3,14 +3,14 @@
 from pathlib import Path
 
 import pytest
-from scripted_jobs import C10D, ETCD, ETCD3, punctual_cluster, start
+from scripted_jobs import C10D, ETCD, ETCD3, log_of, punctual_cluster, start
 
 from rallypoint.live.traces.files import Run, parse
 from rallypoint.live.traces.record import Attempt
 from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.live.traces.timeline import timeline
 from rallypoint.live.traces.validation import judge_by_tlc
-from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation.cluster import installed_program
 
 PROTOCOLS = [C10D, ETCD3, ETCD]
@@ -69,3 +69,23 @@ def test_tlc_validates_a_node_that_closes_the_run_without_its_round(backend, bef
     run = record_job(backend, before_closing)
     [judgement] = judge_by_tlc([timeline(run.rules, run.histories)])
     assert judgement.verdict == verdict, judgement
+
+
+@pytest.mark.ci
+def test_a_member_that_could_not_delete_its_lease_joins_again_without_it():
+    with punctual_cluster(JobSpec(ETCD, 2, 2, 3, {"last_call_timeout": "1"})) as cluster:
+        traces = cluster.record_requests()
+        start(cluster, "AB", standbys="C")
+        cluster.inject(Fault(FaultKind.REJECT, "B", 2, at_request=1, within="Leave"))
+        for round_count in (2, 3):
+            cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
+            assert cluster.wait_until(lambda count=round_count: len(cluster.workers()) == 2 * count, 60)
+            cluster.advance(4)
+        assert "is left to its TTL" in log_of(cluster, "B")
+        cluster.finish_training()
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 3, 60)
+        sources = [parse(Path(name), "\n".join(lines).encode()) for name, lines in traces]
+    run = Run(sources[0].rules, sources)
+    assert replay(run.rules, run.histories).requests > 0
+    [judgement] = judge_by_tlc([timeline(run.rules, run.histories)])
+    assert judgement.verdict == "holds", judgement

@@ -34,7 +34,7 @@ class Item:
     ``after``: the line of the worker's table that it was at then, "" if that was not recorded. ``index``: etcd's.
     ``by``: the id of its worker. ``worker``: as an attempt starts. ``address``: what next_rendezvous returned.
     ``earliest``: if its place is not known, the first one that it can have; it stands at the last one.
-    ``has_left``: whether the worker had left its round before it began to close.
+    ``has_left``: whether the worker had left its round before this attempt, or before it began to close.
     """
 
     slot: int

@@ -126,6 +126,7 @@ class _Translation:
             "none": show(isinstance(reply, etcd.Failed) and reply.code == etcd.NOT_FOUND),
             "doc": self._document(text),
             "n": str(number),
+            "has_left": show(item.has_left),
             "keys": show(frozenset(map(self._leased, keys))),
             "crowd": show(frozenset(map(self._leased, crowd))),
             "guests": show(self._guests(request, crowd) if isinstance(request, etcd.Await) else ()),

@@ -111,6 +111,8 @@ def _check_start(rules: Any, where: Where, before: Any, attempt: Attempt) -> Any
             expected.append(protocol.closer(protocol.worker(found.id), found))
     else:
         expected = protocol.starts(rules, before, found.id, where[1] == 0)
+        if attempt.has_left:  # It has forgotten its lease, even if the store has not answered the deletion.
+            expected += protocol.starts(rules, protocol.worker(found.id), found.id, False)
     if found not in expected:
         text = f": expected the attempt to start as {expected[0]}, found {found}"
         raise RejectedError(where, text, "start", f"an attempt from line {expected[0].pc}")
