@@ -35,6 +35,7 @@ from rallypoint.model.job import FAILED
 
 MAX_POLL_INTERVAL_S = 1.0  # seconds between two looks
 WRITE_SLOT_S = 0.004  # seconds that one node takes to read the state and write it
+ENTRY_S = 0.05  # seconds, for each node of the run, that a waiting node gets to enter an open round
 HEARTBEAT_SCALING_NODES = 24  # nodes up to which the times of heartbeats are as given
 MAX_REMEMBERED_KEYS = 64
 WAKE_UP_WAITS = 3  # pauses after a change in which a node listens for the bell, which costs requests
@@ -276,6 +277,8 @@ class StateClient:
         return view
 
     def _next_view(self, document: Document, pauses: int, deadline: float) -> View:
+        if pauses == 1 and document.waiting and not document.complete:  # They enter now, and that rings no bell.
+            deadline = min(deadline, time.monotonic() + ENTRY_S * len(self._state.names))
         if pauses <= WAKE_UP_WAITS or document.complete:
             self._wait_for_keys([self._wake_up_key(document)], deadline)
         else:
