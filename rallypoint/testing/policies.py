@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import combinations, combinations_with_replacement
 
 from rallypoint.model.job.record import Record
@@ -99,10 +99,10 @@ def pairs_of_complete_rounds(history: History) -> list[Change]:
     return [Change(*pair) for pair in combinations(in_order, 2)]
 
 
-def _knows_no_round_since(history: History, group: Group, since: float) -> bool:
+def _knows_no_round_since(history: History, group: Group, since: float, others: Iterable[str] = ()) -> bool:
     """The store has lost its data, and none of these agents was a member between that time and the loss."""
     losses = [incident.time for incident in history.store_losses() if incident.time < group.started_at]
-    own = (worker for name in group.nodes for worker in history.workers_of(name))
+    own = (worker for name in (*group.nodes, *others) for worker in history.workers_of(name))
     return bool(losses) and not any(since <= worker.started_at < losses[-1] for worker in own)
 
 
@@ -191,8 +191,11 @@ def pairs_of_rounds(history: History) -> list[Change]:
 
 @excuse("guides/jobs.md#one-round-at-a-time", "keeps its data")
 def round_was_lost_with_the_store(history: History, change: Change) -> bool:
+    """The members of a round that knew nothing of the earlier one cannot tell their next rounds of it, either."""
     earlier, later = change
-    return earlier is not later and _knows_no_round_since(history, later, earlier.workers[0].started_at)
+    since = earlier.workers[0].started_at
+    rounds = (group for group in history.rounds if group is later or since < group.started_at < later.started_at)
+    return earlier is not later and any(_knows_no_round_since(history, group, since, later.nodes) for group in rounds)
 
 
 @ROUNDS.add("PortsAreFree", pairs_of_rounds, unless=[round_was_lost_with_the_store])
