@@ -11,10 +11,17 @@ from rallypoint.testing.cluster import FaultKind, Outcome, Worker
 from rallypoint.testing.history import DEATHS, FAILURES, FATAL_FAULTS, Group, History, end_of, simulated
 from rallypoint.testing.log_lines import Says
 from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.situations import next_event, reactions, successes, undisturbed_successes
+from rallypoint.testing.situations import children_of, next_event, reactions, successes, undisturbed_successes
 
 ENDINGS = Promises()
 PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND, FaultKind.REJECT})
+
+
+def _lifetimes(history: History, name: str) -> list[tuple[float, float]]:
+    """Return when each worker of this node, and each process that one has left behind, began and ended."""
+    workers = [(worker.started_at, end_of(worker)) for worker in history.workers_of(name)]
+    children = children_of(history, name) if simulated(history) else []
+    return workers + [(child.began_at, child.ends_at) for child in children]
 
 
 def own_exits(history: History) -> list[str]:
@@ -103,7 +110,7 @@ def store_ended_before_it_was_read(history: History, name: str) -> bool:
         return False
     is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - limits.REGISTRATION_S
     is_outsider = any(name not in last.nodes for last in history.rounds[-1:])
-    is_stopping = is_outsider and any(end_of(worker) > history.finishing_since for worker in history.workers_of(name))
+    is_stopping = is_outsider and any(end > history.finishing_since for _, end in _lifetimes(history, name))
     recently = history.calm_at - history.heartbeat_timeout_s
     was_store_down = any(node.started_at > recently for other, node in hosts[1:] if other != name)
     return is_new or is_stopping or was_store_down or bool(history.faults_between(recently, math.inf))
@@ -250,7 +257,7 @@ def _linger_s(history: History, name: str, time: float) -> float:
 @excuse("guides/workers.md#stopping", "--shutdown-timeout")
 def older_workers_were_stopping(history: History, due: DueExit) -> bool:
     is_outsider = due.name not in due.last_group.nodes
-    return is_outsider and any(each.started_at < due.since < end_of(each) for each in history.workers_of(due.name))
+    return is_outsider and any(start < due.since < end for start, end in _lifetimes(history, due.name))
 
 
 @ENDINGS.add("EndsPromptly", undisturbed_ends, unless=[older_workers_were_stopping], when=simulated)
