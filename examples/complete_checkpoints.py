@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+RANK, WORLD_SIZE = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "0"))
 KEPT_CHECKPOINTS = 2
 
 
@@ -60,6 +60,8 @@ def register_start(folder: Path) -> int:
                 (folder / f"start-{number:06d}").mkdir()
                 return number
 
+    if not WORLD_SIZE:
+        raise RuntimeError("WORLD_SIZE is not set: start the training with torchrun, or call only newest_checkpoint")
     folder.mkdir(parents=True, exist_ok=True)
     return decide_on_rank_0(take_number)
 

@@ -172,7 +172,7 @@ class JobGenerator:
         return replace(spec, start_s=start_s, stop_s=stop_s, finish_s=finish_s, habits=habits, conf=conf)
 
     def start_job(self) -> None:
-        count = self.pick(range(self.min_size, self.max_nodes + 1))
+        count = self.pick(range(min(self.min_size, self.max_nodes), self.max_nodes + 1))
         job = self.draw_job(count)
         specs = [self.draw_node() for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
         afterwards = self.pick(AFTER_START)

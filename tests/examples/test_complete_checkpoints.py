@@ -185,3 +185,16 @@ def test_a_second_launch_of_plain_torchrun_resumes_with_another_size(tmp_path):
         options = [f"--nproc-per-node={size}", "--master-addr=127.0.0.1", "--master-port=29500"]
         subprocess.check_call([sys.executable, "-m", "torch.distributed.run", *options, "script.py"], cwd=tmp_path)
     assert latest_parts(tmp_path / "checkpoints") == ["checkpoints/start-000001/checkpoint-10"] * 2
+
+
+def test_an_evaluation_finds_the_newest_checkpoint_without_torchrun_and_takes_no_number(tmp_path):
+    for step, marks in ((10, ["0-of-2", "1-of-2"]), (20, ["0-of-2"])):
+        (checkpoint := tmp_path / "start-000001" / f"checkpoint-{step}").mkdir(parents=True)
+        for mark in marks:
+            (checkpoint / f"saved-by-{mark}").touch()
+    with mock.patch.dict(os.environ, clear=True):
+        module = runpy.run_path(str(EXAMPLES / "complete_checkpoints.py"))
+    assert module["newest_checkpoint"](tmp_path) == tmp_path / "start-000001" / "checkpoint-10"
+    with pytest.raises(RuntimeError, match="torchrun"):
+        module["find_checkpoint"](tmp_path)
+    assert [start.name for start in tmp_path.iterdir()] == ["start-000001"]

@@ -24,6 +24,12 @@ class EtcdV2(JobMachine):
     backend = "rallypoint-etcd-v2"
 
 
+class OneNode(Etcd3):
+    max_nodes = 1
+
+
+TestOneNode = OneNode.TestCase
+TestOneNode.settings = settings(TestOneNode.settings, max_examples=10)
 TestC10d = C10d.TestCase
 TestEtcd3 = Etcd3.TestCase
 TestEtcd = Etcd.TestCase
