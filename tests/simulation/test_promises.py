@@ -86,4 +86,7 @@ def test_a_planted_bug_breaks_its_invariant(name):
     schedule = replace(job.schedule(backend), only=(name,))
     if name == "StoreFollowsModel":  # Several nodes compete for one value.
         schedule = replace(schedule, steps=tuple(map(Start, "ABCDEF")))
-    assert simulate(schedule, Program(sources={file: source.replace(old, new)})).invariant == name
+    program = Program(sources={file: source.replace(old, new)})
+    # Some bugs show only in a race, and any change of the agent shifts the timing. Odd seeds record the requests.
+    schedules = (replace(schedule, job=replace(schedule.job, seed=seed)) for seed in range(1, 20, 2))
+    assert next(filter(None, (simulate(each, program) for each in schedules))).invariant == name

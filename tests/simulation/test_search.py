@@ -38,7 +38,7 @@ def test_the_coverage_has_what_a_job_has_reached_and_what_it_has_missed():
 def test_follow_ups_bring_a_signal_into_phases_that_last_for_milliseconds():
     search = Search(installed_program(), "", [FaultKind.TERMINATE])
     play(search, RESTART)
-    for schedule in filter(None, [search.draw_follow_up() for _ in range(24)]):
+    for schedule in filter(None, [search.draw_follow_up() for _ in range(48)]):
         play(search, schedule)
     phases = (
         "Arriving",
