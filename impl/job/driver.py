@@ -50,9 +50,15 @@ from rallypoint.model.job.machine.actions import (
     WorkerAction,
     unwrap,
 )
-from rallypoint.model.job.machine.background import Heartbeat, KeyWait, decide_on_heartbeat, step_key_wait
+from rallypoint.model.job.machine.background import (
+    Heartbeat,
+    KeyWait,
+    decide_on_heartbeat,
+    feeds_watchdog,
+    step_key_wait,
+)
 from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
-from rallypoint.model.job.machine.phases import Phase, StandingAside
+from rallypoint.model.job.machine.phases import Phase
 from rallypoint.model.job.machine.state import Ready, Setup
 from rallypoint.model.job.machine.values import Link, Problem, Topic
 from rallypoint.model.job.rules import Rules
@@ -112,12 +118,12 @@ class Driver:
 
     def run(self, event: Event) -> Handover:
         """Tell the machine of the event, and go on until it has an action for the caller."""
-        is_inside_join = isinstance(event, Asked)  # The protocol's driver feeds the watchdog, and knows its own waits.
+        is_inside_join = isinstance(event, Asked)
         while True:
             last, link, now = self._ready, self._read_link(), time.monotonic()
             self._ready = ready = life.advance(last, event, link, now)
             self._trace.record_step(last, event, now, ready)
-            if not is_inside_join or isinstance(ready.phase, StandingAside):
+            if feeds_watchdog(ready.phase, is_inside_join=is_inside_join):
                 self.watchdog.feed()
             if isinstance(result := self._carry_out(ready, now), Handover):
                 return result

@@ -310,6 +310,11 @@ class CloseRun(RunAction):
 
     outcome: str
 
+    @property
+    def can_be_rejected(self) -> bool:
+        """The attempt without an outcome is the last one, whatever comes of it."""
+        return bool(self.outcome)
+
 
 @dataclass(frozen=True)
 class EndMixedJob(RunAction):

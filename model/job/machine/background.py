@@ -14,7 +14,7 @@ from rallypoint.model.job.fencing import choose_watched_member
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Action, DismissSign, MarkDead, ReadRecord, ReadRound, WatchNeighbour
 from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRead
-from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Phase, Starting
+from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Phase, StandingAside, Starting
 from rallypoint.model.job.machine.values import Link, Witness
 from rallypoint.model.job.record import ACTIVE
 from rallypoint.model.job.rules import Rules
@@ -46,6 +46,11 @@ def step_standby(state: StandbyState, event: Event, now: float) -> tuple[Standby
                 neighbour = Neighbour(members.index(member), member, member.host, member.liveness_port)
                 return state, (WatchNeighbour(neighbour),)
     return state, ()
+
+
+def feeds_watchdog(phase: Phase, *, is_inside_join: bool) -> bool:
+    """Inside a join, the protocol's driver feeds it. That knows its own waits, but not how long a node stands aside."""
+    return not is_inside_join or isinstance(phase, StandingAside)
 
 
 class Heartbeat(Enum):
