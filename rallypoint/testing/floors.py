@@ -69,7 +69,7 @@ FIXED_JOBS = (
         ("FatalExitFailsTheJob",), (Fault(FaultKind.FAIL_WORKER, "B", exit_code=42),), conf={"fatal_exit_codes": "42"}
     ),
     FixedJob(("HealthIsChecked",), (Fault(FaultKind.FAIL_HEALTH, "B"), *_FAILURE), conf={"health_command": "true"}),
-    FixedJob(("MisfitStaysOut",), (Fault(FaultKind.MISFIT, "B"), Wait(16))),
+    FixedJob(("MisfitStaysOut",), 2 * (Fault(FaultKind.MISFIT, "B"), Wait(16))),
     FixedJob(
         ("NewcomerAwaitsSave",), (Fault(FaultKind.TERMINATE, "B"), Wait(34), Fault(FaultKind.SAVE, "A", 9), Start("C"))
     ),

@@ -10,16 +10,20 @@ from scripted_jobs import C10D, ETCD, ETCD3
 
 from rallypoint.cli.check.simulation import check_floors
 from rallypoint.testing.campaign import simulate
+from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.floors import FIXED_JOBS
 from rallypoint.testing.policies import POLICIES
 from rallypoint.testing.promises import Ledger, Promises, Tally, excuse
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import replay
-from rallypoint.testing.schedule import Start
+from rallypoint.testing.schedule import Start, Wait
 from rallypoint.testing.simulation import Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
 
 JOBS = {name: job for job in FIXED_JOBS for name in job.invariants}
+PAUSE_BEFORE_SWAP = Fault(FaultKind.PAUSE, "A", seconds=19, at_request=1, within="_send")
+OVERTAKEN_WRITE = Start("A"), Wait(2), PAUSE_BEFORE_SWAP, Start("B"), Wait(1), Start("C")
+"""A is about to admit B by a compare-and-set. It sends that only after B and C have formed a round without it."""
 
 
 @excuse("page.md#section", "odd")
@@ -84,9 +88,6 @@ def test_a_planted_bug_breaks_its_invariant(name):
     job = JOBS.get("LeavingNodeStopsFirst" if name == "LeavingCostsNoRestart" else name, JOBS["RepeatedFailureYields"])
     backend = {"HostEndsTheJob": C10D, "StoreFollowsModel": ETCD}.get(name, ETCD3)
     schedule = replace(job.schedule(backend), only=(name,))
-    if name == "StoreFollowsModel":  # Several nodes compete for one value.
-        schedule = replace(schedule, steps=tuple(map(Start, "ABCDEF")))
-    program = Program(sources={file: source.replace(old, new)})
-    # Some bugs show only in a race, and any change of the agent shifts the timing. Odd seeds record the requests.
-    schedules = (replace(schedule, job=replace(schedule.job, seed=seed)) for seed in range(1, 20, 2))
-    assert next(filter(None, (simulate(each, program) for each in schedules))).invariant == name
+    if name == "StoreFollowsModel":
+        schedule = replace(schedule, job=replace(schedule.job, min_nodes=2), steps=OVERTAKEN_WRITE)
+    assert simulate(schedule, Program(sources={file: source.replace(old, new)})).invariant == name

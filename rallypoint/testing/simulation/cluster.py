@@ -281,7 +281,7 @@ class SimulatedCluster(Cluster):
         launches: list[tuple[dict[str, Any], str]] = [({"max_nodes": job.max_nodes + unit}, SCRIPT), ({}, "/evaluate")]
         if job.min_nodes % 2 == job.max_nodes % 2 == 0:
             launches.append(({"rdzv_configs": {"node_unit": "2" if unit == 1 else "1"}}, SCRIPT))
-        options, script = self.world.random.choice(launches)
+        options, script = launches[(job.seed + len(self.misfits)) % len(launches)]
         agent = Agent(self._training, f"X{len(self.misfits) + 1}", self._add_machine(), NodeSpec(role=role))
         self.misfits.append((self.now, agent))
         self.program.prepare(agent)
