@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
+from difflib import get_close_matches
 from enum import Enum
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
@@ -17,6 +18,7 @@ FORMAT_VERSION = 2
 MAX_NODES = 64
 MAX_WORKERS = 16
 MAX_SECONDS = 100_000
+_FIELDS = {"version", "cluster", "job", "policies", "only", "steps"}
 _BACKENDS_IN_OPTION_TABLE = {"rallypoint": "etcd", **{f"rallypoint-{name}": name for name in BACKENDS}}
 
 
@@ -153,6 +155,9 @@ def load_schedule(text: str) -> Schedule:
 def _read_schedule(data: dict[str, Any]) -> Schedule:
     if data.get("version", FORMAT_VERSION) != FORMAT_VERSION:
         raise ValueError(f"version: this release reads version {FORMAT_VERSION}; use the one that wrote the schedule")
+    for name in sorted(data.keys() - _FIELDS):  # Other fields are people's notes, which earlier releases accept.
+        for meant in get_close_matches(name, _FIELDS - data.keys(), n=1, cutoff=0.7):
+            raise ValueError(f"{name!r:.40} is unknown: write {meant!r}")
     steps = []
     for index, step in enumerate(from_json(list, data["steps"], "steps")):
         path = f"steps[{index}]"

@@ -91,6 +91,13 @@ def test_an_error_in_a_schedule_names_its_field(old, new, field):
         load_schedule(text.replace(old, new))
 
 
+def test_a_misspelt_field_of_a_schedule_is_an_error_and_a_note_is_not():
+    schedule = Schedule(JobSpec("c10d", 1, 2))
+    with pytest.raises(ValueError, match="'policy' is unknown: write 'policies'"):
+        load_schedule(schedule.dumps().replace("policies", "policy"))
+    assert load_schedule(schedule.dumps().replace("{", '{"comment": "from a nightly run", ', 1)) == schedule
+
+
 @pytest.mark.parametrize("conf", ["outage_timeout=soon", "outage_timeot=5", "hook", "node_unit=2"])
 def test_an_invalid_option_names_its_field_unless_the_backend_is_foreign(conf):
     node = NodeSpec(conf=conf)
