@@ -13,7 +13,7 @@ from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
 from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
-from rallypoint.model.job.record import WORKER_FAILURE, Member, Record, RollCall
+from rallypoint.model.job.record import ACTIVE, WORKER_FAILURE, Member, Record, RollCall
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
 
@@ -84,6 +84,17 @@ class LastRound(NamedTuple):
     """The ranks of the members that are known to have stopped their workers."""
     fates: Fates
     """What has become of the members that have made no offer."""
+
+
+def needs_roll_call(record: Record) -> bool:
+    """A plan depends on where the members are only while nobody has ended their round."""
+    return record.phase in ACTIVE
+
+
+def find_absent(roster: Roster, offers: Sequence[Offer]) -> list[Member]:
+    """Return the members whose agent has made no offer. One that is back has a new ticket, but the same name."""
+    present = {offer.member.node for offer in offers}
+    return [member for member in roster.members if member.node not in present]
 
 
 def with_distinct_labels(applications: Sequence[Application]) -> tuple[Application, ...]:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.marks import suggests_death
 from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.record import FINISHED, LEFT, Member, Record
+from rallypoint.model.job.record import FINISHED, LEFT, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import Roster
 
 
@@ -38,6 +38,16 @@ def find_fates(reports: Mapping[str, str], marks: Mapping[str, bytes]) -> Fates:
         frozenset(ticket for ticket, report in reports.items() if report in (LEFT, FINISHED)),
         frozenset(ticket for ticket, mark in marks.items() if suggests_death(mark)),
     )
+
+
+def call_roll(roster: Roster, living: Collection[str], reports: Mapping[str, str]) -> RollCall | None:
+    """Return None if a later round has deleted the roster. Without members, all would seem to have finished."""
+    return roll_call(roster.members, living, reports) if roster.members else None
+
+
+def must_store_evidence(evidence: Evidence) -> bool:
+    """Empty evidence costs no request, because ``infer_evidence`` restores it."""
+    return evidence != Evidence()
 
 
 def infer_evidence(member: Member, report: str) -> Evidence | None:

@@ -63,6 +63,11 @@ def choose_port(
     return open_avoiding(anywhere) or open_avoiding({given.port for given in in_use if is_this_host(given.host)})
 
 
+def choose_liveness_ports(ports: Sequence[int]) -> Sequence[int]:
+    """Return the upper half of a range, from its end. The lower half stays free for the workers' stores."""
+    return (0,) if 0 in ports else ports[(len(ports) + 1) // 2 :][::-1]
+
+
 def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:
     """An agent that was held up may find the store of the next job, which must not get this job's outcome.
 

@@ -16,6 +16,15 @@ def suggests_death(mark: bytes) -> bool:
     return mark in (REFUSED, PROCESS_ENDED)
 
 
+def for_death(*, is_proved: bool) -> bytes:
+    return PROCESS_ENDED if is_proved else REFUSED
+
+
+def may_overwrite(mark: bytes) -> bool:
+    """May this mark be written without a look at the stored one? A hint must never replace proof."""
+    return mark == PROCESS_ENDED
+
+
 def with_stopped_workers(mark: bytes) -> bytes:
     """Return the mark of this member once its workers are known to have stopped."""
     return PROCESS_ENDED if suggests_death(mark) else mark or WORKERS_STOPPED

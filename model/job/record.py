@@ -86,6 +86,23 @@ class Record(NamedTuple):
     """Whether the job has failed because the exit code of ``root_cause`` forbids a restart."""
 
 
+class Label(NamedTuple):
+    """Where a node runs. All releases store it as "HOST" or "HOST[PID]", so that form is part of the protocol."""
+
+    hostname: str
+    pid: str = ""
+    """It is set only if the node shares its host with another node."""
+
+    @classmethod
+    def decode(cls, stored: str) -> Label:
+        """An IPv6 address has brackets, too."""
+        hostname, _, pid = stored.removesuffix("]").rpartition("[")
+        return cls(hostname, pid) if hostname and pid.isdecimal() else cls(stored)
+
+    def encode(self) -> str:
+        return f"{self.hostname}[{self.pid}]" if self.pid else self.hostname
+
+
 class Member(NamedTuple):
     """One node of a round."""
 
@@ -97,7 +114,7 @@ class Member(NamedTuple):
     """Names its heartbeat or lease."""
     max_restarts: int = 0
     label: str = ""
-    """The name of its host, followed by "[pid]" if it shares that with another node. All releases store this form."""
+    """Its encoded ``Label``."""
     stop_timeout: float = 30.0
     """How many seconds its workers get to stop."""
     lifetime: float = 0.0
@@ -108,11 +125,10 @@ class Member(NamedTuple):
 
     @property
     def hostname(self) -> str:
-        name, _, pid = self.label.removesuffix("]").rpartition("[")
-        return name if name and pid.isdecimal() else self.label
+        return Label.decode(self.label).hostname
 
     def with_pid(self, pid: int) -> Member:
-        return self._replace(label=f"{self.hostname}[{pid}]")
+        return self._replace(label=Label(self.hostname, str(pid)).encode())
 
 
 class RollCall(NamedTuple):

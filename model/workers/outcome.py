@@ -20,6 +20,16 @@ def find_failed_exits(exit_codes: Mapping[int, int | None], signalled: Collectio
     return {local_rank: code for local_rank, code in exit_codes.items() if code and local_rank not in signalled}
 
 
+def find_fatal_exit(failed_exits: Mapping[int, int], fatal_codes: Collection[int]) -> int | None:
+    """Return the first worker that has failed with a code that forbids a restart."""
+    return next((local_rank for local_rank, code in failed_exits.items() if code in fatal_codes), None)
+
+
+def have_exited_cleanly(exit_codes: Mapping[int, int | None]) -> bool:
+    """Only an exit with 0 shows that a worker has freed its device. A signal of the agent is no excuse here."""
+    return set(exit_codes.values()) == {0}
+
+
 def have_failed(
     exit_codes: Mapping[int, int | None], signalled: Collection[int], forewarned: Iterable[int], hang: Failure | None
 ) -> bool:

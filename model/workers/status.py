@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeVar
 
 from rallypoint.model.job.evidence import BUSY, IDLE, UNCLEAR, WAITING
 from rallypoint.model.job.limits import Limits
@@ -48,6 +48,28 @@ class WorkerStatus(NamedTuple):
     """Whether it has left a question unanswered, so that all the rest may be out of date."""
     is_unreadable: bool = False
     """Whether its hook has failed at the last question. Then nothing is known about its progress."""
+
+
+class HookedProgram(Protocol):
+    """A Python process whose hook has connected to the agent."""
+
+    local_rank: int | None
+    """It is None until the hook has named its worker."""
+    is_open: bool
+    """Whether the hook is still connected."""
+    status: WorkerStatus
+
+
+_Program = TypeVar("_Program", bound=HookedProgram)
+
+
+def choose_programs(oldest_first: Iterable[_Program]) -> dict[int, _Program]:
+    """Return the program that stands for each local rank.
+
+    A wrapper script can run several Python programs. The one that communicates counts, or else the latest.
+    """
+    ordered = sorted(oldest_first, key=lambda each: each.is_open and bool(each.status.collectives))
+    return {each.local_rank: each for each in ordered if each.local_rank is not None}
 
 
 def find_posture(status: WorkerStatus) -> str:

@@ -34,6 +34,11 @@ class Stop(NamedTuple):
     """Whether no round follows, so that a worker that is exiting need not be hurried."""
     has_anything_failed: bool = False
 
+    @property
+    def can_be_forced(self) -> bool:
+        """Whether it began with a Ctrl-C, so that the log offers to kill the workers on another one."""
+        return self.is_forwarded and self.number == SIGINT
+
 
 class LivingWorker(NamedTuple):
     local_rank: int
@@ -145,7 +150,7 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
         if not number == stop.number == SIGINT:
             actions.append(SignalWorkers(running, number))
             state = state._replace(signalled=state.signalled | running)
-        elif state.has_told and stop.is_forwarded:  # An early one may be the same Ctrl-C, passed on by a wrapper.
+        elif state.has_told and stop.can_be_forced:  # An early one may be the same Ctrl-C, passed on by a wrapper.
             actions.append(SignalWorkers(running, SIGKILL))
             state = state._replace(signalled=state.signalled | running, is_forced=True)
     if now >= deadline:
