@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
-from datetime import datetime, timedelta, timezone
+from datetime import datetime
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
@@ -15,12 +15,11 @@ from rallypoint.impl.agent.stable_repr import stable_repr
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.identity import Launch, find_differing_words, is_later_slurm_launch
+from rallypoint.model.job.launch_time import remove_launch_time
 
-LAUNCH_TIME_MINUTES = 15  # A launch script may take this long from ``$(date)`` to the agent's start.
 MAX_SHOWN_WORDS = 3
 MAX_SHOWN_LENGTH = 100
 
-_SEPARATOR = r"[-_.:/T\x20]"
 _SECRET = re.compile("key|token|secret|passw|credential|auth|://.*@", re.IGNORECASE)
 
 
@@ -32,32 +31,6 @@ def describe_launch(role: str, entrypoint: object, args: Iterable[object]) -> La
     return Launch(
         role, _digests(words), _slurm_launch(), _digests(undated if undated != words else ()), _digests(stable)
     )
-
-
-def remove_launch_time(words: Sequence[str], now: datetime) -> list[str]:
-    """Replace what ``$(date)`` has written in the last minutes, in the usual formats.
-
-    Other dates and times stay, because they name something, such as the data of one day or a checkpoint.
-    """
-    may_have_time = re.compile(r"\d\d").search
-    if not any(map(may_have_time, words)):
-        return list(words)
-    minutes = [now - timedelta(minutes=age) for age in range(LAUNCH_TIME_MINUTES + 1)]
-    minutes += [minute.astimezone(timezone.utc) for minute in minutes]
-
-    def any_of(*formats: str) -> str:
-        texts = {minute.strftime(form) for minute in minutes for form in formats}
-        return f"(?:{'|'.join(sorted(texts))})".replace(" ", f"{_SEPARATOR}*")
-
-    seconds = r"[0-5]\d(?:[._]?\d{3,9})?"
-    date = any_of("%Y %m %d", "%y %m %d", "%d %m %Y", "%m %d %Y")
-    day = any_of("%m %d", "%d %m", "%b %d", "%a %b %d")
-    date_and_time = f"(?:{date}|{day}){_SEPARATOR}*{any_of('%H %M')}(?:{_SEPARATOR}?{seconds})?"
-    time_alone = f"{any_of(f'%H{_SEPARATOR}%M{_SEPARATOR}')}{seconds}|{any_of('%H:%M')}"
-    hundreds = {str(int(minute.timestamp()) // 100) for minute in minutes}
-    unix_time = rf"(?:{'|'.join(sorted(hundreds))})\d\d(?:[._]?\d{{3,9}})?"
-    pattern = rf"(?<!\d)(?:{date_and_time}|{date}|{time_alone}|{unix_time})(?!\d)"
-    return [re.sub(pattern, "<time>", word) if may_have_time(word) else word for word in words]
 
 
 def describe_difference(mine: Launch, launches: Iterable[Launch], entrypoint: object, args: Iterable[object]) -> str:

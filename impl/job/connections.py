@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import threading
-from collections.abc import Sequence
 from contextlib import suppress
 
 from torch.distributed.elastic.rendezvous import (
@@ -23,7 +22,7 @@ from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, is_por
 from rallypoint.impl.job.progress import progress_logged
 from rallypoint.impl.job.standby import StandbyWatch
 from rallypoint.model.job.assignments import Address
-from rallypoint.model.job.fencing import choose_port
+from rallypoint.model.job.fencing import choose_liveness_ports, choose_port
 from rallypoint.model.job.machine.actions import (
     AgreeWhetherMixed,
     AwaitAddress,
@@ -79,7 +78,7 @@ class Connections:
         self._rendezvous = handler.rendezvous
         self._name = name
         self._worker_store: WorkerStore | None = None
-        self.liveness = LivenessSocket(_liveness_ports(handler.options.ports))
+        self.liveness = LivenessSocket(choose_liveness_ports(handler.options.ports))
         self.neighbour = LivenessWatcher("", 0, "")
         self.standby = StandbyWatch(self._rendezvous, rules, name)
 
@@ -192,8 +191,3 @@ class Connections:
 
         port = choose_port(action.opened, action.in_use, store.open_avoiding, is_here)
         return None if port is None else Address(host, port)
-
-
-def _liveness_ports(ports: Sequence[int]) -> Sequence[int]:
-    """Return the upper half of a range, from its end. The lower half stays free for the workers' stores."""
-    return (0,) if 0 in ports else ports[(len(ports) + 1) // 2 :][::-1]

@@ -27,11 +27,11 @@ from rallypoint.model.job import marks
 from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
-from rallypoint.model.job.fates import Fates, find_fates, infer_evidence
+from rallypoint.model.job.fates import Fates, call_roll, find_fates, infer_evidence, must_store_evidence
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.machine.values import SaveStatus
 from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import Member, Record, RollCall, roll_call
+from rallypoint.model.job.record import Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
 
 POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no notification tells of its changes.
@@ -137,12 +137,13 @@ class JobStore:
             self._store.compare_set(f"report/{ticket}", b"", report.encode())
 
     def mark_dead(self, ticket: str, *, is_proved: bool) -> None:
-        """Record that the process of this member is gone. A hint never replaces proof."""
+        """Record that the process of this member is gone."""
+        mark = marks.for_death(is_proved=is_proved)
         with _connection_errors():
-            if is_proved:
-                self._store.set(f"dead/{ticket}", marks.PROCESS_ENDED)
+            if marks.may_overwrite(mark):
+                self._store.set(f"dead/{ticket}", mark)
             else:
-                self._store.compare_set(f"dead/{ticket}", b"", marks.REFUSED)
+                self._store.compare_set(f"dead/{ticket}", b"", mark)
 
     def mark_stopped(self, ticket: str) -> None:
         """Record that the workers of this member have stopped, unless its process is known to have ended."""
@@ -166,7 +167,7 @@ class JobStore:
 
     def write_evidence(self, ticket: str, evidence: Evidence) -> None:
         """Write the evidence before the report that answers the roll call. No key means that the workers still run."""
-        if evidence != Evidence():
+        if must_store_evidence(evidence):
             with _connection_errors():
                 self._store.set(f"evidence/{ticket}", encode(evidence))
 
@@ -220,7 +221,7 @@ class JobStore:
         self._reports = reports | {
             it: value.decode(errors="replace") for it, value in zip(unknown, values, strict=True)
         }
-        return roll_call(roster.members, living, self._reports) if roster.members else None
+        return call_roll(roster, living, self._reports)
 
     def _read_many(self, keys: list[str]) -> list[bytes]:
         if not keys or not hasattr(self._store, "read_many"):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.impl.job.record import JobStore
-from rallypoint.model.job.assignments import LastRound
+from rallypoint.model.job.assignments import LastRound, find_absent, needs_roll_call
 from rallypoint.model.job.fates import NO_FATES, find_missing
 from rallypoint.model.job.machine.actions import (
     AskAsPyTorch,
@@ -66,7 +66,6 @@ from rallypoint.model.job.machine.events import (
     SaveStatusesRead,
 )
 from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import ACTIVE
 from rallypoint.model.job.roster import Roster
 
 
@@ -137,9 +136,8 @@ def _read_chosen_fields(read: ReadRound, job: JobStore, rendezvous: AnyRendezvou
 def _read_last_round(offers: Sequence[Offer], job: JobStore, rendezvous: AnyRendezvous) -> LastRound:
     record = job.read_record()
     roster, living = job.read_roster(record.round_id), rendezvous.living_nodes()
-    call = job.call_roll(roster, living) if record.phase in ACTIVE else None
-    present = {offer.member.node for offer in offers}
-    absent = [member for member in roster.members if member.node not in present]
+    call = job.call_roll(roster, living) if needs_roll_call(record) else None
+    absent = find_absent(roster, offers)
     return LastRound(record, roster, living, call, job.find_stopped(record, roster, offers), job.read_fates(absent))
 
 
@@ -160,7 +158,7 @@ def perform_on_run(action: RunAction, handler: AnyHandler) -> Event | None:
         case PostRefusal():
             rendezvous.post_refusal()
         case CloseRun(outcome):
-            if not rendezvous.is_closed() and not handler.end_job(outcome) and outcome:
+            if not rendezvous.is_closed() and not handler.end_job(outcome) and action.can_be_rejected:
                 return OutcomeRejected(outcome)
         case EndMixedJob(outcome):
             handler.end_job(outcome)

@@ -23,7 +23,7 @@ from rallypoint.impl.workers.startup.rallypoint_hook import (
     start,
 )
 from rallypoint.model.job.limits import Limits
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.workers.status import WorkerStatus, choose_programs
 
 ANSWER_TIMEOUT_S = 0.1
 STACKS_TIMEOUT_S = 0.5
@@ -208,6 +208,4 @@ class WorkerHooks:
                     sock.close()
 
     def _by_local_rank(self) -> dict[int, _Connection]:
-        """A wrapper script can run several Python programs. The one that communicates counts, or else the latest."""
-        ordered = sorted(self._connections, key=lambda each: each.is_open and bool(each.status.collectives))
-        return {each.local_rank: each for each in ordered if each.local_rank is not None}
+        return choose_programs(self._connections)

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import select
-import signal
 import subprocess
 import time
 from collections.abc import Collection, Iterator, Mapping
@@ -19,6 +18,8 @@ from rallypoint.impl.workers.fencing import Guard, KillOnAgentDeath
 from rallypoint.impl.workers.guard import GUARD_VARIABLE, ProcessFamily
 from rallypoint.impl.workers.hooks import WorkerHooks
 from rallypoint.impl.workers.startup.rallypoint_hook import END_SIGNAL, RELAY_BASE, RELAYED_SIGNALS
+from rallypoint.model.workers import descendants
+from rallypoint.model.workers.descendants import Delivery, Handlers, SignalHistory
 from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import Leftover
@@ -27,17 +28,19 @@ logger = logging.getLogger(__name__)
 
 DATA_LOADER_NAME = b"pt_data_worker"  # PyTorch names them so, after it has replaced their handler for SIGTERM.
 LISTING_INTERVAL_S = 1.0  # A list of all processes takes milliseconds.
-WORK_CPU_S = 0.2
 GPU_QUERY = ("nvidia-smi", "--query-compute-apps=pid", "--format=csv,noheader")
 GPU_QUERY_TIMEOUT_S = 5.0
 
 
-def _has_relay(process: guard.Process, number: int) -> bool:
-    return process.is_fork and procfs.catches(process.pid, number)
+def _describe(process: guard.Process) -> descendants.Process:
+    only_loads_data = process.name == DATA_LOADER_NAME
+    return descendants.Process(process.pid, process.parent, process.group, process.is_fork, only_loads_data)
 
 
-def _has_unshielded_handler(process: guard.Process) -> bool:
-    return process.is_fork and procfs.catches(process.pid, signal.SIGTERM) and not _has_relay(process, END_SIGNAL)
+def _deliver(delivery: Delivery) -> None:
+    send = guard.send_signal if delivery.includes_group else os.kill
+    with suppress(OSError):
+        send(delivery.pid, delivery.number)
 
 
 class WorkerProcesses:
@@ -50,10 +53,9 @@ class WorkerProcesses:
         self._descriptors: dict[int, int] = {}
         self._error_files: Mapping[int, str] = {}
         self._all_pids: frozenset[int] = frozenset()
-        self._signalled: set[int] = set()
-        self._shielded: set[int] = set()
+        self._history = SignalHistory()
+        self._handlers = Handlers(procfs.catches, {it: RELAY_BASE + it for it in RELAYED_SIGNALS}, END_SIGNAL)
         self._reaped_at = -math.inf
-        self._known: set[int] = set()
         self._survivors: set[int] = set()
         self._counts: list[Mapping[str, int]] = []
         self._families: dict[int, list[int]] = {}
@@ -124,51 +126,29 @@ class WorkerProcesses:
         worker = self._pids[local_rank]
         if spares_children:
             for pid in {worker, self._hooks.pid_of(local_rank) or worker}:
-                with suppress(OSError):
-                    os.kill(pid, number)
+                _deliver(Delivery(pid, number))
             return
-        everyone = list(guard.list_processes())
-        others = [it for it in everyone if it.group == worker != it.pid]
-        relayed = {it.pid for it in others if number in RELAYED_SIGNALS and _has_relay(it, RELAY_BASE + number)}
-        newly_signalled = {it.pid for it in others} - relayed - self._signalled
-        self._signalled |= newly_signalled
-        self._shielded |= relayed
-        self._known |= {it.pid for it in everyone if it.parent in newly_signalled}
-        if not relayed:
-            guard.send_signal(worker, number)
-            return
-        for pid in (worker, *(it.pid for it in others)):
-            with suppress(OSError):
-                os.kill(pid, RELAY_BASE + number if pid in relayed else number)
+        everyone = [_describe(process) for process in guard.list_processes()]
+        self._history, deliveries = descendants.signal_group(self._history, worker, number, everyone, self._handlers)
+        for delivery in deliveries:
+            _deliver(delivery)
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        leftovers, lacks_hook = [], len(self._hooks.pids()) < len(self._all_pids)
-        for process in self._reap_orphans():
-            if process.parent in self._signalled and process.pid not in self._known | self._shielded:
-                self._signalled.add(process.pid)  # A handler may have started it.
-            usage = procfs.read_usage([process.pid])
-            work = usage.written_bytes + int(usage.cpu_s / WORK_CPU_S)
-            is_loader = process.name == DATA_LOADER_NAME
-            leftovers.append(
-                Leftover(
-                    process.pid,
-                    process.is_fork,
-                    is_loader,
-                    process.pid in self._signalled,
-                    work,
-                    process.pid in self._shielded,
-                    lacks_hook and _has_unshielded_handler(process),
-                )
+        lacks_hook = len(self._hooks.pids()) < len(self._all_pids)
+        living = [_describe(process) for process in self._reap_orphans()]
+        self._history = descendants.note_leftovers(self._history, living)
+        return tuple(
+            descendants.describe_leftover(
+                self._history, process, procfs.read_usage([process.pid]), self._handlers, lacks_hook=lacks_hook
             )
-            self._known.add(process.pid)
-        return tuple(leftovers)
+            for process in living
+        )
 
     def terminate_leftover(self, pid: int) -> None:
-        self._signalled.add(pid)
-        process = guard.read_process(pid)
-        is_relayed = process is not None and process.name != DATA_LOADER_NAME and _has_relay(process, END_SIGNAL)
-        with suppress(OSError):
-            os.kill(pid, END_SIGNAL if is_relayed else signal.SIGTERM)
+        found = guard.read_process(pid)
+        process = None if found is None else _describe(found)
+        self._history, delivery = descendants.terminate_leftover(self._history, pid, process, self._handlers)
+        _deliver(delivery)
 
     def kill(self) -> None:
         if survivors := self._family.kill(set(self._pids.values())):

@@ -44,7 +44,7 @@ class LocalWorkers:
         self._signalled: set[int] = set()
         self._forewarned: set[int] = set()
         """The workers that have got the signal of a node that leaves."""
-        self._times_sent: Counter[str] = Counter()
+        self._times_sent: Counter[tuple[int, frozenset[int]]] = Counter()
         self._reported: set[int] = set()
         self._saving_at = -math.inf
         self._last = LastWorkers()
@@ -98,7 +98,7 @@ class LocalWorkers:
 
     def find_exit(self, exit_codes: Collection[int]) -> Failure | None:
         """Return the failure of the first worker that has ended with one of these codes, unless it was told to end."""
-        local_rank = next((rank for rank, code in self._failed_exits().items() if code in exit_codes), None)
+        local_rank = outcome.find_fatal_exit(self._failed_exits(), exit_codes)
         return None if local_rank is None else self._describe_exit(local_rank, self.processes.read_status())
 
     def is_saving(self) -> bool:
@@ -137,7 +137,7 @@ class LocalWorkers:
         devices = frozenset(status.device for status in self.processes.read_status().values() if status.device)
         self.processes.close()
         self._watch.close()
-        self._last = LastWorkers(time.monotonic(), devices, set(self.processes.exit_codes.values()) == {0})
+        self._last = LastWorkers(time.monotonic(), devices, outcome.have_exited_cleanly(self.processes.exit_codes))
 
     def why_devices_are_busy(self) -> str:
         """After ``close``, return what the next workers have to wait for, or ""."""
@@ -174,9 +174,7 @@ class LocalWorkers:
                     awaited = f"{self._name_ranks(cleaning_up)} to finish handling an exception"
                 elif running:
                     awaited = f"{self._name_ranks(running)} to end"
-                offer = (
-                    "; another Ctrl-C kills the workers" if stop.is_forwarded and stop.number == signal.SIGINT else ""
-                )
+                offer = "; another Ctrl-C kills the workers" if stop.can_be_forced else ""
                 tell(f"waiting up to {stop.timeout_s:g} s for {awaited}{offer}")
 
     def _failed_exits(self) -> dict[int, int]:
@@ -224,8 +222,9 @@ class LocalWorkers:
             for local_rank in local_ranks:
                 self.processes.send_signal(local_rank, number, spares_children=spares_children)
             line = f"sent {signal.Signals(number).name} to {self._name_ranks(local_ranks)}"
-            self._times_sent[line] += 1
-            count = self._times_sent[line]
+            sent = number, frozenset(local_ranks)
+            self._times_sent[sent] += 1
+            count = self._times_sent[sent]
             tell(line if count == 1 else f"{line} again ({count} times in all)", logging.WARNING)
 
     def _name_ranks(self, local_ranks: Collection[int]) -> str:

@@ -10,7 +10,6 @@ PLANTS = {
     "only_scripts_and_modules_of_torchruns_python_get_spares": "impl.agent.environment.spare_commands guard 1",
     "a_difference_between_commands_is_named_without_secrets": "impl.agent.launch.describe_difference guard 1",
     "a_relaunch_may_differ_only_in_its_time": "impl.agent.launch.describe_launch branches 1",
-    "only_the_time_of_the_launch_is_removed_from_a_command": "impl.agent.launch.remove_launch_time branches 1",
     "only_a_later_step_of_the_same_slurm_job_succeeds_a_closed_run": "impl.agent.launch.successor_run_id guard 1",
     "the_launch_line_has_what_the_user_has_given": "impl.agent.launch_line.read_launch_line guard 1",
     "only_an_error_in_parsing_the_options_gets_the_advice_on_lists": (
@@ -38,11 +37,11 @@ PLANTS = {
     "only_a_nodes_last_word_proves_its_end": "impl.job.liveness.LivenessWatcher.descriptor branches 1",
     "a_problem_is_raised_as_the_error_that_it_came_from": "impl.job.problems.Problems.from_error guard 1",
     "a_waiting_node_logs_each_change_and_reminds_at_growing_intervals": "impl.job.progress.progress_logged guard 1",
-    "a_hint_of_a_death_never_counts_as_proof_or_replaces_it": "impl.job.record.JobStore.mark_dead branches 1",
+    "a_hint_of_a_death_never_counts_as_proof_or_replaces_it": "job.marks.may_overwrite comparison 1",
     "the_record_is_replaced_only_by_a_node_that_knows_its_latest_version": (
         "impl.job.record.JobStore.read_record branches 1"
     ),
-    "what_a_member_has_stored_is_read_back_until_it_is_deleted": "impl.job.record.JobStore.write_evidence guard 1",
+    "what_a_member_has_stored_is_read_back_until_it_is_deleted": "job.fates.must_store_evidence comparison 1",
     "a_trace_has_each_new_event_and_never_ends_the_job": "impl.job.trace.open_trace_file guard 1",
     "an_error_keeps_its_symptom_whatever_its_handler_raises": "impl.workers.failures.read_symptom guard 3",
     "the_exceptions_of_a_traceback_are_found_last_first": "impl.workers.failures.status_from_traceback constant 1",
@@ -63,15 +62,13 @@ PLANTS = {
         "impl.workers.hooks._Connection._read_line branches 3"
     ),
     "the_agent_keeps_the_last_answer_however_the_lines_arrive": "impl.workers.hooks._Connection._read_line constant 3",
-    "the_program_that_communicates_counts_or_else_the_latest": "impl.workers.hooks._Connection.receive guard 1",
+    "the_program_that_communicates_counts_or_else_the_latest": "workers.status.choose_programs and-or 1",
     "no_round_overwrites_the_logs_of_another": "impl.workers.log_folders.LogFolders.remember guard 1",
     "the_agent_adopts_orphans_while_any_round_runs": "impl.workers.orphans.stop_adopting constant 1",
     "the_next_round_waits_for_the_workers_that_the_gpu_lists": (
         "impl.workers.processes.WorkerProcesses.find_device_holders guard 1"
     ),
-    "a_process_that_a_handler_starts_gets_no_signal_of_its_own": (
-        "impl.workers.processes.WorkerProcesses.list_leftovers guard 1"
-    ),
+    "a_process_that_a_handler_starts_gets_no_signal_of_its_own": "workers.descendants.note_leftovers guard 1",
     "work_is_counted_for_the_process_and_the_thread_that_do_it": (
         "impl.workers.processes.WorkerProcesses.read_samples guard 1"
     ),
@@ -79,7 +76,7 @@ PLANTS = {
         "impl.workers.processes.WorkerProcesses.send_signal guard 1"
     ),
     "every_exit_is_seen_with_its_code_and_left_for_pytorch": "impl.workers.processes.WorkerProcesses.wait constant 2",
-    "without_a_hook_the_whole_group_gets_the_signal": "impl.workers.processes._has_unshielded_handler not 1",
+    "without_a_hook_the_whole_group_gets_the_signal": "workers.descendants.describe_leftover not 1",
     "only_regular_files_that_are_open_for_writing_are_listed": "impl.workers.procfs.list_written_files guard 1",
     "a_process_is_described_truly_whatever_its_name": "impl.workers.procfs.read_usage constant 2",
     "a_changed_script_does_not_get_the_imports_of_the_old_one": "impl.workers.spares.Spares._begin_round guard 1",
@@ -110,7 +107,7 @@ PLANTS = {
         "impl.workers.startup.rallypoint_spare.Preload.warn_of_late_variables guard 1"
     ),
     "a_stop_logs_the_stacks_and_whom_it_waits_for": "workers.outcome.choose_stacks branches 1",
-    "the_next_workers_wait_for_npus_only_after_a_failure": "impl.workers.workers.LocalWorkers.close comparison 1",
+    "the_next_workers_wait_for_npus_only_after_a_failure": "workers.outcome.have_exited_cleanly comparison 1",
     "a_failed_worker_is_logged_once_and_reported_unless_the_guard_has_struck": (
         "workers.outcome.sum_up_evidence guard 1"
     ),
@@ -131,6 +128,9 @@ PLANTS = {
     "a_completed_collective_is_progress_and_silence_is_no_wait": "workers.status.find_posture guard 2",
     "work_counts_above_its_rate_unless_it_is_only_a_wait_that_spins": "workers.status.follow not 1",
     "workers_get_the_signal_of_their_agent_or_else_a_handled_one_of_a_peer": "workers.stopping.plan_stop branches 1",
+    "only_a_fork_that_catches_the_relay_is_shielded": "workers.descendants.signal_group not 1",
+    "only_a_child_that_is_started_after_the_signal_counts_as_signalled": "workers.descendants.note_leftovers and-or 1",
+    "a_leftover_is_ended_by_the_relay_unless_it_loads_data": "workers.descendants.terminate_leftover not 1",
     "a_second_ctrl_c_kills_once_the_log_has_offered_it": "workers.stopping.step_stop guard 1",
     "a_worker_that_cleans_up_gets_its_signal_after_nine_tenths": "workers.stopping.step_stop guard 3",
     "a_leftover_gets_sigterm_when_the_manual_says": "workers.stopping.step_stop guard 7",

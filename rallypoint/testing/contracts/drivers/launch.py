@@ -11,7 +11,6 @@ import time
 from collections import namedtuple
 from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
-from datetime import datetime, timedelta, timezone
 from functools import partial
 from io import StringIO
 from types import SimpleNamespace
@@ -29,7 +28,6 @@ from rallypoint.testing.contracts.contract import for_all
 from rallypoint.testing.contracts.drivers.isolation import isolated
 
 _T = TypeVar("_T")
-NOW = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))
 
 
 def _call_under_torchrun(function: Callable[[], _T], args: object, module: str = "torch.distributed.run") -> _T:
@@ -72,18 +70,6 @@ def the_launch_line_has_what_the_user_has_given(
         del os.environ[name]
     master = f"{'[::1]' if host == '::1' else args.master_addr}:{args.master_port}" if host or port is not None else ""
     assert line == (None if port in (-1, 65536) else (master, port, None if endpoint and not rank else rank))
-
-
-@for_all(
-    form=["%H.%M.%S", "%H:%M", "%Y%m%d_%H%M%S", "%F", "%FT%T", "unix", "%b%d_%H-%M-%S", "%m%d-%H%M", "%y%m%d%H%M%S.%f"],
-    age=[timedelta(0), timedelta(minutes=15), timedelta(days=3, minutes=16)],
-)
-def only_the_time_of_the_launch_is_removed_from_a_command(form: str, age: timedelta, is_utc: bool) -> None:
-    moment = (NOW - age).astimezone(timezone.utc if is_utc else NOW.tzinfo)
-    text = str(int(moment.timestamp())) if form == "unix" else moment.strftime(form)
-    kept = ["train", "--seed=2359", "--steps=235941", "--day=2030-01-01"]
-    words = launch.remove_launch_time([*kept, f"--dir=run_{text}/logs"], NOW)
-    assert words == [*kept, f"--dir=run_{text if age.days else '<time>'}/logs"]
 
 
 @for_all(name=["stage1", "stage2"])

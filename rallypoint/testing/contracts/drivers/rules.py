@@ -18,12 +18,14 @@ from rallypoint.model.job.evidence import (
     Failure,
 )
 from rallypoint.model.job.machine.values import Sequel, StopOrder
-from rallypoint.model.workers import devices, failures, hangs, imports, outcome, saves, status, stopping
+from rallypoint.model.workers import descendants, devices, failures, hangs, imports, outcome, saves, status, stopping
+from rallypoint.model.workers.descendants import Delivery, Handlers, Process, SignalHistory
 from rallypoint.model.workers.failures import Symptom
 from rallypoint.model.workers.status import Sample, Track, Usage, WorkerStatus
 from rallypoint.model.workers.stopping import SIGINT, SIGKILL, SIGTERM, Leftover, LivingWorker, Stop, StopState, Survey
 from rallypoint.testing.contracts.contract import for_all
 
+RELAY, END_RELAY = 55, 56
 TRAINING = WorkerStatus(collectives={"0": 50}, uses_torch=True)
 POSTURES = {
     WAITING: TRAINING._replace(is_in_collective=True),
@@ -335,3 +337,41 @@ def a_full_list_of_imports_takes_no_further_module(room: int) -> None:
     known = dict.fromkeys(map("m{}".format, range(imports.MAX_ENTRIES - room)), "")
     entries = imports.extend_imports(known, b"new /lib\nm0 /moved\n")
     assert (len(entries), entries["m0"]) == (imports.MAX_ENTRIES, "/moved")
+
+
+def _catching(*numbers: int) -> Handlers:
+    return Handlers(lambda _, number: number in numbers, {SIGTERM: RELAY}, END_RELAY)
+
+
+@for_all(number=[SIGTERM, SIGKILL], caught=[SIGTERM, RELAY])
+def only_a_fork_that_catches_the_relay_is_shielded(number: int, caught: int, is_fork: bool) -> None:
+    """The worker 1 has the children 2 and 3 in its group, and the child 4 outside it."""
+    everyone = Process(1, 0, 1, is_fork), Process(2, 1, 1, is_fork), Process(3, 1, 1), Process(4, 1, 4, is_fork)
+    history, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, _catching(caught))
+    if is_fork and (number, caught) == (SIGTERM, RELAY):
+        assert deliveries == (Delivery(1, number), Delivery(2, RELAY), Delivery(3, number))
+        assert (set(history.signalled), set(history.shielded)) == ({3}, {2})
+    else:
+        assert deliveries == (Delivery(1, number, includes_group=True),)
+        assert (set(history.signalled), set(history.shielded)) == ({2, 3}, set())
+
+
+@for_all()
+def only_a_child_that_is_started_after_the_signal_counts_as_signalled(is_new: bool, is_repeated: bool) -> None:
+    parent, child, grandchild = Process(2, 1, 1), Process(3, 2, 3), Process(4, 3, 3)
+    before = [parent] if is_new else [parent, child]
+    history, _ = descendants.signal_group(SignalHistory(), 1, SIGTERM, before, _catching())
+    if is_repeated:
+        history, _ = descendants.signal_group(history, 1, SIGTERM, [parent, child], _catching())
+    assert descendants.note_leftovers(history, [parent, child, grandchild]).signalled == ({2, 3, 4} if is_new else {2})
+
+
+@for_all(kind=["fork", "loader", "program"])
+def a_leftover_is_ended_by_the_relay_unless_it_loads_data(kind: str, has_relay: bool, lacks_hook: bool) -> None:
+    process = Process(2, 1, 1, is_fork=kind != "program", only_loads_data=kind == "loader")
+    handlers = _catching(SIGTERM, END_RELAY) if has_relay else _catching(SIGTERM)
+    history, delivery = descendants.terminate_leftover(SignalHistory(), 2, process, handlers)
+    assert delivery == Delivery(2, END_RELAY if kind == "fork" and has_relay else SIGTERM)
+    leftover = descendants.describe_leftover(history, process, Usage(), handlers, lacks_hook=lacks_hook)
+    assert leftover.was_signalled
+    assert leftover.may_run_inherited_handler == (lacks_hook and process.is_fork and not has_relay)

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.job import codec, identity, limits
 from rallypoint.model.job.events import Began
 from rallypoint.model.job.identity import Launch
+from rallypoint.model.job.launch_time import remove_launch_time
 from rallypoint.model.job.machine import actions as do
 from rallypoint.model.job.machine import events, life, phases, recording
 from rallypoint.model.job.machine.state import Ready
 from rallypoint.model.job.machine.values import Link
-from rallypoint.model.job.record import Member
+from rallypoint.model.job.record import Label, Member
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 from rallypoint.testing.contracts.contract import for_all
 from rallypoint.testing.contracts.job.scripted import LIMITS, MEMBER_IDS, OUTAGE, RECORD, ROSTER, make_node
+
+NOW = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))
 
 
 @for_all(low=range(4), high=range(1, 5), unit=(0, 1, 2))
@@ -117,3 +121,22 @@ def only_a_poll_that_changes_nothing_is_left_out_of_a_trace(action: do.Action, h
     last = Ready(phases.Joining(), make_node())
     ready = Ready(phases.Joining(attempts=int(has_changed)), last.node, (action,))
     assert recording.is_idle_poll(last, ready) == (action != do.ReadRecord() and not has_changed)
+
+
+@for_all(hostname=("gpu1", "[fd00::1]", "[1]", "rack[a]"), pid=("", "7"))
+def a_label_is_stored_as_all_releases_do(hostname: str, pid: str) -> None:
+    stored = Label(hostname, pid).encode()
+    assert stored == (f"{hostname}[7]" if pid else hostname)
+    assert Label.decode(stored) == (hostname, pid)
+
+
+@for_all(
+    form=["%H.%M.%S", "%H:%M", "%Y%m%d_%H%M%S", "%F", "%FT%T", "unix", "%b%d_%H-%M-%S", "%m%d-%H%M", "%y%m%d%H%M%S.%f"],
+    age=[timedelta(0), timedelta(minutes=15), timedelta(days=3, minutes=16)],
+)
+def only_the_time_of_the_launch_is_removed_from_a_command(form: str, age: timedelta, is_utc: bool) -> None:
+    moment = (NOW - age).astimezone(timezone.utc if is_utc else NOW.tzinfo)
+    text = str(int(moment.timestamp())) if form == "unix" else moment.strftime(form)
+    kept = ["train", "--seed=2359", "--steps=235941", "--day=2030-01-01"]
+    words = remove_launch_time([*kept, f"--dir=run_{text}/logs"], NOW)
+    assert words == [*kept, f"--dir=run_{text if age.days else '<time>'}/logs"]

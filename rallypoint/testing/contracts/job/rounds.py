@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Any
 
-from rallypoint.model.job import FAILED, SUCCEEDED, admission, fencing, losses, node, planning, ranks
+from rallypoint.model.job import FAILED, SUCCEEDED, admission, fencing, losses, marks, node, planning, ranks
 from rallypoint.model.job.admission import Arrivals, LastCall
 from rallypoint.model.job.assignments import (
     Application,
@@ -14,9 +14,10 @@ from rallypoint.model.job.assignments import (
     LastRound,
     assign,
     complete_plan,
+    find_absent,
     with_distinct_labels,
 )
-from rallypoint.model.job.fates import Fates
+from rallypoint.model.job.fates import Fates, call_roll
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.node import Node, Observation
 from rallypoint.model.job.planning import BENCH, EXIT, REFUSE, RESUME, RETRY, START
@@ -419,3 +420,29 @@ def healthy_workers_restart_only_for_a_whole_unit(unit: int, newcomers: int) -> 
     call = roll_call(members, {*MEMBER_IDS, "id-d", *"wxyz"[:newcomers]}, {})
     assert rules.would_grow(call) == (newcomers >= unit)
     assert rules.regrouping(RECORD, call).expected == (4 if unit == 1 else 4 + newcomers)
+
+
+@for_all(size=(0, 1, 2))
+def a_deleted_roster_has_no_roll_call(size: int) -> None:
+    assert (call_roll(Roster(MEMBERS[:size]), MEMBER_IDS, {}) is None) == (size == 0)
+
+
+@for_all(back=range(3))
+def a_member_that_is_back_with_a_new_ticket_is_not_absent(back: int) -> None:
+    stranger = newcomer("x", MEMBERS[-1].label)
+    offers = [stranger._replace(member=member._replace(ticket="new")) for member in MEMBERS[:back]]
+    assert find_absent(Roster(MEMBERS), [*offers, stranger]) == list(MEMBERS[back:])
+
+
+@for_all(count=range(1, 6))
+def liveness_sockets_leave_half_of_the_ports_to_the_workers(count: int) -> None:
+    ports = range(100, 100 + count)
+    assert list(fencing.choose_liveness_ports(ports)) == sorted(ports, reverse=True)[: count // 2]
+    assert list(fencing.choose_liveness_ports([0])) == [0]
+
+
+@for_all()
+def only_proof_of_a_death_overwrites_a_mark(is_proved: bool) -> None:
+    mark = marks.for_death(is_proved=is_proved)
+    assert marks.suggests_death(mark)
+    assert marks.may_overwrite(mark) == marks.proves_stop(mark) == is_proved
