@@ -64,8 +64,8 @@ def _is_one_hang_of_host(history: History, incidents: Sequence[Incident]) -> boo
 
 
 def _silence(history: History, training: Training) -> Fault | None:
-    """Return the first lasting fault, if it can cost a heartbeat."""
-    for _, fault in training.lasting[:1]:
+    """Return the first lasting fault that can cost a heartbeat."""
+    for _, fault in training.lasting:
         is_harmless = fault.kind in (FaultKind.STORE_SLOW, FaultKind.REJECT_LIVENESS)
         if fault.seconds > history.heartbeat_timeout_s / 5 and not is_harmless:
             return fault
@@ -98,12 +98,12 @@ def outages_added_up(history: History, training: Training) -> bool:
 
 @excuse("guides/jobs.md#ranks", "slow store")
 def members_joined_again_on_a_slow_store(history: History, training: Training) -> bool:
-    return _has_kind(training.lasting[:1], FaultKind.STORE_SLOW) and history.has_bench(training.group)
+    return _has_kind(training.lasting, FaultKind.STORE_SLOW) and history.has_bench(training.group)
 
 
 @excuse("guides/jobs.md#how-a-lost-node-is-noticed", "no answer")
 def member_was_refused_and_silent(history: History, training: Training) -> bool:
-    return _has_kind(training.lasting[:1], FaultKind.REJECT)
+    return _has_kind(training.lasting, FaultKind.REJECT)
 
 
 @excuse("guides/jobs.md#when-the-store-is-unreachable", "outage_timeout")
