@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import Sequence
@@ -84,6 +85,7 @@ def command(
     The exit code is 0 only if every check holds. A check that cannot run on this machine is "not checked", and makes
     the exit code 1. Use --only to leave its part out.
     """
+    gc.freeze()  # Otherwise the model's searches make the garbage collector walk through torch again and again.
     console = wide_console()
     parts = {name: part for name, part in PARTS.items() if name in only or not only}
     tools = {tool: version for part in parts.values() for tool, version in part.find_tools().items()}

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from rallypoint.cli.check.rows import Checked, Row, checking
 from rallypoint.cli.check.summary import MEETING
 from rallypoint.cli.shared import spaces
+from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import of_module
@@ -29,7 +30,8 @@ def check_proof(name: str) -> Checked:
     subject = MEETING if name == "meeting" else of_module(proof.PROOFS[name]).title
     try:
         module = proof.load(name)
-        obligations = list(proof.prove(module))
+        with lasting_objects():  # A proof keeps most of its terms to the end.
+            obligations = list(proof.prove(module))
     except UnusableError as error:
         what = f"{proof.PROOFS[name]} keeps its properties in every step"
         return Checked([Row("proof", what, "", HARNESS_FAILED, time.monotonic() - started, str(error), subject)])

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
+import gc
 import json
 import os
 import signal
@@ -85,9 +86,12 @@ def _connect(address: str) -> socket.socket:
 
 def torch_group(rank: int, device: str) -> Callable[[int], int]:
     """Form a group with gloo or hccl, and return a collective that gives everyone the sum of all numbers."""
+    gc.disable()  # Collecting among torch's objects, now and at the exit, would take a quarter of a short job's time.
     import torch
     import torch.distributed as dist
 
+    gc.freeze()
+    gc.enable()
     if device == "npu":
         from rallypoint.npu.worker import select_device
 

@@ -226,7 +226,9 @@ def _run_spawned(descriptor: int) -> None:
         return main(pipe)
 
     os.set_inheritable(descriptor, False)
-    sys.exit(_run(load_and_run, Connection(descriptor)))
+    exit_code = _run(load_and_run, Connection(descriptor))
+    gc.freeze()  # Python's last collections would keep the parent waiting, for seconds after a proof.
+    sys.exit(exit_code)
 
 
 def _run(main: Main, pipe: Connection) -> int:
