@@ -5,13 +5,18 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from rallypoint.cli.check.rows import Checked, Row
+from rallypoint.cli.check.rows import Checked, Row, join
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import JOB
 from rallypoint.testing.contracts import CONTRACTS, drivers
 from rallypoint.testing.contracts.contract import Contract
 
 CASES_PER_EXAMPLE = 5
+
+
+def check_all_contracts(examples: int, seed: int) -> Checked:
+    """In this order, the forks of the drivers' contracts inherit what hypothesis prepares on its first use."""
+    return join([check_contracts(examples, seed), check_driver_contracts(examples, seed)])
 
 
 def check_contracts(examples: int, seed: int) -> Checked:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from rallypoint.cli.check.contracts import check_contracts, check_driver_contracts
+from rallypoint.cli.check.contracts import check_all_contracts
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.formal import check_model, check_tla
 from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
@@ -97,9 +97,7 @@ def _plan_simulation(options: Options) -> Iterator[Task]:
         run = partial(check_simulation, backends_of_task, options.examples, options.seed)
         name = f"simulated jobs on {' and '.join(backends_of_task)}"
         yield Task(name, run, "simulation", JOB.title, needs_torch=True)
-    yield Task("contracts", partial(check_contracts, options.examples, options.seed), "simulation", JOB.title)
-    run = partial(check_driver_contracts, options.examples, options.seed)
-    yield Task("contracts of the drivers", run, "simulation", JOB.title)
+    yield Task("contracts", partial(check_all_contracts, options.examples, options.seed), "simulation", JOB.title)
 
 
 def is_left_to_model(config: Config) -> bool:
