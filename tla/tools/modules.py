@@ -29,6 +29,12 @@ def settable(text: str) -> tuple[str, ...]:
     return (*declared(text), *re.findall(r"^(\w+) == (?:0|FALSE) *$", text, re.M))
 
 
+@cache
+def _needed_modules(text: str) -> tuple[str, ...]:
+    lists = re.findall(r"(?:EXTENDS|INSTANCE) (\w+(?:, *\w+)*)", uncommented(text))
+    return tuple(name.strip() for names in lists for name in names.split(","))
+
+
 def read_source(file: Path) -> str:
     """Return the text of a module or of a cfg file. Raises UnusableError."""
     try:
@@ -44,9 +50,8 @@ def sources(folder: Path, module: str) -> dict[str, str]:
         return {}
     text = read_source(file)
     found: dict[str, str] = {}
-    for names in re.findall(r"(?:EXTENDS|INSTANCE) (\w+(?:, *\w+)*)", uncommented(text)):
-        for name in names.split(","):
-            found |= sources(folder, name.strip())
+    for name in _needed_modules(text):
+        found |= sources(folder, name)
     return found | {module: text}
 
 

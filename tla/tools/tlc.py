@@ -23,7 +23,7 @@ from typing import TypeAlias
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.graph import Graph, read_dot
 from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, read_version, with_transitions
-from rallypoint.tla.tools.toolchain import Jar, Java, class_archive, find_jar, find_java
+from rallypoint.tla.tools.toolchain import Jar, Java, archive_options, find_jar, find_java
 from rallypoint.tla.tools.values import UnreadableError
 
 _FINGERPRINT_POLYNOMIAL = "7"  # fixed, so that two runs give the same node ids and the same order
@@ -31,7 +31,6 @@ _SMALL = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g", "-Xmn32m")
 _LARGE = ("-XX:+UseParallelGC", "-XX:MaxRAMPercentage=50")
 _STACK = "-Xss64m"  # a recorded run of 48 workers needs more than Java's 1 MB
 _NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # a killed JVM would leave them behind
-_IGNORE_BAD_ARCHIVE = ("-XX:+VerifySharedSpaces", "-Xlog:disable")  # else Java crashes on damage, and warns of a misfit
 _NO_FLIGHT_RECORDER = "-Djfr.unsupported.vm=true"  # registering TLC's events for it takes a tenth of a short run
 _SPEAK_ENGLISH = ("-Duser.language=en", "-Duser.country=US", "-Dfile.encoding=UTF-8")
 
@@ -196,8 +195,7 @@ class _Run:
         """A JVM. ``temporary``: where its files go, below our place."""
         (self._place / temporary).mkdir()
         settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, _NO_FLIGHT_RECORDER, *_SPEAK_ENGLISH]
-        if (archive := class_archive(self._java, self._jar)).is_file():
-            settings += [f"-XX:SharedArchiveFile={archive}", *_IGNORE_BAD_ARCHIVE]
+        settings += archive_options(self._java, self._jar)
         settings.append(_without_statistics(self._place / temporary))
         places = [f"-Djava.io.tmpdir={self._place / temporary}", "-cp", str(self._jar.path)]
         return subprocess.Popen(

@@ -117,9 +117,12 @@ _TOKEN = r"""
         | << | >> | \|-> | :> | @@ | \.\. | [\[\]{}(),]
         | \S  # nothing that a value may hold: refused where it turns up
     """
-_TOKENS = re.compile(_TOKEN, re.VERBOSE | re.ASCII)
-_RECORDS_AND_TOKENS = re.compile(r'\[ [^\[\]"]* (?: "[^"\\\[\]]*" [^\[\]"]* )* \] |' + _TOKEN, re.VERBOSE | re.ASCII)
-"""Takes a record that holds no other record as one token: few such texts come again and again, and are read once."""
+_STRING = r'"[^"\\\[\]]*"'
+_FLAT_RECORD = rf'\[ [^\[\]"]* (?: {_STRING} [^\[\]"]* )* \]'
+_RECORD = rf'\[ [^\[\]"]* (?: (?: {_STRING} | {_FLAT_RECORD} ) [^\[\]"]* )* \]'
+_RECORDS_AND_TOKENS = re.compile(f"{_RECORD} | {_TOKEN}", re.VERBOSE | re.ASCII)
+"""Takes a record of up to two levels as one token: few such texts come again and again, and each is read once."""
+_TOKENS_OF_RECORD = re.compile(rf"^\[ | {_FLAT_RECORD} | {_TOKEN}", re.VERBOSE | re.ASCII)
 _TRUTH = {"TRUE": True, "FALSE": False}
 _END = ""
 
@@ -133,7 +136,7 @@ class UnreadableError(ValueError):
 
 @lru_cache(maxsize=1 << 16)
 def _parse_record(text: str) -> Value:
-    return parse(text, _TOKENS)
+    return parse(text, _TOKENS_OF_RECORD)
 
 
 def parse(text: str, tokens: re.Pattern[str] = _RECORDS_AND_TOKENS) -> Value:

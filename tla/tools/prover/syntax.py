@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 from xml.etree.ElementTree import Element
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.tools.toolchain import find_jar, find_java
+from rallypoint.tla.tools.toolchain import archive_options, find_jar, find_java
 
 PARSER_TIMEOUT_S = 300
 STANDARD_MODULES = frozenset({"Naturals", "Integers", "Sequences", "FiniteSets", "TLC", "Bags", "Reals", "ProofTypes"})
@@ -188,11 +188,13 @@ def _is_other(node: Element) -> bool:
 
 
 def _parse(path: Path) -> Element:
-    java = [str(find_java().path), "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(find_jar().path)]
+    java, jar = find_java(), find_jar()
+    options = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *archive_options(java, jar)]
+    jvm = [str(java.path), *options, "-cp", str(jar.path)]
     try:
         # SANY unpacks the standard modules into Java's temporary folder, so two parsers must not share one.
         with tempfile.TemporaryDirectory(prefix="rallypoint-sany-") as folder:
-            command = [*java, f"-Djava.io.tmpdir={folder}", "tla2sany.xml.XMLExporter", "-o", path.name]
+            command = [*jvm, f"-Djava.io.tmpdir={folder}", "tla2sany.xml.XMLExporter", "-o", path.name]
             done = subprocess.run(
                 command, cwd=path.parent, capture_output=True, text=True, timeout=PARSER_TIMEOUT_S, check=False
             )

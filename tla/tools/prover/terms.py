@@ -14,7 +14,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 
-class Sort(Enum):
+class Sort(str, Enum):  # A plain Enum is slow to hash.
     INT = "Int"
     BOOL = "Bool"
     TEXT = "Text"
@@ -82,13 +82,14 @@ _serial = count()
 
 
 def _make(op: str, sort: Sort, args: tuple[Term, ...] = (), data: object = None) -> Term:
-    key = (op, sort.name, args, data)
+    key = (op, sort, args, data)
     term = _interned.get(key)
     if term is None:
         term = _interned[key] = Term(op, sort, args, data)
     return term
 
 
+@lru_cache(maxsize=None, typed=True)
 def literal(value: bool | int | str) -> Term:
     return _make("literal", {bool: Sort.BOOL, int: Sort.INT, str: Sort.TEXT}[type(value)], data=value)
 
