@@ -37,6 +37,7 @@ os.environ.pop("COLUMNS", None)  # pytest-xdist's processes have one: what is pr
 
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls, find_free_port
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.live.processes.etcd_runtime import economize_etcd
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.live.processes.network import NoNetworkError
 from rallypoint.live.proxies.proxy import FaultProxy
@@ -52,8 +53,11 @@ left_out: dict[str, Counter[str]] = {"tests": Counter(), "whole files": Counter(
 RUN = "quick" if "ci" in TOO_LONG else "ci"
 
 # hypothesis mixes the literals of all imported modules into its examples. With a fixed seed, these would still depend
-# on the tests that the same process has run before.
-providers.HypothesisProvider._local_constants = providers.Constants()
+# on the tests that the same process has run before. And each process would spend seconds on parsing those modules.
+providers._get_local_constants = providers.Constants
+
+if RUN == "quick":
+    economize_etcd()
 
 for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
     settings.register_profile(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rallypoint.live.processes.etcd_runtime import economize_etcd
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 
@@ -89,7 +90,8 @@ def join(parts: Sequence[Checked]) -> Checked:
 
 def run_part(part: Callable[[], Checked]) -> Checked | tuple[str, str, str]:
     """Run a part in its own process. An UnusableError comes back as its three texts, for the command to raise."""
-    gc.set_threshold(100_000)  # At Python's default, the garbage collector takes a seventh of a proof's time.
+    gc.set_threshold(100_000)  # At Python's default, the garbage collector takes up to a seventh of the time.
+    economize_etcd()
     try:
         return part()
     except UnusableError as error:
