@@ -176,6 +176,7 @@ def test_hypothesis_leaves_nothing_where_the_command_was_given(tmp_path: Path) -
     assert not (tmp_path / ".hypothesis").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "code",
     [

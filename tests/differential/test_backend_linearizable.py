@@ -97,6 +97,7 @@ def played(server: EtcdServer, clients: int, seed: int, faults: list[tuple], cut
     return [call for player in players for call in player.history]
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(3600)
 def test_concurrent_clients_on_a_bad_network(etcd_server: EtcdServer) -> None:
     seen: list[Call] = []

@@ -193,6 +193,7 @@ def test_a_late_worker_is_let_in(run: Run, order: tuple[str, ...]) -> None:
     assert int(results[0][0]) > int(first)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_version_with_a_lost_member_is_destroyed_by_the_other(run: Run, order: tuple[str, ...]) -> None:
     (lost,), results = run.meet(order[:1], 1, 2)
@@ -231,6 +232,7 @@ def test_a_member_of_ours_that_leaves_is_replaced_at_once(run: Run, order: tuple
     agree(results, 2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_run_is_continued_by_the_other(run: Run, order: tuple[str, ...]) -> None:
     run.keep_alive = KEEP_ALIVE
@@ -254,6 +256,7 @@ def test_extra_data_is_shared(run: Run, order: tuple[str, ...]) -> None:
     assert [load(first, "b"), load(second, "a")] == ["2", "1"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
 def test_a_member_that_meets_again_is_noticed_by_the_other(run: Run, order: tuple[str, ...]) -> None:
     """The first one's workers have failed; the second one's are healthy, and its agent only asks for the count."""
@@ -283,6 +286,7 @@ def test_a_final_version_that_upstream_has_not_confirmed_is_void(run: Run) -> No
     assert result(Attempt(run.worker(OURS, 1, 1)._rdzv_impl.rendezvous_barrier)) == (str(number), 0, 1)
 
 
+@pytest.mark.ci
 def test_a_participant_of_upstream_that_never_confirms_is_not_waited_for(run: Run) -> None:
     """It has joined, which leaves no lease, and died."""
     first = run.worker(OURS, 2, 2, frozen_ttl=2)

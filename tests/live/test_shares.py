@@ -63,6 +63,7 @@ def test_a_share_that_crashes_has_the_time_to_say_why(capfd: pytest.CaptureFixtu
     assert "Slow: the reason" in capfd.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_share_that_stands_still_is_told_and_interrupted(tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match="a share of the run stands still"):
         list(run_in_processes(eval, [_endless(tmp_path)], 3.0))
@@ -86,6 +87,7 @@ def test_if_the_reader_stops_no_share_goes_on_and_none_begins(tmp_path: Path) ->
     assert not any(map(_lives, _begun(tmp_path)))
 
 
+@pytest.mark.ci
 def test_if_the_reader_is_killed_no_share_goes_on(tmp_path: Path) -> None:
     code = f"from rallypoint.live.processes.parallel import played; list(played(eval, [{_endless(tmp_path)!r}]))"
     with subprocess.Popen([sys.executable, "-c", code]) as reader:

@@ -132,6 +132,7 @@ def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPa
         assert words in result.failure
 
 
+@pytest.mark.ci
 def test_a_worker_that_does_not_notice_time_is_a_difference(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.IMPL", "no such module")  # the real clock
     result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 30)

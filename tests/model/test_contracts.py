@@ -21,7 +21,13 @@ EXAMPLES_IN_CI = 150
 CROSSHAIR_BUDGET_S = 10.0  # of the processor, for each protocol
 LEAST_TRIED = 5  # contracts of each protocol, however slow the processor is
 
-EVERY_CONTRACT = [pytest.param(it, id=f"{protocol} {it.name}") for protocol, some in CONTRACTS.items() for it in some]
+DRAWN_BY_CHECK = {it.check for it in (*CONTRACTS["job"], *CONTRACTS["workers"]) if it.choices is None}
+"""``rallypoint check`` draws more cases for these than a quick run would."""
+EVERY_CONTRACT = [
+    pytest.param(it, id=f"{protocol} {it.name}", marks=[pytest.mark.ci] if it.check in DRAWN_BY_CHECK else [])
+    for protocol, some in CONTRACTS.items()
+    for it in some
+]
 EVERY_PLANT = [
     pytest.param(plant, contract, id=plant.id)
     for protocol, plants in PLANTS.items()

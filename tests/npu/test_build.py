@@ -72,6 +72,7 @@ def test_a_build_that_another_process_holds_up_is_named(cache: Path, monkeypatch
         cann.find_cann(2)
 
 
+@pytest.mark.ci
 def test_a_cache_that_cannot_be_written_is_named(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = cache / "file"
     file.touch()

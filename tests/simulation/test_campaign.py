@@ -13,7 +13,7 @@ from rallypoint.testing.simulation.loader import PACKAGE
     ("backend", "shape", "jobs"),
     [
         ("rallypoint-c10d", "simple", 10),
-        ("rallypoint-etcd3", "simple", 10),
+        pytest.param("rallypoint-etcd3", "simple", 10, marks=pytest.mark.ci),
         pytest.param("rallypoint-c10d", "simple", 130, marks=pytest.mark.ci),
         pytest.param("rallypoint-c10d", "small", 30, marks=pytest.mark.ci),
         pytest.param("rallypoint-etcd3", "simple", 30, marks=pytest.mark.ci),

@@ -7,6 +7,7 @@ from hypothesis import settings
 from job_machine import MODULES, job_machine, play
 
 
+@pytest.mark.ci
 def test_every_job_keeps_the_invariants() -> None:
     play(job_machine(MODULES), settings().max_examples, shrink=True)
 

@@ -75,6 +75,7 @@ def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend:
         assert address_of(both[0]).startswith("127.0.0.1:")
 
 
+@pytest.mark.ci
 @both
 @isolated(200)
 def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(backend: str) -> None:
@@ -113,6 +114,7 @@ def test_D_F_R24_foreign_text_does_not_end_the_heartbeats(backend: str) -> None:
         assert handler.num_nodes_waiting() == 0
 
 
+@pytest.mark.ci
 @both
 @isolated(200)
 def test_D_E_a_member_is_told_when_the_state_is_lost(backend: str) -> None:
@@ -126,6 +128,7 @@ def test_D_E_a_member_is_told_when_the_state_is_lost(backend: str) -> None:
         assert wait_until(lambda: old.num_nodes_waiting() == 1, SOON)
 
 
+@pytest.mark.ci
 @both
 @isolated(200)
 def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,6 +189,7 @@ def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str) -> None:
         assert told == [("2\n", 0)] + [("0\n", 0)] * 16
 
 
+@pytest.mark.ci
 @both
 @isolated(200)
 def test_D_H_nobody_meets_who_was_lost_long_ago(backend: str) -> None:
@@ -331,6 +335,7 @@ def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend:
                 waiting.result(SOON)
 
 
+@pytest.mark.ci
 @both
 @isolated(200)
 def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:

@@ -186,6 +186,7 @@ def test_what_a_child_starts_is_its_own(state: str) -> None:
         server.stop()
 
 
+@pytest.mark.ci
 def test_a_child_starts_nothing_of_its_parents_cluster() -> None:
     with EtcdCluster(1) as cluster:
         cluster.kill(0)

@@ -259,7 +259,7 @@ def test_R82_a_watch_that_is_cut_is_followed_by_a_read(through: EtcdV2, v2: Etcd
         assert wait.result(30) == Snapshot("2", ())
 
 
-@pytest.mark.parametrize("alive", [(), ("/v_1/rank_0",)])
+@pytest.mark.parametrize("alive", [(), pytest.param(("/v_1/rank_0",), marks=pytest.mark.ci)])
 def test_an_event_is_told_however_slow_the_replies_are(
     through: EtcdV2, v2: EtcdV2, proxy: FaultProxy, alive: tuple[str, ...]
 ) -> None:

@@ -46,6 +46,7 @@ def test_members_need_nothing_of_etcd_once_the_version_is_final(
     assert handler.num_nodes_waiting() > 0
 
 
+@pytest.mark.ci
 def test_a_job_that_was_killed_can_start_again_with_other_bounds(make: Make) -> None:
     killed = make(1, 1, keep_alive_ttl=2)
     first = killed.next_rendezvous()
@@ -55,6 +56,7 @@ def test_a_job_that_was_killed_can_start_again_with_other_bounds(make: Make) -> 
     assert (again.value.rank, again.value.world_size) == (first.rank, 1)
 
 
+@pytest.mark.ci
 def test_other_bounds_beside_living_members_are_an_error_after_one_ttl(make: Make) -> None:
     make(1, 1).next_rendezvous()
     with pytest.raises(RendezvousStateError, match="is for --nnodes=1:1, and this node has --nnodes=1:2"):

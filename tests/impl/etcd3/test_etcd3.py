@@ -179,6 +179,7 @@ def test_a_slow_etcd_is_only_slow(make: Make, proxy: FaultProxy, fault: Fault) -
     leave(*handlers)
 
 
+@pytest.mark.ci
 def test_rank_0_is_lost_and_another_leads(make: Make) -> None:
     handlers = [make(2, 3, last_call_timeout=60, keep_alive_ttl=2) for _ in range(3)]
     infos = meet(*handlers)
@@ -322,6 +323,7 @@ def test_replies_are_the_models(v3: EtcdV3, prefix: str) -> None:
         assert _plain(reply) == _plain(expected), request
 
 
+@pytest.mark.ci
 def test_who_waits_for_a_lease_waits_as_long_as_etcd_keeps_it() -> None:
     """Here 5 s, as no lease is shorter than 1.5 times the election timeout: until then a dead leader is in the way."""
     with EtcdServer(enable_v2=False, extra_args=["--heartbeat-interval=300", "--election-timeout=3000"]) as server:
