@@ -10,7 +10,6 @@ docs/guides/etcd.md says why. Source: etcd documentation, "gRPC gateway" and "AP
 from __future__ import annotations
 
 import json
-import time
 from base64 import b64encode
 from binascii import a2b_base64
 from collections.abc import Mapping
@@ -159,7 +158,7 @@ class Etcd3Http(Endpoints):
     ) -> Answer | Stream | Refusal:
         headers = HEADERS | ({"Authorization": token} if token else {})
         body = json.dumps(fields).encode()
-        end = time.monotonic() + self._bound(deadline, len(body))
+        end = self._attempt_deadline(deadline, len(body))
         with self._exchanging() as (connections, where):
             if goes_on:
                 reply = connections.stream(f"/v3{path}", headers, body, end)

@@ -155,12 +155,12 @@ class Endpoints:
                 return ask()
         return ask()
 
-    def _bound(self, deadline: float, size: int = 0) -> float:
-        """The seconds for one attempt to send so many bytes."""
-        remaining = deadline - time.monotonic()
-        if remaining <= 0:
+    def _attempt_deadline(self, deadline: float, size: int) -> float:
+        """Return when one attempt to send so many bytes must end."""
+        now = time.monotonic()
+        if now >= deadline:
             raise EtcdUnavailable("the deadline has passed", maybe_applied=False)
-        return min(remaining, self.attempt_timeout + size / MIN_BYTES_PER_SECOND)
+        return min(deadline, now + self.attempt_timeout + size / MIN_BYTES_PER_SECOND)
 
     def _password_outdated(self, where: str) -> EtcdUnavailable:
         reason = f"etcd at {where} no longer accepts the password: put the new one into {self._password.path}"
@@ -297,7 +297,7 @@ class EtcdHttp(Endpoints):
         self, method: str, key: str, fields: dict[str, str], deadline: float, password: str
     ) -> Answer | Refusal | None:
         """None: a watch had nothing to tell in time, or was cut off."""
-        end = time.monotonic() + self._bound(deadline, len(fields.get("value", "")))
+        end = self._attempt_deadline(deadline, len(fields.get("value", "")))
         path, body, form = f"/v2/keys{quote(checked_key(key))}", b"", urlencode(fields)
         headers = {}
         if self.access.username:
