@@ -137,7 +137,9 @@ class _InferredState(InferredStore):
         )
         after, reply = stores.apply(store._replace(silent=view.lost), request, view)
         is_written = isinstance(request, Swap) and request.seen == store.document
-        expected_index = self._index + 1 if is_written else self._index
+        # Nodes that withdraw without having joined write the same bytes, so a TCPStore tells each that it has won.
+        is_duplicate = request == Swap(store.document, store.document) and record.index == self._index
+        expected_index = self._index + 1 if is_written and not is_duplicate else self._index
         if isinstance(reply, Found) and isinstance(record.reply, Found):  # The value is read before the view.
             is_from_earlier_life = (
                 self._last.get(record.by, record).index // INDEXES_PER_STATE != record.index // INDEXES_PER_STATE
