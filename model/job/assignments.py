@@ -70,6 +70,8 @@ class Assignment(NamedTuple):
     """The ticket of the offer that this answers. It is empty if the coordinator is of an earlier release."""
     runs_other_command: bool = False
     """Whether that is the reason for the refusal."""
+    has_unlisted_ports: bool = False
+    """Whether a node remembers the ports of a round that the store has lost."""
 
 
 class LastRound(NamedTuple):
@@ -181,6 +183,7 @@ def assign(
     lifetimes = [offer.member.lifetime for offer in plan.nodes]
     attempt = plan.record.round - plan.record.first_round if all(lifetimes) else None
     lifetime = max(lifetimes, default=0.0)
+    has_unlisted_ports = any(it.ports and it.offer.known.job_id != last.record.job_id for it in applications)
     assignments = {}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
         rank = (ranks.group_rank + 1) % ranks.group_world_size
@@ -196,6 +199,7 @@ def assign(
             attempt=attempt,
             lifetime=lifetime,
             stopped_round=last.record.round_id if has_stopped else "",
+            has_unlisted_ports=has_unlisted_ports,
         )
     for offer in offers:
         assignments.setdefault(offer.member.node, outsider._replace(action=plan.action_of(offer)))

@@ -131,8 +131,13 @@ def _application(node: NodeState, now: float, host: str, keeps_workers: bool) ->
         witnessed_round=node.witnessed_round,
         node_unit=node.rules.node_unit,
     )
+    application = Application(offer, setup.pid, host, setup.liveness_port, down_s=0.0, ports=node.ports.in_use)
+    return _with_current_times(application, node, now)
+
+
+def _with_current_times(own: Application, node: NodeState, now: float) -> Application:
     down_s = 0.0 if node.down_since is None else now - node.down_since
-    return Application(offer, setup.pid, host, setup.liveness_port, down_s, now - node.joining_since, node.ports.in_use)
+    return own._replace(down_s=down_s, joining_s=now - node.joining_since)
 
 
 def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: float) -> Ready | None:
@@ -148,7 +153,8 @@ def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: f
                     return fail(phase, node, Trouble.INTERRUPTED, "the members of the last round need their places")
             if any(application.offer.member.rendezvous_id not in last.living for application in phase.applications):
                 return fail(phase, node, Trouble.INTERRUPTED, "a node was lost after it had made its offer")
-            return _plan(phase, event, node)
+            own, *others = phase.applications  # The exchange itself adds to the down time.
+            return _plan(replace(phase, applications=(_with_current_times(own, node, now), *others)), event, node)
         case RecordReplaced(is_written):
             return perform(phase, node, *phase.publication) if is_written else _read_last_round(phase, node)
         case Done():

@@ -194,7 +194,7 @@ def step_choosing_port(phase: ChoosingPort, event: Event, node: NodeState, now: 
     match event:
         case Entered() | Woken() | PortsReplaced(is_written=False):
             return perform(phase, node, ReadPorts())
-        case PortsRead(()) if round.record.round > 1 and not phase.applications:
+        case PortsRead(listed) if _is_incomplete(listed, phase.caller) and not phase.applications:
             return perform(phase, node, CollectOffers(), reason="the store has lost the list of ports")
         case WorkerStoreOpened(None) if not phase.applications:
             return perform(replace(phase, opened=None), node, CollectOffers(), reason="the offers may free a port")
@@ -217,9 +217,15 @@ def step_choosing_port(phase: ChoosingPort, event: Event, node: NodeState, now: 
     return None
 
 
+def _is_incomplete(listed: tuple[GivenPort, ...], starting: Starting) -> bool:
+    """After the loss of the store, the list is empty, or nodes that knew no earlier round have begun a new one."""
+    return starting.assignment.has_unlisted_ports or (not listed and starting.round.record.round > 1)
+
+
 def _open_store(phase: ChoosingPort, node: NodeState, now: float, listed: tuple[GivenPort, ...]) -> Ready:
     round, known = phase.caller.round, dict(node.ports.known_since)
-    listed = listed or tuple(port for application in phase.applications for port in application.ports)
+    if _is_incomplete(listed, phase.caller):
+        listed += tuple(port for application in phase.applications for port in application.ports)
     since = {port: known.get(port, now) for port in listed if port.round_id not in node.ports.stopped_rounds}
     in_use = find_ports_in_use(since, round.record.round, phase.caller.assignment.stopped_round, now)
     node = node._replace(ports=node.ports._replace(known_since=tuple(since.items())))
