@@ -103,7 +103,14 @@ def members_joined_again_on_a_slow_store(history: History, training: Training) -
 
 @excuse("guides/jobs.md#how-a-lost-node-is-noticed", "no answer")
 def member_was_refused_and_silent(history: History, training: Training) -> bool:
-    return _has_kind(training.lasting, FaultKind.REJECT)
+    """A firewall refuses all its connections, or its liveness connection while it cannot answer through the store."""
+    refusals = [each for each in training.lasting if each.fault.kind is FaultKind.REJECT_LIVENESS]
+    return _has_kind(training.lasting, FaultKind.REJECT) or any(
+        other.fault.node in ("", refusal.fault.node, history.cluster.store_node)
+        for refusal in refusals
+        for other in training.lasting
+        if other not in refusals and refusal.time <= other.end and other.time <= refusal.end
+    )
 
 
 @excuse("guides/jobs.md#when-the-store-is-unreachable", "outage_timeout")
@@ -178,7 +185,10 @@ def node_was_silent(history: History, training: Training) -> bool:
     return _has_kind(incidents, FaultKind.REJECT) or (is_long and not _is_one_hang_of_host(history, incidents))
 
 
-@TIMING.add("NoNeedlessLoss", trainings_without_a_loss, unless=[members_joined_again, node_was_silent], when=simulated)
+REASONS_TO_BE_LOST = members_joined_again, node_was_silent, member_was_refused_and_silent
+
+
+@TIMING.add("NoNeedlessLoss", trainings_without_a_loss, unless=REASONS_TO_BE_LOST, when=simulated)
 def nobody_is_lost_without_a_reason(history: History, training: Training) -> Iterator[str]:
     """No member counts as lost after a short fault."""
     for line in _logged_losses(history, training.group):
