@@ -22,7 +22,7 @@ class Application(NamedTuple):
     """A node's offer, with the facts that the plan does not depend on.
 
     ``down_s`` is how long it has had no workers, and ``joining_s`` how long it has known that its last round is over.
-    ``ports`` are those that were in use in that round.
+    ``ports`` are those that were in use in that round, and it has learned them ``ports_age_s`` ago.
     """
 
     offer: Offer
@@ -32,6 +32,7 @@ class Application(NamedTuple):
     down_s: float
     joining_s: float = 0.0
     ports: tuple[GivenPort, ...] = ()
+    ports_age_s: float = 0.0
 
 
 class Address(NamedTuple):
@@ -70,8 +71,6 @@ class Assignment(NamedTuple):
     """The ticket of the offer that this answers. It is empty if the coordinator is of an earlier release."""
     runs_other_command: bool = False
     """Whether that is the reason for the refusal."""
-    has_unlisted_ports: bool = False
-    """Whether a node remembers the ports of a round that the store has lost."""
 
 
 class LastRound(NamedTuple):
@@ -111,6 +110,22 @@ def with_distinct_labels(applications: Sequence[Application]) -> tuple[Applicati
     return tuple(labelled)
 
 
+def find_lost_ports(record: Record, applications: Sequence[Application]) -> tuple[GivenPort, ...]:
+    """Return the ports of a lost store, if nodes that knew nothing of them have begun the recorded job.
+
+    Their lifetimes have been running out at least since the recorded round began.
+    """
+    ages_s = (it.ports_age_s for it in applications if it.ports and it.ports[-1].round_id == record.round_id)
+    passed_s = max(ages_s, default=0.0)
+    survivors = (it for it in applications if record.job_id not in ("", it.offer.known.job_id))
+    by_round = {port.round_id: port for survivor in survivors for port in survivor.ports}
+    return tuple(
+        port._replace(round=min(port.round, record.round), lifetime=port.lifetime - passed_s)
+        for port in by_round.values()
+        if port.lifetime > passed_s
+    )
+
+
 def complete_plan(
     rules: Rules, last: LastRound, plan: Plan, applications: Sequence[Application], heartbeat_s: float, wall_time: float
 ) -> tuple[Plan, Roster]:
@@ -130,6 +145,7 @@ def complete_plan(
     if before.members and plan.record.restarts > last.record.restarts:
         changes += (f"that uses up a restart, because the same host keeps being lost (restart {plan.record.restarts})",)
     survivors = [it for it in applications if it.offer.known.round == plan.record.round - 1]
+    survivors = [it for it in survivors if it.offer.known.round_id == last.record.round_id] or survivors
     down_s = max((survivor.down_s for survivor in survivors), default=0.0)
     if survivors and Fate.SILENT in by_fate:  # A silent node had stopped the training before anybody noticed it.
         unnoticed_s = 0.0 if last.record.cause == WORKER_FAILURE else heartbeat_s
@@ -143,12 +159,14 @@ def complete_plan(
         changes=changes,
         down_s=down_s,
     )
+    # If the last round broke before its workers started, the total already holds the time before it.
+    uncounted_s = min([down_s, *(wall_time - it.started for it in before.history[-1:] if it.started < wall_time)])
     return plan, Roster(
         members,
         merge_launches(application.offer.launch for application in applications),
         (*before.history, summary)[-MAX_HISTORY_ROUNDS:],
         max(before.largest_size, len(members)),
-        before.total_down_s + down_s,
+        before.total_down_s + uncounted_s,
         losses=losses,
         min_nodes=rules.min_nodes,
         max_nodes=rules.max_nodes,
@@ -183,7 +201,6 @@ def assign(
     lifetimes = [offer.member.lifetime for offer in plan.nodes]
     attempt = plan.record.round - plan.record.first_round if all(lifetimes) else None
     lifetime = max(lifetimes, default=0.0)
-    has_unlisted_ports = any(it.ports and it.offer.known.job_id != last.record.job_id for it in applications)
     assignments = {}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
         rank = (ranks.group_rank + 1) % ranks.group_world_size
@@ -199,7 +216,6 @@ def assign(
             attempt=attempt,
             lifetime=lifetime,
             stopped_round=last.record.round_id if has_stopped else "",
-            has_unlisted_ports=has_unlisted_ports,
         )
     for offer in offers:
         assignments.setdefault(offer.member.node, outsider._replace(action=plan.action_of(offer)))

@@ -156,7 +156,7 @@ def _read_schedule(data: dict[str, Any]) -> Schedule:
     if data.get("version", FORMAT_VERSION) != FORMAT_VERSION:
         raise ValueError(f"version: this release reads version {FORMAT_VERSION}; use the one that wrote the schedule")
     for name in sorted(data.keys() - _FIELDS):  # Other fields are people's notes, which earlier releases accept.
-        for meant in get_close_matches(name, _FIELDS - data.keys(), n=1, cutoff=0.7):
+        for meant in get_close_matches(name, _FIELDS - {"version", *data}, n=1, cutoff=0.7):
             raise ValueError(f"{name!r:.40} is unknown: write {meant!r}")
     steps = []
     for index, step in enumerate(from_json(list, data["steps"], "steps")):

@@ -17,6 +17,7 @@ from rallypoint.model.job.assignments import (
     LastRound,
     assign,
     complete_plan,
+    find_lost_ports,
     with_distinct_labels,
 )
 from rallypoint.model.job.events import Planned
@@ -34,6 +35,8 @@ from rallypoint.model.job.machine.actions import (
     PublishAssignments,
     PublishOffer,
     ReadLastRound,
+    ReadPorts,
+    ReplacePorts,
     ReplaceRecord,
     RetriedOnce,
     Trace,
@@ -49,6 +52,8 @@ from rallypoint.model.job.machine.events import (
     LastRoundRead,
     OffersChecked,
     OffersCollected,
+    PortsRead,
+    PortsReplaced,
     RanksExchanged,
     RecordReplaced,
     Returned,
@@ -137,7 +142,8 @@ def _application(node: NodeState, now: float, host: str, keeps_workers: bool) ->
 
 def _with_current_times(own: Application, node: NodeState, now: float) -> Application:
     down_s = 0.0 if node.down_since is None else now - node.down_since
-    return own._replace(down_s=down_s, joining_s=now - node.joining_since)
+    ports_age_s = now - node.ports.learned_at if own.ports else 0.0
+    return own._replace(down_s=down_s, joining_s=now - node.joining_since, ports_age_s=ports_age_s)
 
 
 def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: float) -> Ready | None:
@@ -153,8 +159,16 @@ def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: f
                     return fail(phase, node, Trouble.INTERRUPTED, "the members of the last round need their places")
             if any(application.offer.member.rendezvous_id not in last.living for application in phase.applications):
                 return fail(phase, node, Trouble.INTERRUPTED, "a node was lost after it had made its offer")
+            if not phase.lost_ports and (lost := find_lost_ports(last.record, phase.applications)):
+                return perform(replace(phase, lost_ports=lost), node, _request(phase.caller, ReadPorts()))
             own, *others = phase.applications  # The exchange itself adds to the down time.
             return _plan(replace(phase, applications=(_with_current_times(own, node, now), *others)), event, node)
+        case PortsRead(listed):
+            rounds = {port.round_id for port in listed}
+            missing = (port for port in phase.lost_ports if port.round_id not in rounds)
+            return perform(phase, node, _request(phase.caller, ReplacePorts((*missing, *listed))))
+        case PortsReplaced(_, is_written):
+            return _read_last_round(phase if is_written else replace(phase, lost_ports=()), node)
         case RecordReplaced(is_written):
             return perform(phase, node, *phase.publication) if is_written else _read_last_round(phase, node)
         case Done():

@@ -153,6 +153,8 @@ class Coordinating(Errand):
     applications: tuple[Application, ...] = ()
     publication: tuple[Action, ...] = ()
     """What is to be done once the plan is recorded."""
+    lost_ports: tuple[GivenPort, ...] = ()
+    """It lists these again before it plans, because afterwards nobody can tell that they are missing."""
 
 
 @dataclass(frozen=True)

@@ -106,7 +106,8 @@ def step_starting(phase: Starting, event: Event, node: NodeState, now: float) ->
                 ChoosingPort(phase, meeting.address.port if meeting.rank == 0 else None), node, "it has rank 0"
             )
         case AddressKnown(address, ports):
-            phase, node = replace(phase, address=address), node._replace(ports=node.ports._replace(in_use=ports))
+            phase = replace(phase, address=address)
+            node = node._replace(ports=node.ports._replace(in_use=ports, learned_at=now))
             if node.setup.serves_worker_store:
                 return enter(CheckingAddress(phase, address, since=now), node, "an agent serves the workers' store")
             return forget_earlier_rounds(perform(phase, node))
@@ -194,7 +195,7 @@ def step_choosing_port(phase: ChoosingPort, event: Event, node: NodeState, now: 
     match event:
         case Entered() | Woken() | PortsReplaced(is_written=False):
             return perform(phase, node, ReadPorts())
-        case PortsRead(listed) if _is_incomplete(listed, phase.caller) and not phase.applications:
+        case PortsRead(()) if round.record.round > 1 and not phase.applications:
             return perform(phase, node, CollectOffers(), reason="the store has lost the list of ports")
         case WorkerStoreOpened(None) if not phase.applications:
             return perform(replace(phase, opened=None), node, CollectOffers(), reason="the offers may free a port")
@@ -209,7 +210,7 @@ def step_choosing_port(phase: ChoosingPort, event: Event, node: NodeState, now: 
             given = GivenPort(round.record.round, round.record.round_id, host, port, lifetime, round.size)
             return perform(replace(phase, opened=port), node, ReplacePorts((*phase.in_use, given)))
         case PortsReplaced(ports):
-            node = node._replace(ports=node.ports._replace(in_use=ports))
+            node = node._replace(ports=node.ports._replace(in_use=ports, learned_at=now))
             address = Address(ports[-1].host, ports[-1].port)
             return perform(phase.caller, node, PublishAddress(address, ports, round.record.round_id))
         case Confirmed():
@@ -217,15 +218,9 @@ def step_choosing_port(phase: ChoosingPort, event: Event, node: NodeState, now: 
     return None
 
 
-def _is_incomplete(listed: tuple[GivenPort, ...], starting: Starting) -> bool:
-    """After the loss of the store, the list is empty, or nodes that knew no earlier round have begun a new one."""
-    return starting.assignment.has_unlisted_ports or (not listed and starting.round.record.round > 1)
-
-
 def _open_store(phase: ChoosingPort, node: NodeState, now: float, listed: tuple[GivenPort, ...]) -> Ready:
     round, known = phase.caller.round, dict(node.ports.known_since)
-    if _is_incomplete(listed, phase.caller):
-        listed += tuple(port for application in phase.applications for port in application.ports)
+    listed = listed or tuple(port for application in phase.applications for port in application.ports)
     since = {port: known.get(port, now) for port in listed if port.round_id not in node.ports.stopped_rounds}
     in_use = find_ports_in_use(since, round.record.round, phase.caller.assignment.stopped_round, now)
     node = node._replace(ports=node.ports._replace(known_since=tuple(since.items())))

@@ -82,6 +82,7 @@ class Ports(NamedTuple):
 
     in_use: tuple[GivenPort, ...] = ()
     """The list as of its last round."""
+    learned_at: float = 0.0
     known_since: tuple[tuple[GivenPort, float], ...] = ()
     stopped_rounds: tuple[str, ...] = ()
     """The last rounds whose members have all stopped. A round may break before it has updated the list."""

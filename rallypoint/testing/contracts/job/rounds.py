@@ -15,6 +15,7 @@ from rallypoint.model.job.assignments import (
     assign,
     complete_plan,
     find_absent,
+    find_lost_ports,
     with_distinct_labels,
 )
 from rallypoint.model.job.fates import Fates, call_roll
@@ -358,6 +359,27 @@ def a_port_is_free_when_all_its_users_are_back(back: Sequence[int], nodes: int, 
     are_back = nodes > 0 and flaw == "none" and 1 in back and (agent_store or 0 in back)
     assert fencing.are_users_back(port, offers, agent_store=agent_store) == are_back
     assert [bool(fencing.find_ports_in_use({port: 0}, round, "", 11)) for round in (1, 2, 3)] == [True, True, False]
+
+
+@for_all(age_s=(4.0, 10.0))
+def ports_of_a_lost_store_keep_the_rest_of_their_lifetime(age_s: float, is_lost: bool, has_member: bool) -> None:
+    old, new = fencing.GivenPort(9, "old", "a", 1, 10.0), fencing.GivenPort(2, RECORD.round_id, "a", 2, 10.0)
+    known = RECORD._replace(job_id="lost") if is_lost else RECORD
+    survivor = Application(returning(0, known=known), 0, "a", 0, 0.0, ports=(old,), ports_age_s=99.0)
+    member = Application(returning(1), 1, "b", 0, 0.0, ports=(new,) if has_member else (), ports_age_s=age_s)
+    rest_s = old.lifetime - age_s if has_member else old.lifetime
+    expected = (old._replace(round=RECORD.round, lifetime=rest_s),) if is_lost and rest_s else ()
+    assert find_lost_ports(RECORD, [survivor, survivor, member]) == expected
+
+
+@for_all(planned_ago_s=(5.0, 50.0))
+def down_time_is_counted_once_and_only_by_members(planned_ago_s: float) -> None:
+    last = after(OVER, Roster(MEMBERS[:1], history=(RoundSummary(started=NOW - planned_ago_s),), total_down_s=100.0))
+    offers = returning(0), returning(1, known=RECORD._replace(round_id="of a lost store"))
+    applications = [Application(offer, 0, "", 0, down_s) for offer, down_s in zip(offers, (20.0, 99.0), strict=True)]
+    plan = planning.plan_round(Rules(2, 2), last.record, last.call, offers, "next", last.roster, last.stopped)
+    _, roster = complete_plan(Rules(2, 2), last, plan, applications, LIMITS.heartbeat_s, NOW)
+    assert (roster.history[-1].down_s, roster.total_down_s) == (20, 100 + min(20, planned_ago_s))
 
 
 @for_all(
