@@ -21,7 +21,7 @@ from rallypoint.live.mutants.faults import FAULTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
-from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeKind
+from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
 from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
@@ -81,6 +81,9 @@ def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster])
     except (ClusterError, ValueError) as error:
         raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
     click.echo(printable(run.cluster.timeline(), "\n"))
+    named = {step.node for step in run.schedule.steps if isinstance(step, Fault) and step.node}
+    for name in sorted(named - run.history.nodes.keys()):
+        click.echo(f"skipped the faults of {name!r}: no node of that name has started")
     result = run.result()
     found = {
         "verdict": _verdict(result, schedule),

@@ -191,11 +191,11 @@ class _Retrying:
         self._failures = 0
 
     def get_state(self) -> tuple[bytes, Any] | None:
-        return _retry(lambda: self._attempt(lambda backend: backend.get_state()))
+        return _retry(lambda: self._attempt(_get_state))
 
     def set_state(self, state: bytes, token: Any = None) -> tuple[bytes, Any, bool] | None:
         earlier_failures = self._failures
-        result = _retry(lambda: self._attempt(lambda backend: backend.set_state(state, token)))
+        result = _retry(lambda: self._attempt(lambda backend: _set_state(backend, state, token)))
         if self._failures > earlier_failures and result is not None and result[0] == state:
             return state, result[1], True  # The attempt that failed may be the one that has taken effect.
         return result
@@ -209,6 +209,23 @@ class _Retrying:
             self._backend = None
             self._failures += 1
             raise
+
+
+def _get_state(backend: RendezvousBackend | _Retrying) -> tuple[bytes, Any] | None:
+    result = backend.get_state()
+    _check_shape(result, "get_state", "state", "token")
+    return result
+
+
+def _set_state(backend: RendezvousBackend | _Retrying, state: bytes, token: Any) -> tuple[bytes, Any, bool] | None:
+    result = backend.set_state(state, token)
+    _check_shape(result, "set_state", "state", "token", "has_set")
+    return result
+
+
+def _check_shape(result: object, method: str, *fields: str) -> None:
+    if result is not None and not (isinstance(result, Sequence) and len(result) == len(fields)):
+        raise AssertionError(f"{method} must return ({', '.join(fields)}) or None, and has returned {result!r:.80}")
 
 
 def _set(backend: _Retrying, state: bytes, token: Any = None) -> Any:
@@ -232,7 +249,7 @@ def _record(client: str, backend: RendezvousBackend | _Retrying, state: bytes = 
     """Set a state, or get it if none is given."""
     call = Call("set" if state else "get", time.monotonic(), None, None, state, token, client)
     try:
-        result = backend.set_state(state, token) if state else backend.get_state()
+        result = _set_state(backend, state, token) if state else _get_state(backend)
     except RendezvousConnectionError:
         if isinstance(backend, _Retrying):
             raise

@@ -143,6 +143,7 @@ TABLE: Mapping[type[Phase], Row] = {
     Exited: Row(step_exited),
 }
 WAYS_OUT = (Announcing, Stopping, ShutOut, Leaving)
+"""These phases may follow any other."""
 
 
 class UnexpectedEventError(Exception):
