@@ -2,9 +2,12 @@
 
 import io
 import re
+import subprocess
+import sys
 import threading
 import traceback
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import Phase, settings
@@ -13,7 +16,7 @@ from hypothesis.statistics import collector, describe_statistics
 from rich.console import Console
 
 from rallypoint.cli.shared import console
-from rallypoint.testing import Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
+from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
 from rallypoint.testing.invariants import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
 from rallypoint.testing.results import describe_count
@@ -96,6 +99,21 @@ def test_a_misspelt_field_of_a_schedule_is_an_error_and_a_note_is_not():
     with pytest.raises(ValueError, match="'policy' is unknown: write 'policies'"):
         load_schedule(schedule.dumps().replace("policies", "policy"))
     assert load_schedule(schedule.dumps().replace("{", '{"comment": "from a nightly run", ', 1)) == schedule
+    assert load_schedule(schedule.dumps().replace("version", "torch_version")) == schedule
+
+
+@pytest.mark.ci
+def test_a_replay_says_that_it_has_skipped_the_fault_of_an_unknown_node(tmp_path):
+    file = tmp_path / "schedule.json"
+    file.write_text(Schedule(JobSpec("rallypoint-c10d", 1, 1), (Start("N1"), Fault(FaultKind.KILL, "n1"))).dumps())
+    output = subprocess.check_output([sys.executable, "-m", "rallypoint", "replay", file], text=True, timeout=120)
+    assert "skipped the faults of 'n1'" in output
+
+
+def test_a_backend_whose_result_lacks_a_field_is_told_so():
+    backend = SimpleNamespace(set_state=lambda state, token: (state, 1))
+    with pytest.raises(AssertionError, match=r"set_state must return \(state, token, has_set\)"):
+        BackendTests().test_the_first_state_is_set_without_a_token(lambda run_id: backend)
 
 
 @pytest.mark.parametrize("conf", ["outage_timeout=soon", "outage_timeot=5", "hook", "node_unit=2"])
