@@ -42,6 +42,7 @@ from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job.admission import Extension, awaits_former_members, extend_round
 from rallypoint.model.job.fencing import may_close_store
 from rallypoint.model.job.limits import Limits
 
@@ -78,8 +79,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self._former_incarnation = 0
         self._last_call_incarnation: int | None = None
         self._last_call_ends = math.inf
-        self._extended_round: tuple[int, int] | None = None
-        self._extension_ends = 0.0
+        self._extension = Extension()
 
     def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
         """Evict expired nodes and send a heartbeat, for the ``LeaseKeeper``."""
@@ -132,24 +132,19 @@ class Driver(ProtocolDriver[Rules, Worker]):
                 return
 
     def _has_slow_waiting_node(self, document: Document, until: float) -> bool:
-        """Does a living node still wait to enter? It gets one heartbeat timeout, or half the time that is left."""
+        """Does a living node still wait to enter, and has it time left?"""
         if not document.waiting:
             return False
-        if self._extended_round != (this_round := (self.client.incarnation, document.round)):
-            self._extended_round, now = this_round, time.monotonic()
-            self._extension_ends = now + min(self.rules.keep_alive_ttl, (until - now) / 2)
-        is_in_time = time.monotonic() < self._extension_ends
-        return is_in_time and not set(document.waiting) <= set(self.client.recent_view().lost)
+        this_round, now = (self.client.incarnation, document.round), time.monotonic()
+        self._extension = extend_round(self._extension, this_round, self.rules.keep_alive_ttl, until, now)
+        return now < self._extension.ends_at and not set(document.waiting) <= set(self.client.recent_view().lost)
 
     def _wait_for_former_members(self, worker: Worker, document: Document, until: float) -> None:
-        """After a loss of the state, complete no smaller round than the last one before the last call is over.
-
-        A node completes a round at once if the state names nobody who waits, but the new state cannot name them yet.
-        """
         if document.last_call and self._last_call_incarnation != self.client.incarnation:
             self._last_call_incarnation = self.client.incarnation
             self._last_call_ends = time.monotonic() + self.client.last_call
-        if worker.pc == "complete" and document.last_call and len(document.participants) < self._former_size:
+        waits = awaits_former_members(len(document.participants), self._former_size, has_last_call=document.last_call)
+        if worker.pc == "complete" and waits:
             self.client.wait_for_other_document(document, min(until, self._last_call_ends))
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:

@@ -67,6 +67,27 @@ def await_pytorch_node(
     return arrival, now < arrival.awaited_until and not has_arrived
 
 
+class Extension(NamedTuple):
+    """Until when a round of the dynamic protocol stays open for the nodes that its state names as waiting."""
+
+    round_key: tuple[int, int] | None = None
+    """The incarnation of the state, and the number of the round."""
+    ends_at: float = 0.0
+
+
+def extend_round(last: Extension, round_key: tuple[int, int], ttl_s: float, deadline: float, now: float) -> Extension:
+    """Each round is extended once: by one heartbeat timeout, or by half the time that is left for joining."""
+    return last if last.round_key == round_key else Extension(round_key, now + min(ttl_s, (deadline - now) / 2))
+
+
+def awaits_former_members(joined: int, former_size: int, *, has_last_call: bool) -> bool:
+    """After a loss of the state, no smaller round than the last one is completed before the last call is over.
+
+    A node completes a round at once if the state names nobody who waits, but the new state cannot name them yet.
+    """
+    return has_last_call and joined < former_size
+
+
 def is_between_rounds(record: Record) -> bool:
     """Are the members of the recorded round on their way into the next one?"""
     return record.phase in (INTERRUPTED, REGROUPING)

@@ -427,6 +427,19 @@ def a_last_call_waits_a_moment_for_a_node_of_pytorch(
     assert waits == (is_expected and not has_arrived and waited_s < min(last_call_s, LIMITS.pytorch_arrival_s))
 
 
+@for_all(left_s=(8.0, 100.0), later_round=((1, 4), (1, 5), (2, 4)))
+def a_round_is_extended_once_for_waiting_nodes(left_s: float, later_round: tuple[int, int]) -> None:
+    first = admission.extend_round(admission.Extension(), (1, 4), 10.0, NOW + left_s, NOW)
+    assert first.ends_at == NOW + (4 if left_s == 8 else 10)
+    later = admission.extend_round(first, later_round, 10.0, NOW + left_s, NOW + 1)
+    assert (later.ends_at > first.ends_at) == (later_round != (1, 4))
+
+
+@for_all(joined=(2, 3, 4))
+def a_new_state_waits_for_as_many_nodes_as_the_lost_one_had(joined: int, has_last_call: bool) -> None:
+    assert admission.awaits_former_members(joined, 3, has_last_call=has_last_call) == (has_last_call and joined == 2)
+
+
 @for_all(phase=(FINISHING, INTERRUPTED), finished=(2, 3))
 def a_coordinator_records_a_success_that_the_members_have_not(phase: str, finished: int) -> None:
     call = roll_call(MEMBERS, (), {member.ticket: FINISHED for member in MEMBERS[:finished]})
