@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from rallypoint.impl.workers import guard as guard_program
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.hooks import startup_path
 from rallypoint.impl.workers.processes import WorkerProcesses
@@ -131,6 +132,33 @@ def test_a_worker_that_has_exited_ends_only_one_wait(guard):
         began = time.monotonic()
         processes.wait(0.2)
         assert time.monotonic() - began > 0.19
+
+
+@pytest.mark.parametrize("has_pidfd", [True, False])
+def test_the_worker_of_a_fork_server_runs_until_it_has_ended(guard, monkeypatch, has_pidfd):
+    if not has_pidfd:
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
+    command = ["sh", "-c", "setsid sleep 60 & echo $!; wait"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as server, closing(WorkerProcesses(guard)) as processes:
+        worker = int(server.stdout.readline())
+        processes.watch({0: worker}, {})
+        processes.wait(0)
+        assert processes.running == {0}
+        os.kill(worker, signal.SIGKILL)
+        server.wait(30)
+        processes.wait(0)
+        assert processes.exit_codes == {0: None}
+
+
+def test_the_guard_wakes_up_for_a_deadline_before_its_next_check():
+    source = f"import {guard_program.__name__} as it; it.CHECK_INTERVAL_S = 3600; it.main({os.getpid()}, -1, b'')"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", source], bufsize=0, **pipes) as process:
+        for lifetime_s in 0, 0.2:  # The first answer shows that the guard has started.
+            token = guard_program.create_token()
+            process.stdin.write(f"round {token}\ndeadline {guard_program.now() + lifetime_s}\n".encode())
+            assert select.select([process.stdout], [], [], 30)[0]
+            assert int(process.stdout.readline()) == token
 
 
 def test_a_child_that_is_too_new_to_be_listed_gets_the_signal_of_its_worker(guard, monkeypatch):

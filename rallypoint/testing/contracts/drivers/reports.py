@@ -139,6 +139,7 @@ def what_a_member_has_stored_is_read_back_until_it_is_deleted(
     )
     assert reader.read_save_statuses(members) == (status, SaveStatus.UNKNOWN)
     assert reader.read_fates(members).left == ({"a1"} if report else set())
+    assert reader.read_fates(members[::-1]) == reader.read_fates(members)
     writer.delete_reports(["a1"])
     assert store.num_keys() == 0
 

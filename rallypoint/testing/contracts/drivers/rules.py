@@ -374,4 +374,6 @@ def a_leftover_is_ended_by_the_relay_unless_it_loads_data(kind: str, has_relay: 
     assert delivery == Delivery(2, END_RELAY if kind == "fork" and has_relay else SIGTERM)
     leftover = descendants.describe_leftover(history, process, Usage(), handlers, lacks_hook=lacks_hook)
     assert leftover.was_signalled
+    for usage in Usage(written_bytes=1), Usage(cpu_s=60):
+        assert descendants.describe_leftover(history, process, usage, handlers, lacks_hook=lacks_hook).work > 0
     assert leftover.may_run_inherited_handler == (lacks_hook and process.is_fork and not has_relay)
