@@ -110,7 +110,8 @@ class Training:
                 self.world.call_later(RETRY_S, self.form_group, group)
         elif not all(worker.record.is_running for worker in group):
             for worker in group:
-                worker.end(Outcome.LOST_PEER, 1)
+                if not worker.is_stopping:
+                    worker.end(Outcome.LOST_PEER, 1)
         elif not any(worker.is_hung for worker in group):
             for worker in group:
                 worker.group = group
