@@ -88,12 +88,12 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
         case Failed(Problem(Trouble.UNREACHABLE), ReadRecord()):
             return _join(phase, node)
         case JoinAbandoned(int(living_count)) if living_count < node.rules.min_nodes:
-            return perform(phase, node, ReadRound(node.known))
-        case JoinAbandoned():
-            return perform(phase, node, Join())
-        case RoundRead(roster=roster):
+            return perform(phase, node, ReadRound(node.known, fates=True))
+        case RoundRead(roster=roster, fates=fates) if fates.dead or fates.left:
             text = messages.describe_missing_survivors(roster.members, node.limits.survivors_s)
             return fail(phase, node, Trouble.TIMED_OUT, text)
+        case JoinAbandoned() | RoundRead() | Failed(Problem(Trouble.UNREACHABLE), ReadRound()):
+            return perform(phase, node, Join())
         case Failed(Problem(Trouble.TIMED_OUT) as timeout) if phase.timeout is None:
             return perform(replace(phase, timeout=timeout), node, ReadRecord())
         case Joined(meeting):
@@ -105,6 +105,7 @@ def _join(phase: Joining, node: NodeState) -> Ready:
     """Of several nodes that are lost together, some still seem alive when their round is given up.
 
     So a job with no restart left may have gone on by mistake, and then it does not wait for the whole ``join_timeout``.
+    It does if the round has lost only silent nodes, because those may come back.
     """
     if phase.timeout is not None:
         return Ready(phase, node, event=Failed(phase.timeout))

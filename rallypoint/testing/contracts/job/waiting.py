@@ -6,6 +6,7 @@ import math
 
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.admission import LastCall
+from rallypoint.model.job.fates import Fates
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.machine import actions as do
 from rallypoint.model.job.machine import events, phases
@@ -29,6 +30,7 @@ from rallypoint.testing.contracts.job.scripted import (
     LIMITS,
     MEMBER_IDS,
     MEMBERS,
+    OUTAGE,
     RECORD,
     ROSTER,
     START_TIME,
@@ -254,15 +256,23 @@ def a_standby_remembers_a_round_that_the_store_has_lost_for_its_lifetime(
     assert play.node.witnessed_round == ("round" if has_witnessed and not is_forgotten else "")
 
 
-@for_all(restarts=(0, 1), living=(None, 1, 2), join_s=(50.0, 100.0))
-def a_job_without_a_restart_waits_only_for_its_survivors(restarts: int, living: int | None, join_s: float) -> None:
+@for_all(restarts=(0, 1), living=(None, 1, 2), join_s=(50.0, 100.0), fate=("dead", "left", "silent", "unreadable"))
+def a_job_without_a_restart_waits_only_for_its_survivors(
+    restarts: int, living: int | None, join_s: float, fate: str
+) -> None:
     known = RECORD._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, expected=2, restarts=restarts)
     play = Play(phases.Joining(), with_limits(make_member(), join_s=join_s)._replace(known=known))
     play.script.answers[do.JoinBriefly] = events.JoinAbandoned(living)
+    if fate == "dead":
+        play.script.marked = frozenset({"b1"})
+    elif fate == "left":
+        play.script.answers[do.ReadRound] = events.RoundRead(known, LEASED, fates=Fates(left=frozenset({"b1"})))
+    elif fate == "unreadable":
+        play.script.answers[do.ReadRound] = events.Failed(OUTAGE, do.ReadRound(known))
     is_brief = restarts == 1 and LIMITS.survivors_s < join_s
     assert play.run().did(do.JoinBriefly) == is_brief
     assert all(0 < it.count_after_s < it.seconds == LIMITS.survivors_s for it in play.all(do.JoinBriefly))
-    assert play.trouble is (Trouble.TIMED_OUT if is_brief and living == 1 else None)
+    assert play.trouble is (Trouble.TIMED_OUT if is_brief and living == 1 and fate in ("dead", "left") else None)
 
 
 @for_all(phase=(RUNNING, FAILED))
@@ -340,6 +350,9 @@ def a_left_over_node_does_not_stand_in_for_a_member(
     assert ask(play, Topic.MEMBERS, members + 1, ids) is waits
     play.wait(2)
     assert ask(play, Topic.MEMBERS, members + 1, ids) is False
+    assert ask(play, Topic.MEMBERS, 1, ids and frozenset({lease(9, 1)})) is is_left_over
+    play.wait(LIMITS.return_s + 3)
+    assert ask(play, Topic.MEMBERS, 6, ids and frozenset(lease(rank, 1) for rank in range(6))) is False
     assert ask(play, Topic.MEMBERS, 1, ids and frozenset({lease(9, 1)})) is is_left_over
 
 
