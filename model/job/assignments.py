@@ -110,14 +110,20 @@ def with_distinct_labels(applications: Sequence[Application]) -> tuple[Applicati
     return tuple(labelled)
 
 
+def _is_of_lost_store(known: Record, record: Record) -> bool:
+    """A node that has missed some rounds brings the job's id into the new store, which then repeats their numbers."""
+    is_other_branch = known.round >= record.round and known.round_id != record.round_id
+    return bool(record.job_id) and (known.job_id != record.job_id or is_other_branch)
+
+
 def find_lost_ports(record: Record, applications: Sequence[Application]) -> tuple[GivenPort, ...]:
-    """Return the ports of a lost store, if nodes that knew nothing of them have begun the recorded job.
+    """Return the ports of a lost store, if nodes that knew nothing of them have begun the recorded round.
 
     Their lifetimes have been running out at least since the recorded round began.
     """
     ages_s = (it.ports_age_s for it in applications if it.ports and it.ports[-1].round_id == record.round_id)
     passed_s = max(ages_s, default=0.0)
-    survivors = (it for it in applications if record.job_id not in ("", it.offer.known.job_id))
+    survivors = (it for it in applications if _is_of_lost_store(it.offer.known, record))
     by_round = {port.round_id: port for survivor in survivors for port in survivor.ports}
     return tuple(
         port._replace(round=min(port.round, record.round), lifetime=port.lifetime - passed_s)

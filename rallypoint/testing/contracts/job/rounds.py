@@ -361,10 +361,14 @@ def a_port_is_free_when_all_its_users_are_back(back: Sequence[int], nodes: int, 
     assert [bool(fencing.find_ports_in_use({port: 0}, round, "", 11)) for round in (1, 2, 3)] == [True, True, False]
 
 
-@for_all(age_s=(4.0, 10.0))
-def ports_of_a_lost_store_keep_the_rest_of_their_lifetime(age_s: float, is_lost: bool, has_member: bool) -> None:
+@for_all(age_s=(4.0, 10.0), job_id=(RECORD.job_id, "lost"), rounds_ahead=(None, -1, 0, 1))
+def ports_of_a_lost_store_keep_the_rest_of_their_lifetime(
+    age_s: float, job_id: str, rounds_ahead: int | None, has_member: bool
+) -> None:
     old, new = fencing.GivenPort(9, "old", "a", 1, 10.0), fencing.GivenPort(2, RECORD.round_id, "a", 2, 10.0)
-    known = RECORD._replace(job_id="lost") if is_lost else RECORD
+    known, is_lost = RECORD._replace(job_id=job_id), job_id == "lost" or rounds_ahead in (0, 1)
+    if rounds_ahead is not None:
+        known = known._replace(round=RECORD.round + rounds_ahead, round_id="old")
     survivor = Application(returning(0, known=known), 0, "a", 0, 0.0, ports=(old,), ports_age_s=99.0)
     member = Application(returning(1), 1, "b", 0, 0.0, ports=(new,) if has_member else (), ports_age_s=age_s)
     rest_s = old.lifetime - age_s if has_member else old.lifetime
