@@ -104,7 +104,9 @@ def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
     for loss in history.faults_of(FATAL_FAULTS):
         known = set(history.healthy_nodes(loss.time - limits.REGISTRATION_S))
         known |= {member for group in history.rounds if group.started_at <= loss.time for member in group.nodes}
-        if len((known - silent) & set(history.healthy_nodes(loss.time))) < history.cluster.job.min_nodes:
+        if all(group.connected_at <= loss.time for group in history.groups):
+            known -= silent
+        if len(known & set(history.healthy_nodes(loss.time))) < history.cluster.job.min_nodes:
             return _lacks_a_restart(history, name)
     return False
 

@@ -88,8 +88,8 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
         case Failed(Problem(Trouble.UNREACHABLE), ReadRecord()):
             return _join(phase, node)
         case JoinAbandoned(int(living_count)) if living_count < node.rules.min_nodes:
-            return perform(phase, node, ReadRound(node.known, fates=True))
-        case RoundRead(roster=roster, fates=fates) if fates.dead or fates.left:
+            return perform(phase, node, ReadRound(node.known, living=True, fates=True))
+        case RoundRead(roster=roster) if _has_member_ended(event):
             text = messages.describe_missing_survivors(roster.members, node.limits.survivors_s)
             return fail(phase, node, Trouble.TIMED_OUT, text)
         case JoinAbandoned() | RoundRead() | Failed(Problem(Trouble.UNREACHABLE), ReadRound()):
@@ -99,6 +99,12 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
         case Joined(meeting):
             return enter(Entering(phase, meeting), node, "a rendezvous is complete")
     return None
+
+
+def _has_member_ended(found: RoundRead) -> bool:
+    """A member that was marked as dead may be back, because a firewall also refuses connections."""
+    ended, processes = found.fates.dead | found.fates.left, set(map(process_of, found.living))
+    return any(it.ticket in ended and process_of(it.rendezvous_id) not in processes for it in found.roster.members)
 
 
 def _join(phase: Joining, node: NodeState) -> Ready:

@@ -256,17 +256,22 @@ def a_standby_remembers_a_round_that_the_store_has_lost_for_its_lifetime(
     assert play.node.witnessed_round == ("round" if has_witnessed and not is_forgotten else "")
 
 
-@for_all(restarts=(0, 1), living=(None, 1, 2), join_s=(50.0, 100.0), fate=("dead", "left", "silent", "unreadable"))
+@for_all(
+    restarts=(0, 1), living=(None, 1, 2), join_s=(50.0, 100.0), fate=("dead", "left", "back", "silent", "unreadable")
+)
 def a_job_without_a_restart_waits_only_for_its_survivors(
     restarts: int, living: int | None, join_s: float, fate: str
 ) -> None:
     known = RECORD._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, expected=2, restarts=restarts)
     play = Play(phases.Joining(), with_limits(make_member(), join_s=join_s)._replace(known=known))
     play.script.answers[do.JoinBriefly] = events.JoinAbandoned(living)
-    if fate == "dead":
-        play.script.marked = frozenset({"b1"})
+    lost = frozenset({play.script.roster.members[1].ticket})
+    if fate != "back":
+        play.script.living = frozenset()
+    if fate in ("dead", "back"):
+        play.script.marked = lost
     elif fate == "left":
-        play.script.answers[do.ReadRound] = events.RoundRead(known, LEASED, fates=Fates(left=frozenset({"b1"})))
+        play.script.answers[do.ReadRound] = events.RoundRead(known, play.script.roster, fates=Fates(left=lost))
     elif fate == "unreadable":
         play.script.answers[do.ReadRound] = events.Failed(OUTAGE, do.ReadRound(known))
     is_brief = restarts == 1 and LIMITS.survivors_s < join_s
