@@ -153,7 +153,7 @@ class LeaderClient(StateClient):
         if now < self._tick_due:
             return
         text = self._keys.set_and_read(heartbeat_key(self.node), b"%d" % (1000 * _wall_clock()), self._lease_key)
-        if time.monotonic() - self._ticked_at >= self._ttl / 2:  # While nobody looked, nobody was lost.
+        if heartbeats.was_out_of_contact(time.monotonic() - self._ticked_at, self._ttl):
             self._in_contact_since = self._lease_since = now = time.monotonic()
             self._heard, self._silent = {}, frozenset()
         lease = _lease_of(text)
@@ -170,7 +170,7 @@ class LeaderClient(StateClient):
             if not self._heard:
                 # The first leader finds a state that has just been written, and a copy would make all read it again.
                 self._copied_at = -math.inf if lease.holder else now
-            self._lead()
+            self._lead(now)
         else:
             self._heard, self._silent = {}, heartbeats.reported_losses(self.node, self._digest, self._lease)
         self._ticked_at = self.looked = now
@@ -184,13 +184,13 @@ class LeaderClient(StateClient):
         self._lease_since = time.monotonic()
         return self._lease == lease
 
-    def _lead(self) -> None:
+    def _lead(self, tick_began: float) -> None:
         began = time.monotonic()
-        self._read_heartbeats()
+        self._read_heartbeats(tick_began)
         if heartbeats.is_copy_due((time.monotonic() - self._copied_at) / self._tick, follows=self._follows):
             self._copy_heartbeats(began)
 
-    def _read_heartbeats(self) -> None:
+    def _read_heartbeats(self, tick_began: float) -> None:
         written = self._state.heartbeats
         keys = {name: heartbeat_key(name) for name in written if name not in self._state.legacy_nodes}
         self._keys.delete_keys(map(heartbeat_key, self._departed))
@@ -210,6 +210,8 @@ class LeaderClient(StateClient):
                 self._last_return = now
         allowed = heartbeats.allowed_silence(heard, began, self._ttl, self._last_return)
         self._heard, self._silent = heard, heartbeats.silent_nodes(heard, began, allowed) - {self.node}
+        if heartbeats.was_out_of_contact(began - tick_began, self._ttl):  # The next tick dates all heartbeats anew.
+            self._silent = frozenset()
 
     def _copy_heartbeats(self, began: float) -> None:
         """Write what was read since ``began`` into the state. That also finds the changes for which nobody has rung."""

@@ -103,6 +103,11 @@ def date_heartbeat(before: Heard | None, value: bytes, age: float, now: float, e
     return Heard(value, at=max(earliest, now - max(0.0, age)))
 
 
+def was_out_of_contact(gap: float, ttl: float) -> bool:
+    """Return whether so long a gap between two requests may hide an outage, in which nobody could send a heartbeat."""
+    return gap >= ttl / 2
+
+
 def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
     """Return the ``earliest`` time for a heartbeat that a new leader reads for the first time.
 
