@@ -187,6 +187,9 @@ def test_a_new_heartbeat_is_dated_between_the_earliest_time_and_now(
 
 def test_a_heartbeat_that_is_read_for_the_first_time_is_half_a_ttl_old_at_most() -> None:
     assert [heartbeats.earliest_unseen(50, since, ttl=10) for since in (0, 48)] == [45, 48]
+
+
+def test_a_gap_of_half_a_ttl_may_hide_an_outage() -> None:
     assert [heartbeats.was_out_of_contact(gap, ttl=10) for gap in (4.9, 5)] == [False, True]
 
 
