@@ -29,6 +29,7 @@ from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic import store as requests
 from rallypoint.model.dynamic.document import Document, is_pytorch_node, members_by_rank, participant_names
+from rallypoint.model.dynamic.heartbeats import was_out_of_contact
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
@@ -376,7 +377,7 @@ class StateClient:
     def _remember_state(self, found: tuple[bytes, Any] | None, state: _RendezvousState | None = None) -> None:
         """Take over what the store has returned. ``state`` is its parsed form, if that is known."""
         (text, token), now = found or (None, None), time.monotonic()
-        was_away = now - self._read_at >= self._ttl / 2
+        was_away = was_out_of_contact(now - self._read_at, self._ttl)
         if was_away:  # While nobody looked, nobody was lost. But the others have looked at this node's heartbeat.
             self._beats = {name: beat for name, beat in self._beats.items() if name == self.node}
         has_changed = text != self._state.text
