@@ -89,7 +89,7 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
             return _join(phase, node)
         case JoinAbandoned(int(living_count)) if living_count < node.rules.min_nodes:
             return perform(phase, node, ReadRound(node.known, living=True, fates=True))
-        case RoundRead(roster=roster) if _has_member_ended(event):
+        case RoundRead(roster=roster) if _has_other_member_ended(event, node):
             text = messages.describe_missing_survivors(roster.members, node.limits.survivors_s)
             return fail(phase, node, Trouble.TIMED_OUT, text)
         case JoinAbandoned() | RoundRead() | Failed(Problem(Trouble.UNREACHABLE), ReadRound()):
@@ -101,10 +101,11 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
     return None
 
 
-def _has_member_ended(found: RoundRead) -> bool:
+def _has_other_member_ended(found: RoundRead, node: NodeState) -> bool:
     """A member that was marked as dead may be back, because a firewall also refuses connections."""
     ended, processes = found.fates.dead | found.fates.left, set(map(process_of, found.living))
-    return any(it.ticket in ended and process_of(it.rendezvous_id) not in processes for it in found.roster.members)
+    others = (member for member in found.roster.members if member.node != node.setup.name)
+    return any(it.ticket in ended and process_of(it.rendezvous_id) not in processes for it in others)
 
 
 def _join(phase: Joining, node: NodeState) -> Ready:
