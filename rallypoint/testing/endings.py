@@ -8,16 +8,7 @@ from typing import NamedTuple
 
 from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, Outcome, Worker
-from rallypoint.testing.history import (
-    CUTS_FROM_STORE,
-    DEATHS,
-    FAILURES,
-    FATAL_FAULTS,
-    Group,
-    History,
-    end_of,
-    simulated,
-)
+from rallypoint.testing.history import DEATHS, FAILURES, FATAL_FAULTS, Group, History, end_of, simulated
 from rallypoint.testing.log_lines import Says
 from rallypoint.testing.promises import Promises, excuse
 from rallypoint.testing.situations import children_of, next_event, reactions, successes, undisturbed_successes
@@ -91,21 +82,11 @@ def join_timeout_passed(history: History, name: str) -> bool:
     return waited_s >= history.option("join_timeout", 900) and not _has_finished_without_a_loss(history, name)
 
 
-def _silent_nodes(history: History, time: float) -> set[str]:
-    """Return the nodes that have had no heartbeat in the second half of the grace period before that time."""
-    silences = history.faults_of(CUTS_FROM_STORE | {FaultKind.PAUSE, FaultKind.BLOCK})
-    start, end = time - limits.GRACE_S / 2, time - limits.STORE_GRACE_S
-    return {silence.fault.node for silence in silences if silence.time <= start and silence.end >= end}
-
-
 @excuse("guides/jobs.md#when-too-few-nodes-remain", "restart is left")
 def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
-    silent = _silent_nodes(history, min(history.nodes[other].exited_at for other in own_exits(history)))
     for loss in history.faults_of(FATAL_FAULTS):
         known = set(history.healthy_nodes(loss.time - limits.REGISTRATION_S))
         known |= {member for group in history.rounds if group.started_at <= loss.time for member in group.nodes}
-        if all(group.connected_at <= loss.time for group in history.groups):
-            known -= silent
         if len(known & set(history.healthy_nodes(loss.time))) < history.cluster.job.min_nodes:
             return _lacks_a_restart(history, name)
     return False

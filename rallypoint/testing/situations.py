@@ -122,8 +122,6 @@ def _has_passed(history: History, incident: Incident, time: float) -> bool:
     earlier = [group for group in started if group.started_at <= incident.time]
     was_replaced = bool(earlier) and fault.node in earlier[-1].nodes and fault.node not in started[-1].nodes
     was_evicted = any(history.nodes[name].started_at < incident.time for name in started[-1].nodes)
-    if history.option("node_unit", 1) > 1 and not history.groups_struck_at(incident.time):
-        was_evicted = False  # A member that dies between two rounds may be left over, like a standby.
     return was_replaced and (was_evicted or time >= incident.time + history.heartbeat_timeout_s)
 
 
