@@ -141,7 +141,7 @@ def joins(rules: Rules, record: Record) -> bool:
 def gives_up_joining(rules: Rules, record: Record, max_restarts: int, living: int) -> bool:
     """May a member of the recorded round give up before ``join_timeout``, if only so many nodes live?
 
-    The machine also needs a sign that a lost member has ended. That only makes it give up less often.
+    The machine also needs signs that too many members have ended. That only makes it give up less often.
     """
     node = _node(rules)._replace(known=record, setup=_node(rules).setup._replace(max_restarts=max_restarts))
     if not isinstance(_feed(Joining(), node, RecordRead(NO_RECORD, NOW)).actions[-1], JoinBriefly):

@@ -88,8 +88,8 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
         case Failed(Problem(Trouble.UNREACHABLE), ReadRecord()):
             return _join(phase, node)
         case JoinAbandoned(int(living_count)) if living_count < node.rules.min_nodes:
-            return perform(phase, node, ReadRound(node.known, living=True, fates=True))
-        case RoundRead(roster=roster) if _has_other_member_ended(event, node):
+            return perform(phase, node, ReadRound(node.known, living=True, marked=True, fates=True))
+        case RoundRead(roster=roster) if _have_too_many_ended(event, node):
             text = messages.describe_missing_survivors(roster.members, node.limits.survivors_s)
             return fail(phase, node, Trouble.TIMED_OUT, text)
         case JoinAbandoned() | RoundRead() | Failed(Problem(Trouble.UNREACHABLE), ReadRound()):
@@ -101,18 +101,22 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
     return None
 
 
-def _has_other_member_ended(found: RoundRead, node: NodeState) -> bool:
-    """A member that was marked as dead may be back, because a firewall also refuses connections."""
-    ended, processes = found.fates.dead | found.fates.left, set(map(process_of, found.living))
-    others = (member for member in found.roster.members if member.node != node.setup.name)
-    return any(it.ticket in ended and process_of(it.rendezvous_id) not in processes for it in others)
+def _have_too_many_ended(found: RoundRead, node: NodeState) -> bool:
+    """Would too few members remain even if all silent ones came back?
+
+    A member that was marked as dead may be back, too, because a firewall also refuses connections.
+    """
+    members, processes = found.roster.members, set(map(process_of, found.living))
+    absent = (it for it in members if it.node != node.setup.name and process_of(it.rendezvous_id) not in processes)
+    ended = {member.ticket for member in absent} & (found.marked | found.fates.dead | found.fates.left)
+    return bool(ended) and len(members) - len(ended) < node.rules.min_nodes
 
 
 def _join(phase: Joining, node: NodeState) -> Ready:
     """Of several nodes that are lost together, some still seem alive when their round is given up.
 
     So a job with no restart left may have gone on by mistake, and then it does not wait for the whole ``join_timeout``.
-    It does if the round has lost only silent nodes, because those may come back.
+    It does if the silent members would be enough, because those may come back.
     """
     if phase.timeout is not None:
         return Ready(phase, node, event=Failed(phase.timeout))

@@ -257,7 +257,10 @@ def a_standby_remembers_a_round_that_the_store_has_lost_for_its_lifetime(
 
 
 @for_all(
-    restarts=(0, 1), living=(None, 1, 2), join_s=(50.0, 100.0), fate=("dead", "left", "back", "silent", "unreadable")
+    restarts=(0, 1),
+    living=(None, 1, 2),
+    join_s=(50.0, 100.0),
+    fate=("dead", "left", "stopped", "dead and silent", "back", "silent", "unreadable"),
 )
 def a_job_without_a_restart_waits_only_for_its_survivors(
     restarts: int, living: int | None, join_s: float, fate: str
@@ -265,19 +268,23 @@ def a_job_without_a_restart_waits_only_for_its_survivors(
     known = RECORD._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, expected=2, restarts=restarts)
     play = Play(phases.Joining(), with_limits(make_member(), join_s=join_s)._replace(known=known))
     play.script.answers[do.JoinBriefly] = events.JoinAbandoned(living)
-    lost = frozenset({play.script.roster.members[1].ticket})
+    lost = frozenset(member.ticket for member in MEMBERS[2 if fate == "dead and silent" else 1 :])
     if fate != "back":
         play.script.living = frozenset()
-    if fate in ("dead", "back"):
+    if fate in ("dead and silent", "back"):
         play.script.marked = lost
-    elif fate == "left":
-        play.script.answers[do.ReadRound] = events.RoundRead(known, play.script.roster, fates=Fates(left=lost))
+    elif fate in ("dead", "left"):
+        play.script.answers[do.ReadRound] = events.RoundRead(known, play.script.roster, fates=Fates(**{fate: lost}))
+    elif fate == "stopped":
+        play.script.answers[do.ReadRound] = events.RoundRead(known, play.script.roster, marked=lost)
     elif fate == "unreadable":
         play.script.answers[do.ReadRound] = events.Failed(OUTAGE, do.ReadRound(known))
     is_brief = restarts == 1 and LIMITS.survivors_s < join_s
     assert play.run().did(do.JoinBriefly) == is_brief
     assert all(0 < it.count_after_s < it.seconds == LIMITS.survivors_s for it in play.all(do.JoinBriefly))
-    assert play.trouble is (Trouble.TIMED_OUT if is_brief and living == 1 and fate in ("dead", "left") else None)
+    assert all(read.living and read.marked and read.fates for read in play.all(do.ReadRound))
+    gives_up = is_brief and living == 1 and fate in ("dead", "left", "stopped")
+    assert play.trouble is (Trouble.TIMED_OUT if gives_up else None)
 
 
 @for_all(phase=(RUNNING, FAILED))
