@@ -11,6 +11,7 @@ from rallypoint.model.job.fates import Fate, Fates, group_by_fate
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, WORKER_FAILURE, Member, Record, RollCall
@@ -137,7 +138,9 @@ def complete_plan(
 ) -> tuple[Plan, Roster]:
     """Charge the hosts that keep being lost, and return the plan with the roster of its round."""
     if plan.action != START:
-        return plan, last.roster._replace(members=tuple(offer.member for offer in plan.nodes))
+        arrived = {application.offer.member.rendezvous_id for application in applications}
+        latecomers = tuple(it for it in last.roster.latecomers if it not in arrived)
+        return plan, last.roster._replace(members=tuple(offer.member for offer in plan.nodes), latecomers=latecomers)
     before = last.roster if plan.record.job_id == last.record.job_id else Roster()
     present = {application.offer.member.node for application in applications}
     lost = [member for member in before.members if member.node not in present and member.ticket not in last.fates.left]
@@ -167,6 +170,7 @@ def complete_plan(
     )
     # If the last round broke before its workers started, the total already holds the time before it.
     uncounted_s = min([down_s, *(wall_time - it.started for it in before.history[-1:] if it.started < wall_time)])
+    late = {process_of(member.rendezvous_id) for member in by_fate.get(Fate.LATE, ())}
     return plan, Roster(
         members,
         merge_launches(application.offer.launch for application in applications),
@@ -177,6 +181,7 @@ def complete_plan(
         min_nodes=rules.min_nodes,
         max_nodes=rules.max_nodes,
         node_unit=rules.node_unit,
+        latecomers=tuple(sorted(it for it in last.living if process_of(it) in late)),
     )
 
 

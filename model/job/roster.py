@@ -52,6 +52,8 @@ class Roster(NamedTuple):
     max_nodes: int = 0
     node_unit: int | None = None
     """It is None if the coordinator is of an earlier release, which records none of these three options."""
+    latecomers: tuple[str, ...] = ()
+    """The rendezvous ids of former members that have missed this round, although they seemed to live."""
 
     def has_member_among(self, rendezvous_ids: Collection[str]) -> bool:
         """Return whether one of these leases or heartbeats is that of a member."""

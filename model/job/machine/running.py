@@ -129,6 +129,9 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
         case RoundRead(_, roster, living):
             if not node.link.is_member:
                 living = _assume_living(phase, node, now, roster.members)
+            elif phase.seen.newcomers and phase.seen.record.phase == RUNNING and node.rules.node_unit > 1:
+                # A latecomer may have died. If it lives and completes a unit, the regrouping finds that out.
+                living = living.difference(roster.latecomers)
             return perform(phase, node, CallRoll(roster.members, living))
         case RollCalled(RollCall() as call) if can_restart_wait(phase.seen, call):
             return perform(phase, node, ReadSaveStatuses(call))

@@ -296,6 +296,7 @@ def the_line_of_a_round_says_what_has_changed(third: str, cause: str, down_s: fl
         100 + expected_s,
         MAX_HISTORY_ROUNDS,
     )
+    assert roster.latecomers == (("id-c",) if third == "not back in time" else ())
     assert len(summary.changes) == 1 + (cause == WORKER_FAILURE)
     assert ("host-c" in summary.changes[-1], third in summary.changes[-1]) == (True, True)
     assert (f"failed on host-{record.suspect} (restart 1 of 1)" in str(summary)) == (cause == WORKER_FAILURE)
