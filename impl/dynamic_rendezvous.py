@@ -90,7 +90,8 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             "If another program has the port, name a free one"
         )
         place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves, store.close)
-        return _handler(params, options, place._replace(first_node_number=FIRST_FOLLOWER_ID), LeaderClient, agent_store)
+        place = place._replace(first_node_number=FIRST_FOLLOWER_ID, slack=store.slack)
+        return _handler(params, options, place, LeaderClient, agent_store)
 
 
 def _host_exit_timeout(store: TcpStoreBackend, run_id: str) -> float:

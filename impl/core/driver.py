@@ -174,7 +174,7 @@ class ProtocolDriver(Generic[R, W]):
         """Renew a lease, unless the agent is blocked. Return False if the store says that it is gone."""
         if self.policy is not None and self.policy.watchdog.has_fired:
             return True
-        with self.outages.timing_renewal():
+        with self.outages.timing_renewal(self._heartbeat_scale()):
             is_alive = self._send_renewal(lease, deadline)
         if self.policy is not None:
             self.policy.watchdog.check()
@@ -224,6 +224,10 @@ class ProtocolDriver(Generic[R, W]):
     def _count_joined(self, worker: W) -> int:
         """Return how many nodes are in during the last call, or 0 if the protocol knows by itself whom to expect."""
         return 0
+
+    def _heartbeat_scale(self) -> float:
+        """Return by what factor the heartbeat timeout is longer at the moment. A store's own TTL never changes."""
+        return 1.0
 
     def _max_lease_ttl(self) -> float:
         """Return for how many seconds the store keeps the lease of a node that has died."""

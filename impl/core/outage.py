@@ -101,9 +101,10 @@ class OutageMemory:
         self._trouble_at = time.monotonic()
 
     @contextmanager
-    def timing_renewal(self) -> Iterator[None]:
+    def timing_renewal(self, scale: float = 1.0) -> Iterator[None]:
+        """``scale`` is the factor by which the protocol has lengthened the heartbeat timeout."""
         had_failed, self._has_failed = self._has_failed, True
-        self._slow_at = time.monotonic() + self._heartbeat_timeout / 3
+        self._slow_at = time.monotonic() + scale * self._heartbeat_timeout / 3
         try:
             yield
             self._has_failed = False

@@ -99,7 +99,7 @@ class StateClient:
     ) -> None:
         self._backend = place.backend
         self._store = place.rounds
-        self._slack = place.slack
+        self.slack = place.slack
         self._run_id = run_id
         self.node = node
         self.former_name = ""
@@ -303,17 +303,17 @@ class StateClient:
     def _time_to_next_poll(self, deadline: float) -> float:
         return max(0.0, min(self._period, deadline - time.monotonic()))
 
-    def _heartbeat_scale(self) -> float:
+    def heartbeat_scale(self) -> float:
         """Return by how much heartbeats slow down. They all go into one value, so many nodes need longer.
 
         On a slow store, every node gets the time for one operation within a heartbeat timeout.
         """
         nodes = len(self._beats)
-        return max(1.0, nodes / HEARTBEAT_SCALING_NODES, nodes * self._slack() / self._ttl)
+        return max(1.0, nodes / HEARTBEAT_SCALING_NODES, nodes * self.slack() / self._ttl)
 
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_pytorch_node(name) else self._ttl
-        return name != self.node and time.monotonic() - self._beats[name].new > limit * self._heartbeat_scale()
+        return name != self.node and time.monotonic() - self._beats[name].new > limit * self.heartbeat_scale()
 
     def _may_name_dead_nodes(self) -> bool:
         with self._lock:
@@ -342,10 +342,10 @@ class StateClient:
     def _send_heartbeat_if_due(self) -> bool:
         """Return whether a heartbeat was due. If so, the state has just been read."""
         mine, began = self._beats.get(self.node), time.monotonic()
-        if mine is None or self.has_withdrawn or began - mine.new < self._ttl / 3 * min(2, self._heartbeat_scale()):
+        if mine is None or self.has_withdrawn or began - mine.new < self._ttl / 3 * min(2, self.heartbeat_scale()):
             return False
         while self.node in self._state.names and not self._write(wire.with_heartbeat(self._state.parsed, self.node)):
-            if time.monotonic() - began > self._period + self._slack():
+            if time.monotonic() - began > self._period + self.slack():
                 break
         return True
 

@@ -35,6 +35,9 @@ class TcpStoreBackend:
     def serves(self) -> bool:
         return self._server is not None
 
+    def slack(self) -> float:
+        return max(self.connection.latency.slack(), self.rounds.latency.slack())
+
     def may_host(self) -> bool:
         """Is this node the endpoint? That is asked anew each time, because a name may resolve only later."""
         return is_this_host(self.connection.host) if self._is_host is None else self._is_host

@@ -53,7 +53,7 @@ class LeaderClient(StateClient):
         self._bell = Bell(self._keys, f"{RUN_KEYS}{run_id}/changed")
         self._must_read = True
         self._may_follow = self._is_behind = False
-        self._paused_until = 0.0
+        self._paused_until = self._earliest_tick = 0.0
         self._digest = 0
         self._lease, self._lease_since = LeaderLease(), 0.0
         self._ticked_at = self._in_contact_since = self._copied_at = self._tick_due = self._last_return = -math.inf
@@ -90,6 +90,17 @@ class LeaderClient(StateClient):
     @property
     def _watches_heartbeats(self) -> bool:
         return not self._follows
+
+    @property
+    def _next_tick(self) -> float:
+        return max(self._tick_due, self._earliest_tick)
+
+    @property
+    def _slowdown(self) -> float:
+        return heartbeats.slowdown(self.slack(), self._ttl)
+
+    def heartbeat_scale(self) -> float:
+        return max(super().heartbeat_scale(), self._slowdown)
 
     def _has_news(self, timeout: float = 0.0) -> bool:
         return self._is_behind or self._bell.has_rung(timeout)
@@ -142,7 +153,7 @@ class LeaderClient(StateClient):
         return self.recent_view()
 
     def _time_to_next_poll(self, deadline: float) -> float:
-        return super()._time_to_next_poll(min(deadline, self._tick_due) if self._follows else deadline)
+        return super()._time_to_next_poll(min(deadline, self._next_tick) if self._follows else deadline)
 
     def _tick_if_due(self) -> None:
         """Send a heartbeat, look at the leader's lease, and lead if that is this node's turn."""
@@ -150,17 +161,18 @@ class LeaderClient(StateClient):
         if self.node not in self._state.names or self.has_withdrawn:
             self._heard, self._silent = {}, frozenset()
             return
-        if now < self._tick_due:
+        if now < self._next_tick:
             return
         text = self._keys.set_and_read(heartbeat_key(self.node), b"%d" % (1000 * _wall_clock()), self._lease_key)
-        if heartbeats.was_out_of_contact(time.monotonic() - self._ticked_at, self._ttl):
+        ttl = self._ttl * self._slowdown
+        if heartbeats.was_out_of_contact(time.monotonic() - self._ticked_at, ttl):
             self._in_contact_since = self._lease_since = now = time.monotonic()
             self._heard, self._silent = {}, frozenset()
         lease = _lease_of(text)
         self._is_behind |= heartbeats.has_missed_change(self._digest, self._lease, lease)
         if lease != self._lease:
             self._lease, self._lease_since = lease, now
-        unchanged_ticks = (now - self._lease_since) / self._tick
+        unchanged_ticks = (now - self._lease_since) / (self._tick * self._slowdown)
         tries = heartbeats.should_lead(
             self.node, self._document, lease, unchanged_ticks, is_current=not self._has_news()
         )
@@ -174,7 +186,9 @@ class LeaderClient(StateClient):
         else:
             self._heard, self._silent = {}, heartbeats.reported_losses(self.node, self._digest, self._lease)
         self._ticked_at = self.looked = now
-        expiries = (beat.at + self._ttl for name, beat in self._heard.items() if name not in self._silent)
+        ended = time.monotonic()
+        self._earliest_tick = ended + heartbeats.tick_pause(ended - now, self.slack(), self._ttl)
+        expiries = (beat.at + ttl for name, beat in self._heard.items() if name not in self._silent)
         self._tick_due = min(now + self._tick, max(now + self._tick / 4, min(expiries, default=math.inf)))
 
     def _take_lease(self, text: bytes) -> bool:
@@ -199,18 +213,19 @@ class LeaderClient(StateClient):
         began = time.monotonic()
         values = self._keys.read_existing(keys.values())
         now, wall, heard = time.monotonic(), _wall_clock(), {}
-        unseen = heartbeats.earliest_unseen(now, self._in_contact_since, self._ttl)
+        ttl = self._ttl * self._slowdown
+        unseen = heartbeats.earliest_unseen(now, self._in_contact_since, ttl)
         for name, value in zip(keys, values, strict=True):
             before = self._heard.get(name)
             age = wall - max(_seconds_of(value), written[name].timestamp() if before is None else 0)
             heard[name] = heartbeats.date_heartbeat(
                 before, value, age, now, unseen if before is None else self._ticked_at
             )
-            if before is not None and heartbeats.is_overdue(heard[name].at - before.at, self._ttl):
+            if before is not None and heartbeats.is_overdue(heard[name].at - before.at, ttl):
                 self._last_return = now
-        allowed = heartbeats.allowed_silence(heard, began, self._ttl, self._last_return)
+        allowed = heartbeats.allowed_silence(heard, began, ttl, self._last_return)
         self._heard, self._silent = heard, heartbeats.silent_nodes(heard, began, allowed) - {self.node}
-        if heartbeats.was_out_of_contact(began - tick_began, self._ttl):  # The next tick dates all heartbeats anew.
+        if heartbeats.was_out_of_contact(began - tick_began, ttl):  # The next tick dates all heartbeats anew.
             self._silent = frozenset()
 
     def _copy_heartbeats(self, began: float) -> None:

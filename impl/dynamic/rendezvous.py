@@ -86,6 +86,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self.evict_expired_nodes()
         return super()._send_renewal(lease, deadline)
 
+    def _heartbeat_scale(self) -> float:
+        return self.client.heartbeat_scale()
+
     def evict_expired_nodes(self) -> View:
         """Remove lost nodes from the state, and return a view that is at most a second old."""
         view = self.client.recent_view()
@@ -99,7 +102,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self.resign()
         if node_of(self.client.node).pid != os.getpid():  # a fork's parent stays
             return
-        deadline = time.monotonic() + LEAVE_TIMEOUT_S
+        deadline = time.monotonic() + LEAVE_TIMEOUT_S + self.client.slack()
         worker = machine.deadline(self.rules, machine.fresh(self.client.node))
         for _ in range(2):  # A connection that was reset works again at once, and a store that is gone delays no exit.
             with contextlib.suppress(Unavailable, RendezvousError):

@@ -25,6 +25,7 @@ from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPSt
 from torch.distributed.distributed_c10d import Store
 
 from rallypoint.impl.core.addresses import connect
+from rallypoint.impl.transport.latency import Latency
 from rallypoint.model.errors import UnusableError
 
 Text: TypeAlias = str | bytes
@@ -215,6 +216,8 @@ class TcpStore(Store):
         self._lock = threading.Lock()
         self._line: _Connection | None = None
         self._pid = os.getpid()
+        self.latency = Latency()
+        self._last_reply_s = 0.0
 
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
@@ -396,6 +399,11 @@ class TcpStore(Store):
                 replies += [reply(line) for _ in requests]
         return replies
 
+    def _note_reply(self, seconds: float) -> None:
+        """One late reply may come from a pause or a lost packet. Only two in a row show a slow store."""
+        self.latency.note_reply(min(seconds, self._last_reply_s))
+        self._last_reply_s = seconds
+
     @contextmanager
     def _request(self, query: Query, body: bytes, proof: str = "") -> Iterator[_Connection]:
         """Send a request, whose reply is to be read inside the block. With a ``proof``, the store must have that key.
@@ -416,8 +424,11 @@ class TcpStore(Store):
                 self._line.catch_up()
                 if proof:
                     self._line.require(proof)
+                sent_at = time.monotonic()
                 self._line.send(query, body)
                 yield self._line
+                if query is not Query.WAIT:
+                    self._note_reply(time.monotonic() - sent_at)
             except OSError as error:
                 if self._line is not None and isinstance(error, TimeoutError) and error.errno is None:
                     self._line.late_since = self._line.late_since or time.monotonic() - timeout

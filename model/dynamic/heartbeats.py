@@ -22,6 +22,7 @@ TICKS_PER_COPY = 2
 LEASE_TICKS = 1.75  # A follower takes over after two reads without a renewal, which may come slightly early.
 READ_PAUSE_S_PER_NODE = 0.001
 READ_PAUSE_FACTOR = 4
+OPERATIONS_PER_TTL = 4
 
 
 class LeaderLease(NamedTuple):
@@ -101,6 +102,20 @@ def date_heartbeat(before: Heard | None, value: bytes, age: float, now: float, e
     if before is not None and before.value == value:
         return before
     return Heard(value, at=max(earliest, now - max(0.0, age)))
+
+
+def slowdown(operation_duration: float, ttl: float) -> float:
+    """Return by what factor a node is more patient with the others, because the store answers slowly.
+
+    A tick of the leader is one operation, and another may come between two ticks. If both did not fit into half a TTL,
+    every tick would look like the end of an outage, and no dead node would ever be lost.
+    """
+    return max(1.0, OPERATIONS_PER_TTL * operation_duration / ttl)
+
+
+def tick_pause(tick_duration: float, operation_duration: float, ttl: float) -> float:
+    """Return how many seconds must lie between two ticks, so that a slow store leaves time for other requests."""
+    return min(tick_duration, operation_duration, ttl / 3)
 
 
 def was_out_of_contact(gap: float, ttl: float) -> bool:

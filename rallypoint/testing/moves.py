@@ -296,7 +296,9 @@ def leave_alone(job: JobGenerator) -> None:
         lasting.append(FaultKind.STORE_SLOW)
     number = job.pick(NUMBERS)
     fault = aim_fault(job, job.pick(lasting), number, LONGER_THAN_ANY_WAIT_S)
-    job.perform(Settle(), fault, aim_fault(job, FaultKind.FAIL_WORKER, number + 1), Settle())
+    loses_node = fault.kind is FaultKind.STORE_SLOW and job.cluster.job.min_nodes > 1 and number % 2 == 0
+    failure = aim_fault(job, FaultKind.POWER_OFF if loses_node else FaultKind.FAIL_WORKER, number + 1)
+    job.perform(Settle(), fault, failure, Settle())
 
 
 def end_training(job: JobGenerator) -> None:

@@ -193,6 +193,15 @@ def test_a_gap_of_half_a_ttl_may_hide_an_outage() -> None:
     assert [heartbeats.was_out_of_contact(gap, ttl=10) for gap in (4.9, 5)] == [False, True]
 
 
+def test_only_a_slow_store_lengthens_the_heartbeat_timeout():
+    assert [heartbeats.slowdown(seconds, ttl=8) for seconds in (0, 2, 6)] == [1, 1, 3]
+
+
+def test_ticks_pause_only_while_both_they_and_the_store_are_slow():
+    durations = (0, 6), (6, 0), (2, 6), (6, 6)
+    assert [heartbeats.tick_pause(tick, operation, ttl=9) for tick, operation in durations] == [0, 0, 2, 3]
+
+
 def test_a_node_is_silent_after_exactly_one_ttl() -> None:
     assert heartbeats.silent_nodes({"a": Heard(b"", 40), "b": Heard(b"", 41)}, now=50, ttl=10) == {"a"}
 
