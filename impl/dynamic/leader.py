@@ -186,8 +186,6 @@ class LeaderClient(StateClient):
         else:
             self._heard, self._silent = {}, heartbeats.reported_losses(self.node, self._digest, self._lease)
         self._ticked_at = self.looked = now
-        ended = time.monotonic()
-        self._earliest_tick = ended + heartbeats.tick_pause(ended - now, self.slack(), self._ttl)
         expiries = (beat.at + ttl for name, beat in self._heard.items() if name not in self._silent)
         self._tick_due = min(now + self._tick, max(now + self._tick / 4, min(expiries, default=math.inf)))
 
@@ -203,6 +201,8 @@ class LeaderClient(StateClient):
         self._read_heartbeats(tick_began)
         if heartbeats.is_copy_due((time.monotonic() - self._copied_at) / self._tick, follows=self._follows):
             self._copy_heartbeats(began)
+        ended = time.monotonic()
+        self._earliest_tick = ended + heartbeats.tick_pause(ended - tick_began, self.slack(), self._ttl)
 
     def _read_heartbeats(self, tick_began: float) -> None:
         written = self._state.heartbeats

@@ -114,8 +114,11 @@ def slowdown(operation_duration: float, ttl: float) -> float:
 
 
 def tick_pause(tick_duration: float, operation_duration: float, ttl: float) -> float:
-    """Return how many seconds must lie between two ticks, so that a slow store leaves time for other requests."""
-    return min(tick_duration, operation_duration, ttl / 3)
+    """Return how many seconds the leader waits after a tick, so that a slow store leaves time for its other requests.
+
+    Perhaps only its own link is slow, so the next heartbeat must still come well within the usual TTL.
+    """
+    return max(0.0, min(tick_duration, operation_duration, 2 * ttl / 3 - tick_duration))
 
 
 def was_out_of_contact(gap: float, ttl: float) -> bool:

@@ -198,8 +198,8 @@ def test_only_a_slow_store_lengthens_the_heartbeat_timeout():
 
 
 def test_ticks_pause_only_while_both_they_and_the_store_are_slow():
-    durations = (0, 6), (6, 0), (2, 6), (6, 6)
-    assert [heartbeats.tick_pause(tick, operation, ttl=9) for tick, operation in durations] == [0, 0, 2, 3]
+    durations = (0, 6), (2, 0), (2, 6), (5, 6), (7, 6)
+    assert [heartbeats.tick_pause(tick, operation, ttl=9) for tick, operation in durations] == [0, 0, 2, 1, 0]
 
 
 def test_a_node_is_silent_after_exactly_one_ttl() -> None:
