@@ -18,8 +18,10 @@ from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.job.exchange import RankExchange
-from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, is_port_free
+from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, is_port_free, is_refusing
 from rallypoint.impl.job.progress import progress_logged
+from rallypoint.impl.job.record import JobStore
+from rallypoint.impl.job.requests import read_round
 from rallypoint.impl.job.standby import StandbyWatch
 from rallypoint.model.job.assignments import Address
 from rallypoint.model.job.fencing import choose_liveness_ports, choose_port
@@ -31,6 +33,7 @@ from rallypoint.model.job.machine.actions import (
     CloseWorkerStore,
     CollectOffers,
     Connect,
+    CountRefusals,
     DismissSign,
     ExchangeAction,
     InspectMachine,
@@ -59,6 +62,7 @@ from rallypoint.model.job.machine.events import (
     MachineInspected,
     OffersChecked,
     OffersCollected,
+    RefusalsCounted,
     WorkerStoreOpened,
 )
 from rallypoint.model.job.machine.values import Meeting
@@ -101,19 +105,19 @@ class Connections:
             self.standby.stop()
 
     def _join_briefly(self, action: JoinBriefly) -> Event:
-        living_count = None
+        found = None
 
-        def count_living_nodes() -> None:
-            nonlocal living_count
+        def look_for_members() -> None:
+            nonlocal found
             with suppress(RendezvousError):
-                living_count = len(self._rendezvous.living_nodes())
+                found = read_round(action.read, JobStore(self._rendezvous.job_store()), self._rendezvous)
 
-        timer = threading.Timer(action.count_after_s, count_living_nodes)
+        timer = threading.Timer(action.count_after_s, look_for_members)
         timer.start()
         try:
             return self._joined(self._handler.next_rendezvous(action.seconds))
         except (RendezvousTimeoutError, RendezvousConnectionError):
-            return JoinAbandoned(living_count)
+            return JoinAbandoned(found)
         finally:
             timer.cancel()
 
@@ -165,6 +169,9 @@ class Connections:
                     connect(*address, seconds).close()
                 except OSError as error:
                     return ConnectionFailed(str(error))
+            case CountRefusals(members, seconds):
+                refusals = (is_refusing(it.host, it.liveness_port, seconds / len(members)) for it in members)
+                return RefusalsCounted(sum(refusals))
             case InspectMachine(members):
                 own_addresses = frozenset(filter(is_this_host, sorted({member.host for member in members})))
                 free_ports = frozenset(filter(is_port_free, sorted({member.liveness_port for member in members})))

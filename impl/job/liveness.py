@@ -16,6 +16,7 @@ import threading
 from collections.abc import Iterable
 from contextlib import suppress
 
+from rallypoint.impl.core.addresses import connect
 from rallypoint.impl.workers.guard import BACKLOG, tell_watchers
 from rallypoint.model.job.fencing import Sign
 
@@ -55,6 +56,15 @@ def is_port_free(port: int) -> bool:
     trial = LivenessSocket([port])
     trial.close()
     return trial.port == port
+
+
+def is_refusing(host: str, port: int, timeout: float) -> bool:
+    """The kernel of a paused agent accepts the connection, and a silent machine lets it time out."""
+    try:
+        connect(host, port, timeout).close()
+    except (OSError, ValueError, OverflowError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 class LivenessWatcher:

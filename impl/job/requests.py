@@ -83,7 +83,7 @@ def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous)
         case UpdateRecord(change):
             return RecordUpdated(job.update_record(change))
         case ReadRound():
-            return _read_chosen_fields(action, job, rendezvous)
+            return read_round(action, job, rendezvous)
         case ReadLastRound(offers):
             return LastRoundRead(_read_last_round(offers, job, rendezvous), secrets.token_hex(6), time.time())
         case CountMembers():
@@ -121,7 +121,7 @@ def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous)
     return None
 
 
-def _read_chosen_fields(read: ReadRound, job: JobStore, rendezvous: AnyRendezvous) -> RoundRead:
+def read_round(read: ReadRound, job: JobStore, rendezvous: AnyRendezvous) -> RoundRead:
     roster = job.read_roster(read.record.round_id)
     return RoundRead(
         read.record,

@@ -146,7 +146,9 @@ def gives_up_joining(rules: Rules, record: Record, max_restarts: int, living: in
     node = _node(rules)._replace(known=record, setup=_node(rules).setup._replace(max_restarts=max_restarts))
     if not isinstance(_feed(Joining(), node, RecordRead(NO_RECORD, NOW)).actions[-1], JoinBriefly):
         return False
-    return _feed(Joining(), node, JoinAbandoned(living)).actions != (Join(),)
+    ids = frozenset(map(str, range(living)))
+    found = RoundRead(record, Roster((_MEMBER,)), ids, marked=frozenset({_MEMBER.ticket}))
+    return _feed(Joining(), node, JoinAbandoned(found)).actions != (Join(),)
 
 
 @cache

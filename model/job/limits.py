@@ -79,7 +79,7 @@ class Limits:
     return_s: float = 15.0
     """After an outage, the other members get to follow the first one that is back."""
     connect_s: float = 3.0
-    """One attempt to reach the workers' store may take."""
+    """One attempt to reach the workers' store, or the members that have not come back, may take."""
     own_address_s: float = 10.0
     """Rank 0 tries its own address, because the name in ``--local-addr`` may appear after its node."""
     partition_s: float = 20.0

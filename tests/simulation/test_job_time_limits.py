@@ -110,6 +110,17 @@ def test_a_job_without_restarts_fails_within_90_s_if_its_standby_is_lost_with_a_
 
 
 @every_backend
+@pytest.mark.parametrize("seed", range(3))
+def test_a_job_without_restarts_fails_within_90_s_if_two_members_are_killed_together(backend, seed):
+    with punctual_cluster(JobSpec(backend, 3, 4, collectives_hang=True, seed=seed)) as cluster:
+        start(cluster, "ABCD")
+        for node in "BC":
+            cluster.inject(Fault(FaultKind.KILL, node))
+        assert seconds_until(cluster, lambda: {"A", "D"} <= cluster.exit_codes().keys()) <= 90 + REACTION_S
+        assert "too few nodes remain" in log_of(cluster, "A")
+
+
+@every_backend
 def test_a_standby_whose_health_command_outlasts_the_grace_period_is_waited_for(backend, health_commands):
     health_commands.update(quick=0, slow=0)
     conf = {"last_call_timeout": "1", "health_command": "quick", "health_timeout": "80"}

@@ -254,10 +254,11 @@ class Join(JoinAction):
 
 @dataclass(frozen=True)
 class JoinBriefly(JoinAction):
-    """Join, count the living nodes after ``count_after_s``, and answer ``JoinAbandoned`` after ``seconds``."""
+    """Join, perform ``read`` after ``count_after_s``, and answer ``JoinAbandoned`` after ``seconds``."""
 
     seconds: float
     count_after_s: float
+    read: ReadRound
 
 
 @dataclass(frozen=True)
@@ -423,6 +424,14 @@ class Connect(SocketAction):
     """It is answered by ``Done`` or ``ConnectionFailed``."""
 
     address: Address
+    seconds: float
+
+
+@dataclass(frozen=True)
+class CountRefusals(SocketAction):
+    """Connect to these members' liveness sockets, for ``seconds`` in all. It is answered by ``RefusalsCounted``."""
+
+    members: tuple[Member, ...]
     seconds: float
 
 

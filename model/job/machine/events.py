@@ -148,7 +148,8 @@ class Joined(Event):
 
 @dataclass(frozen=True)
 class JoinAbandoned(Event):
-    living_count: int | None
+    found: RoundRead | None
+    """It is None if the store has not answered in time."""
 
 
 @dataclass(frozen=True)
@@ -235,6 +236,11 @@ class WorkerStoreOpened(Event):
 @dataclass(frozen=True)
 class ConnectionFailed(Event):
     error: str
+
+
+@dataclass(frozen=True)
+class RefusalsCounted(Event):
+    count: int
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from rallypoint.model.job import admission, messages, planning
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.machine.actions import (
     CloseWorkerStore,
+    CountRefusals,
     Join,
     JoinBriefly,
     Leave,
@@ -47,6 +48,7 @@ from rallypoint.model.job.machine.events import (
     Joined,
     MembershipRead,
     RecordRead,
+    RefusalsCounted,
     Returned,
     RoundRead,
     WaitEnded,
@@ -70,7 +72,7 @@ from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import ENDED, FINISHING, WITHDRAWN
 
-COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them times out and withdraws.
+COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them withdraws, or takes the store away.
 MAX_RETRY_PAUSE_S = 2.0
 BENCH_POLL_INTERVAL_S = 0.1
 
@@ -87,12 +89,12 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
             return _join(phase, node if record.round_id else note_empty_store(node, now))
         case Failed(Problem(Trouble.UNREACHABLE), ReadRecord()):
             return _join(phase, node)
-        case JoinAbandoned(int(living_count)) if living_count < node.rules.min_nodes:
-            return perform(phase, node, ReadRound(node.known, living=True, marked=True, fates=True))
-        case RoundRead(roster=roster) if _have_too_many_ended(event, node):
-            text = messages.describe_missing_survivors(roster.members, node.limits.survivors_s)
+        case JoinAbandoned(RoundRead() as found) if len(found.living) < node.rules.min_nodes:
+            return _look_for_absent_members(phase, found, node)
+        case RefusalsCounted(count) if len(phase.members) - phase.ended - count < node.rules.min_nodes:
+            text = messages.describe_missing_survivors(phase.members, node.limits.survivors_s)
             return fail(phase, node, Trouble.TIMED_OUT, text)
-        case JoinAbandoned() | RoundRead() | Failed(Problem(Trouble.UNREACHABLE), ReadRound()):
+        case JoinAbandoned() | RefusalsCounted():
             return perform(phase, node, Join())
         case Failed(Problem(Trouble.TIMED_OUT) as timeout) if phase.timeout is None:
             return perform(replace(phase, timeout=timeout), node, ReadRecord())
@@ -101,15 +103,20 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
     return None
 
 
-def _have_too_many_ended(found: RoundRead, node: NodeState) -> bool:
-    """Would too few members remain even if all silent ones came back?
+def _look_for_absent_members(phase: Joining, found: RoundRead, node: NodeState) -> Ready:
+    """Nobody watches a member between two rounds, so only its socket tells a killed one from one that is paused.
 
-    A member that was marked as dead may be back, too, because a firewall also refuses connections.
+    A firewall also refuses connections. So a member with a heartbeat has not ended, whatever its mark says, and
+    refusals count only if the store knows of a member that has ended.
     """
     members, processes = found.roster.members, set(map(process_of, found.living))
-    absent = (it for it in members if it.node != node.setup.name and process_of(it.rendezvous_id) not in processes)
+    absent = [it for it in members if it.node != node.setup.name and process_of(it.rendezvous_id) not in processes]
     ended = {member.ticket for member in absent} & (found.marked | found.fates.dead | found.fates.left)
-    return bool(ended) and len(members) - len(ended) < node.rules.min_nodes
+    if not ended:
+        return perform(phase, node, Join())
+    silent = tuple(member for member in absent if member.ticket not in ended and member.liveness_port)
+    phase = replace(phase, members=members, ended=len(ended))
+    return perform(phase, node, CountRefusals(silent, node.limits.connect_s))
 
 
 def _join(phase: Joining, node: NodeState) -> Ready:
@@ -122,7 +129,8 @@ def _join(phase: Joining, node: NodeState) -> Ready:
         return Ready(phase, node, event=Failed(phase.timeout))
     patience = node.limits.survivors_s
     if planning.counts_on_next_round(node.rules, node.known, node.setup.max_restarts) and patience < node.limits.join_s:
-        return perform(phase, node, JoinBriefly(patience, patience - COUNT_AHEAD_S))
+        read = ReadRound(node.known, living=True, marked=True, fates=True)
+        return perform(phase, node, JoinBriefly(patience, patience - COUNT_AHEAD_S, read))
     return perform(phase, node, Join())
 
 

@@ -13,7 +13,7 @@ from rallypoint.model.job.machine.events import Asked
 from rallypoint.model.job.machine.values import Meeting, Problem, StopOrder, WorkerStart
 from rallypoint.model.job.node import Node, Observation
 from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import RUNNING, Record
+from rallypoint.model.job.record import RUNNING, Member, Record
 from rallypoint.model.job.state import NO_RECORD
 
 
@@ -82,6 +82,10 @@ class Joining(Phase):
     attempts: int = 0
     timeout: Problem | None = None
     """The timeout of the last attempt. It does not count if a takeover has kept the other nodes away."""
+    members: tuple[Member, ...] = ()
+    """The members of the last round, once too few have come back to a job that has no restart left."""
+    ended: int = 0
+    """How many of them have ended, by what the store says."""
 
 
 @dataclass(frozen=True)

@@ -192,6 +192,8 @@ class Script:
                 return events.WorkersStopped(had_failed=False)
             case do.CheckDevices():
                 return events.DevicesChecked("")
+            case do.CountRefusals(members):
+                return events.RefusalsCounted(sum(member.liveness_port in self.free_ports for member in members))
             case do.InspectMachine(members):
                 return events.MachineInspected(members, self.addresses, self.free_ports)
             case do.OpenWorkerStore(in_use=in_use):

@@ -21,6 +21,7 @@ from rallypoint.model.job.record import (
     MEMBERSHIP_CHANGE,
     REGROUPING,
     RUNNING,
+    Member,
     Record,
 )
 from rallypoint.model.job.roster import Loss, Roster
@@ -30,7 +31,6 @@ from rallypoint.testing.contracts.job.scripted import (
     LIMITS,
     MEMBER_IDS,
     MEMBERS,
-    OUTAGE,
     RECORD,
     ROSTER,
     START_TIME,
@@ -260,31 +260,32 @@ def a_standby_remembers_a_round_that_the_store_has_lost_for_its_lifetime(
     restarts=(0, 1),
     living=(None, 1, 2),
     join_s=(50.0, 100.0),
-    fate=("dead", "left", "stopped", "dead and silent", "back", "silent", "unreadable"),
+    second=("dead", "left", "stopped", "back", "refusing", "silent"),
+    third=("dead", "refusing", "silent"),
 )
 def a_job_without_a_restart_waits_only_for_its_survivors(
-    restarts: int, living: int | None, join_s: float, fate: str
+    restarts: int, living: int | None, join_s: float, second: str, third: str
 ) -> None:
+    def members(*fates: str) -> list[Member]:
+        return [member for member, fate in zip(MEMBERS[1:], (second, third), strict=True) if fate in fates]
+
+    def tickets(*fates: str) -> frozenset[str]:
+        return frozenset(member.ticket for member in members(*fates))
+
     known = RECORD._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE, expected=2, restarts=restarts)
     play = Play(phases.Joining(), with_limits(make_member(), join_s=join_s)._replace(known=known))
-    play.script.answers[do.JoinBriefly] = events.JoinAbandoned(living)
-    lost = frozenset(member.ticket for member in MEMBERS[2 if fate == "dead and silent" else 1 :])
-    if fate != "back":
-        play.script.living = frozenset()
-    if fate in ("dead and silent", "back"):
-        play.script.marked = lost
-    elif fate in ("dead", "left"):
-        play.script.answers[do.ReadRound] = events.RoundRead(known, play.script.roster, fates=Fates(**{fate: lost}))
-    elif fate == "stopped":
-        play.script.answers[do.ReadRound] = events.RoundRead(known, play.script.roster, marked=lost)
-    elif fate == "unreadable":
-        play.script.answers[do.ReadRound] = events.Failed(OUTAGE, do.ReadRound(known))
+    ids = frozenset(("id-b" if second == "back" else "id-x", "id-y")[:living])
+    fates = Fates(tickets("left"), tickets("dead", "back"))
+    found = events.RoundRead(known, play.script.roster, ids, marked=tickets("stopped"), fates=fates)
+    play.script.answers[do.JoinBriefly] = events.JoinAbandoned(None if living is None else found)
+    play.script.free_ports = frozenset(member.liveness_port for member in members("dead", "back", "refusing"))
     is_brief = restarts == 1 and LIMITS.survivors_s < join_s
     assert play.run().did(do.JoinBriefly) == is_brief
-    assert all(0 < it.count_after_s < it.seconds == LIMITS.survivors_s for it in play.all(do.JoinBriefly))
-    assert all(read.living and read.marked and read.fates for read in play.all(do.ReadRound))
-    gives_up = is_brief and living == 1 and fate in ("dead", "left", "stopped")
-    assert play.trouble is (Trouble.TIMED_OUT if gives_up else None)
+    for join in play.all(do.JoinBriefly):
+        assert 0 < join.count_after_s < join.seconds == LIMITS.survivors_s
+        assert join.read == do.ReadRound(known, living=True, marked=True, fates=True)
+    have_both_ended = members("dead", "left", "stopped") and not members("back", "silent")
+    assert play.trouble is (Trouble.TIMED_OUT if is_brief and living == 1 and have_both_ended else None)
 
 
 @for_all(phase=(RUNNING, FAILED))
