@@ -176,10 +176,11 @@ class Connections:
                 own_addresses = frozenset(filter(is_this_host, sorted({member.host for member in members})))
                 free_ports = frozenset(filter(is_port_free, sorted({member.liveness_port for member in members})))
                 return MachineInspected(members, own_addresses, free_ports)
-            case WatchNeighbour(neighbour):
+            case WatchNeighbour(neighbour, resumes):
+                was_reached = resumes and self.neighbour.has_got_through
                 self.neighbour.close()
                 watched = ("", 0, "") if neighbour is None else (neighbour.host, neighbour.port, neighbour.member.node)
-                self.neighbour = LivenessWatcher(*watched)
+                self.neighbour = LivenessWatcher(*watched, was_reached=was_reached)
             case DismissSign():
                 self.neighbour.refused.clear()
             case WatchAsStandby(True):

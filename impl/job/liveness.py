@@ -71,10 +71,12 @@ class LivenessWatcher:
     """Watches the ``LivenessSocket`` of the node called ``name`` from a thread, until it is closed.
 
     ``refused`` is set when a connection that stood has ended and a new one is refused. A refusal of the first
-    connection means nothing, because firewalls refuse, too. It is also set by the last word, and ``sign`` says which.
+    connection means nothing unless the node ``was_reached`` before, because firewalls refuse, too. It is also set by
+    the last word, and ``sign`` says which.
     """
 
-    def __init__(self, host: str, port: int, name: str) -> None:
+    def __init__(self, host: str, port: int, name: str, *, was_reached: bool = False) -> None:
+        self._was_reached = was_reached
         self.sign = Sign.REFUSED
         self._word = name.encode()
         self.refused = threading.Event()
@@ -86,6 +88,11 @@ class LivenessWatcher:
             self._alarm, trigger = socket.socketpair()
             arguments = host, port, trigger
             threading.Thread(target=self._watch, args=arguments, name="rallypoint-liveness", daemon=True).start()
+
+    @property
+    def has_got_through(self) -> bool:
+        """It is false again once a refusal has been dismissed, or an attempt has timed out."""
+        return self._was_reached and (self._is_watching or self.refused.is_set())
 
     def descriptor(self) -> int | None:
         """Return a descriptor that becomes readable when ``refused`` is set, or None if the watch is over."""
@@ -113,9 +120,10 @@ class LivenessWatcher:
             try:
                 self._connection = socket.create_connection((host, port), CONNECT_TIMEOUT_S)
             except (OSError, ValueError, OverflowError) as error:
-                if self._connection is not None and isinstance(error, ConnectionRefusedError):
+                if self._was_reached and isinstance(error, ConnectionRefusedError):
                     self.refused.set()
                 return
+            self._was_reached = True
             with self._connection, suppress(OSError):
                 host = self._connection.getpeername()[0]  # The name of a dead container may resolve no more.
                 self._connection.settimeout(None)

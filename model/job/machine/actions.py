@@ -447,6 +447,8 @@ class WatchNeighbour(SocketAction):
     """Watch this member's liveness socket from now on, or nobody's."""
 
     neighbour: Neighbour | None
+    resumes: bool = False
+    """The last watch was of the same member. If it got through, a refusal is a sign even at the first attempt."""
 
 
 @dataclass(frozen=True)

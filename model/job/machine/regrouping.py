@@ -45,7 +45,7 @@ def step_regrouping(phase: Regrouping, event: Event, node: NodeState, now: float
             node, round = begin_round(node, assignment)
             line = f"round {round.record.round} goes on: all its nodes are back"
             ready = enter(Running(round, changed_at=now), node, "all members are back")
-            return ready.after(WatchNeighbour(round.neighbour), Log(line))
+            return ready.after(WatchNeighbour(round.neighbour, resumes=True), Log(line))
         case Failed(_, ReadRecord()) if _may_try_again(phase, event, now):
             return sleep(phase, node, now + RETRY_PAUSE_S, "it waits for the store while its workers are healthy")
         case Failed() if _may_try_again(phase, event, now):
