@@ -99,10 +99,15 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
             return read(ReadRecord() if node.final_record is None else ReadRound(node.final_record, fates=True))
         case RecordRead(record):
             return read(ReadRound(record, fates=True))
+        case RoundRead(record, roster) if phase.outage is not None and not (record.phase in ENDED and roster.members):
+            return Ready(phase, node, event=Failed(phase.outage))
         case RoundRead(record):
             return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
         case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
             return Ready(phase, node, event=RoundRead(node.final_record, Roster()))
+        case Failed(Problem(Trouble.UNREACHABLE) as outage) if not (phase.outage or node.setup.store_outlives_job):
+            retry = Retried(ReadRecord(), node.limits.linger_s)
+            return perform(replace(phase, outage=outage), node, retry, reason="the store's host waits for this node")
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "the job's outcome is unknown")
     return None

@@ -32,6 +32,7 @@ from rallypoint.testing.contracts.job.scripted import (
     LIMITS,
     MEMBER_IDS,
     MEMBERS,
+    OUTAGE,
     RECORD,
     ROSTER,
     START_TIME,
@@ -103,7 +104,17 @@ def an_outcome_that_a_node_has_read_outlasts_the_store(has_read: bool, store_out
     node = make_node(store_outlives_job=store_outlives_job)._replace(final_record=final if has_read else None)
     play = Play(phases.ShutOut(Problem(Trouble.CLOSED)), node, is_reachable=False).run()
     assert play.trouble is (None if has_read else Trouble.UNREACHABLE)
-    assert play.elapsed_s == (LIMITS.join_s if store_outlives_job else 0)
+    patience_s = 0 if has_read else LIMITS.linger_s
+    assert play.elapsed_s == (LIMITS.join_s if store_outlives_job else patience_s)
+
+
+@for_all(phase=(RUNNING, SUCCEEDED))
+def a_store_that_answers_again_must_still_know_the_ended_job(phase: str, has_roster: bool) -> None:
+    shut_out = phases.ShutOut(Problem(Trouble.CLOSED_AS_SUCCESS))
+    roster = ROSTER if has_roster else ROSTER._replace(members=())
+    play = Play(shut_out, make_node(store_outlives_job=False), record=RECORD._replace(phase=phase), roster=roster)
+    play.run(event=events.Failed(OUTAGE, do.ReadRecord()))
+    assert play.trouble is (None if phase == SUCCEEDED and has_roster else Trouble.UNREACHABLE)
 
 
 @for_all(phase=("starting", "concluding", "restarting", "ending", "joining"))
