@@ -609,11 +609,14 @@ Refused(i) == IsTold(i, "refuse") /\ Free /\ LeaveWithError(i, Delivered(i))
 
 \* A node that is told to try again, or whose rendezvous has broken, stops any workers, says so, and will join again.
 \* This is also how a node leaves the bench.  One whose workers still run does not stay there.
+\* A member that gives up a regrouping ends its round, because that cannot resume without it.
 Withdraw(i) ==
     /\ Exchanges(i) /\ Free
     /\ IF IsTold(i, "retry") \/ (IsTold(i, "bench") /\ w[i].workers = "running") THEN TRUE ELSE i \notin store.intact
     /\ LET round == IF store.mail[i].round > 0 THEN store.mail[i].round ELSE w[i].given.round
-       IN  Stop(i, Reported(GivenUp(i), i, round, "withdrawn"), "queuing")
+           wasRegrouping == w[i].workers = "running" /\ Record.phase = "regrouping" /\ Record.round = w[i].given.round
+           s == [GivenUp(i) EXCEPT !.record = IF wasRegrouping THEN Interrupted(@) ELSE @]
+       IN  Stop(i, Reported(s, i, round, "withdrawn"), "queuing")
 
 \* A member that regroups may keep its workers instead, and join once more, unless its round is over.
 RegroupAgain(i) ==

@@ -87,6 +87,7 @@ from rallypoint.model.job.machine.phases import (
     Probing,
     Regrouping,
     Reporting,
+    Returning,
     Round,
     Running,
     ShutOut,
@@ -240,6 +241,13 @@ def close_store(rules: Rules, record: Record) -> Record:
 
 def _updated(record: Record, ready: Ready) -> Record:
     action = unwrap(ready.actions[-1])
+    return action.change(record) if isinstance(action, UpdateRecord) else record
+
+
+def abandon_regrouping(rules: Rules, record: Record, round_id: str) -> Record:
+    """Return the record after a member of this round has given up its regrouping, and has stopped its workers."""
+    node = _node(rules)._replace(known=Record(round_id=round_id))
+    action = unwrap(_feed(Returning(withdraws=True), node, Entered()).actions[-1])
     return action.change(record) if isinstance(action, UpdateRecord) else record
 
 

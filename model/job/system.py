@@ -415,6 +415,9 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
         if round_number := mail.round or worker.given.round:
             report = abstraction.report_of_broken_exchange(config.rules, is_regrouping=is_regrouping)
             store = _reported(store, name, round_number, report)
+        if worker.workers == RUNNING:
+            record = abstraction.abandon_regrouping(config.rules, store.record, str(worker.given.round))
+            store = store._replace(record=record)
         yield Move("Withdraw", *_stopped(store, worker, "queuing"))
 
 

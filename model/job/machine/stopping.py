@@ -15,12 +15,13 @@ from rallypoint.model.job.machine.actions import (
     RestartWorkers,
     Retried,
     StopWorkers,
+    UpdateRecord,
     WatchNeighbour,
     WriteReport,
 )
 from rallypoint.model.job.machine.announcing import should_announce
 from rallypoint.model.job.machine.common import end_work, fail_as_ended, order_stop, queue, remember_round
-from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, WorkersStopped
+from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, RecordUpdated, WorkersStopped
 from rallypoint.model.job.machine.phases import (
     NO_TIMERS,
     Announcing,
@@ -38,6 +39,7 @@ from rallypoint.model.job.machine.phases import (
     Stopping,
 )
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform
+from rallypoint.model.job.machine.updates import EndRegrouping
 from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
 from rallypoint.model.job.record import WITHDRAWN, has_ended_since
 
@@ -77,13 +79,16 @@ def step_returning(phase: Returning, event: Event, node: NodeState, now: float) 
                     return fail_as_ended(phase, node._replace(final_record=later), later).after(*closing)
             if phase.withdraws:
                 report = Retried(WriteReport(node.member_ticket, WITHDRAWN), node.limits.join_s)
-                return perform(phase, node, *closing, report)
+                if phase.round is not None:
+                    return perform(phase, node, *closing, report)
+                update = BestEffort(UpdateRecord(EndRegrouping(node.known.round_id)))
+                return perform(phase, node, *closing, report, update)
             if phase.stands_down:
                 line = "the workers of this node keep causing failures, so it gives its place to a standby"
                 mark = BestEffort(MarkStopped(node.member_ticket))
                 return perform(phase, node.with_place(round_id=""), *closing, Log(line), mark, Leave())
             return perform(phase, node, *closing)
-        case Done():
+        case Done() | RecordUpdated():
             return queue(node, "it wants to be in the next round", is_standby=False)
     return None
 

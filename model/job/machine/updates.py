@@ -5,7 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rallypoint.model.job.evidence import Failure
-from rallypoint.model.job.record import ACTIVE, ENDED, FINISHING, RUNNING, Record, failed_fatally
+from rallypoint.model.job.record import (
+    ACTIVE,
+    ENDED,
+    FINISHING,
+    REGROUPING,
+    RUNNING,
+    Record,
+    failed_fatally,
+    interrupted,
+)
 from rallypoint.model.job.rules import Rules
 
 
@@ -15,6 +24,16 @@ class EndDoubt:
 
     def __call__(self, record: Record) -> Record:
         return record._replace(doubt="") if record.doubt == self.doubt else record
+
+
+@dataclass(frozen=True)
+class EndRegrouping:
+    """A member has stopped its workers. Otherwise the next rendezvous would only serve to find that out."""
+
+    round_id: str
+
+    def __call__(self, record: Record) -> Record:
+        return interrupted(record) if record.round_id == self.round_id and record.phase == REGROUPING else record
 
 
 @dataclass(frozen=True)

@@ -250,6 +250,7 @@ def a_regrouping_is_repeated_while_the_workers_are_well(problem: Problem, obstac
         assert play.did(do.RestartWorkers)
         play.script.is_reachable = True
         assert play.run().script.reports == {"ticket-a": WITHDRAWN}
+        assert play.script.record.phase == INTERRUPTED
 
 
 @for_all(action=(planning.RESUME, planning.RETRY, planning.START))

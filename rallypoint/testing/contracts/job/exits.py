@@ -18,6 +18,7 @@ from rallypoint.model.job.record import (
     FINISHED,
     FINISHING,
     INTERRUPTED,
+    REGROUPING,
     RUNNING,
     STORE_HOST_LEFT,
     Record,
@@ -238,6 +239,7 @@ def a_late_update_leaves_the_record_alone(phase: str, is_own: bool, is_announced
     own = "round" if is_own else "other"
     applies = {
         updates.EndDoubt(own): True,
+        updates.EndRegrouping(own): phase == REGROUPING,
         updates.AskForSignOfLife(own, 1): phase in ACTIVE,
         updates.NoteSignal(own, 15): not is_announced,
         updates.ScheduleSignal(own, 15, 9.0): phase in (RUNNING, FINISHING) and not is_announced,
