@@ -302,6 +302,8 @@ class Regrouping(Phase):
 
     workers: str
     deadline: float = 0.0
+    watched_ticket: str = ""
+    """The ticket of its neighbour, whose socket it goes on watching."""
 
 
 @dataclass(frozen=True)
@@ -338,6 +340,8 @@ class Returning(Phase):
     withdraws: bool = False
     """Whether the other members may not know that its workers have stopped."""
     stands_down: bool = False
+    watched_ticket: str = ""
+    """After a regrouping: the neighbour that may have ended while this node was blocked in the rendezvous."""
 
 
 @dataclass(frozen=True)

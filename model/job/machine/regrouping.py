@@ -57,7 +57,8 @@ def step_regrouping(phase: Regrouping, event: Event, node: NodeState, now: float
         case RecordRead(record) if planning.may_regroup_again(record, node.known.round_id):
             return perform(phase, node, Rejoin(max(RETRY_PAUSE_S, phase.deadline - now)))
         case Assigned() | FoundMixed() | Failed() | WorkersExamined() | RecordRead():
-            return restart(Returning(withdraws=True), node, now, "the round cannot go on")
+            returning = Returning(withdraws=True, watched_ticket=phase.watched_ticket)
+            return restart(returning, node, now, "the round cannot go on")
     return None
 
 

@@ -385,7 +385,8 @@ def _leave_round(phase: Running, node: NodeState, now: float, decision: str) -> 
     if decision == REGROUP and _is_lifetime_over(phase, node, now):
         return _cut_off(phase, node, now)
     if decision == REGROUP:
-        return enter(Regrouping(round.me.workers), remember_round(node, round), "the rendezvous has broken")
+        regrouping = Regrouping(round.me.workers, watched_ticket=round.neighbour.member.ticket)
+        return enter(regrouping, remember_round(node, round), "the rendezvous has broken")
     if round.neighbour_lost_at is not None:
         node = node._replace(down_since=min(round.neighbour_lost_at, node.down_since or now))
     return restart(Returning(round, stands_down=decision == STAND_DOWN), node, now, "the round is over")

@@ -6,10 +6,12 @@ from dataclasses import replace
 
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.machine.actions import (
+    AwaitNews,
     BestEffort,
     CloseWorkerStore,
     Leave,
     Log,
+    MarkDead,
     MarkStopped,
     RaiseError,
     RestartWorkers,
@@ -21,7 +23,7 @@ from rallypoint.model.job.machine.actions import (
 )
 from rallypoint.model.job.machine.announcing import should_announce
 from rallypoint.model.job.machine.common import end_work, fail_as_ended, order_stop, queue, remember_round
-from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, RecordUpdated, WorkersStopped
+from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, News, RecordUpdated, WorkersStopped
 from rallypoint.model.job.machine.phases import (
     NO_TIMERS,
     Announcing,
@@ -70,6 +72,13 @@ def _round_id_of(returning: Returning, node: NodeState) -> str:
 
 def step_returning(phase: Returning, event: Event, node: NodeState, now: float) -> Ready | None:
     match event:
+        case Entered() if phase.watched_ticket:
+            return perform(phase, node, AwaitNews(0.0, has_workers=False))
+        case News(sign=sign):
+            ready = enter(replace(phase, watched_ticket=""), node, "it has looked at its neighbour's socket")
+            if sign is None:
+                return ready
+            return ready.after(BestEffort(MarkDead(phase.watched_ticket, node.rules.proves_stop(sign))))
         case Entered():
             node = node._replace(outage_since=None)
             closing = WatchNeighbour(None), CloseWorkerStore()

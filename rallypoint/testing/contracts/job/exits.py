@@ -21,6 +21,7 @@ from rallypoint.model.job.record import (
     REGROUPING,
     RUNNING,
     STORE_HOST_LEFT,
+    WITHDRAWN,
     Record,
 )
 from rallypoint.model.job.roster import Roster
@@ -230,6 +231,15 @@ def the_host_waits_for_finished_nodes_to_learn_the_outcome(reader: str) -> None:
     play.script.marked = frozenset({member.ticket} if reader in ("has left", "leaves soon") else ())
     assert play.run().has_waited({"is cut off": LIMITS.cut_off_reader_s, "leaves soon": 1}.get(reader, 0))
     assert play.script.record.phase == SUCCEEDED
+
+
+@for_all(sign=(None, Sign.REFUSED, Sign.GUARD_WORD))
+def a_neighbour_that_ends_during_a_regrouping_is_marked(sign: Sign | None) -> None:
+    regrouping = phases.Regrouping(RUNNING, watched_ticket="ticket-b")
+    play = Play(regrouping, make_member(), news=News(RUNNING, sign=sign))
+    play.run(event=events.Failed(Problem(Trouble.TIMED_OUT)))
+    assert play.all(do.MarkDead) == ([] if sign is None else [do.MarkDead("ticket-b", sign is Sign.GUARD_WORD)])
+    assert play.script.reports == {"ticket-a": WITHDRAWN}
 
 
 @for_all(phase=PHASES)
