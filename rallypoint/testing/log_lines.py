@@ -28,6 +28,7 @@ class Says(Enum):
     LOSS = r"^lost |all its nodes are back"
     NEW_ATTEMPT = r"^(round |FAULT|the rank exchange was interrupted)"
 
+    RETURN_CHARGED = r"the same host keeps being lost \(restart (\d+)\)"
     SUCCESS = r"^the job has succeeded in round (\d+) \(restarts: (\d+);"
     NOT_NEEDED = r"is not needed"
     JOB_FAILURE = r"the job has failed in round .*? in total\): (?P<cause>.*?)(\. The first failure|\n|$)"

@@ -134,7 +134,10 @@ def log_explains_restarts(history: History, restart: Restart) -> Iterator[str]:
     """The log gives each restart's cause and down time."""
     (time, fault), before, after = restart
     line = _round_line(history, after, min(before.nodes.keys() & after.nodes.keys()))
-    budget = (after.number(FAILURES), history.cluster.job.max_restarts) if fault.kind is FaultKind.FAIL_WORKER else ()
+    used = after.number(FAILURES)
+    if used == before.number(FAILURES) + 2 and Says.RETURN_CHARGED.is_in(line, used):
+        used -= 1  # The failure has used up the first of the two restarts.
+    budget = (used, history.cluster.job.max_restarts) if fault.kind is FaultKind.FAIL_WORKER else ()
     if not CAUSES[fault.kind].is_in(line, simulation_of(history).host_name(fault.node), *budget):
         yield f"{after} follows {fault.kind.value} {fault.node}, and the log says {line!r}"
     if not _is_down_time_right(history, restart, sum(map(float, Says.DOWN_TIME.values_in(line)))):
