@@ -48,4 +48,6 @@ def closed_run_error(run_id: str, outcome: str) -> RendezvousClosedError:
     """Return the error for a node that tries to join a closed run."""
     if outcome == SUCCEEDED:
         return JobSucceededError(f"run {run_id!r} is closed: the job has succeeded. A new job needs its own --rdzv-id")
-    return RendezvousClosedError(f"run {run_id!r} is closed" + (f": {NODE_FAILED}" if outcome == FAILED else ""))
+    error = RendezvousClosedError(f"run {run_id!r} is closed" + (f": {NODE_FAILED}" if outcome == FAILED else ""))
+    error.outcome = outcome  # type: ignore[attr-defined]  # A subclass would change the name that torchrun prints.
+    return error

@@ -38,7 +38,7 @@ class Problems:
             if known is error:
                 return problem
         kind = next((kind for kind, base in _ERRORS.items() if isinstance(error, base)), Trouble.INVALID)
-        self._last[kind] = Problem(kind, str(error)), error
+        self._last[kind] = Problem(kind, str(error), getattr(error, "outcome", "")), error
         return self._last[kind][0]
 
     def to_error(self, problem: Problem) -> Exception:

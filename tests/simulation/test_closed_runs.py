@@ -126,3 +126,22 @@ def test_a_newcomer_that_is_held_up_at_the_end_does_not_close_the_next_job():
         assert cluster.wait_until(lambda: "S" in cluster.exit_codes(), 60), cluster.timeline()
         cluster.start_node("D")
         seconds_until_training(cluster, "CD")
+
+
+@pytest.mark.parametrize(("kind", "seconds"), [(FaultKind.REJECT, 4.5), (FaultKind.PAUSE, 8.3)])
+def test_a_standby_of_a_failed_job_does_not_take_the_success_of_the_next_job_for_its_own(kind, seconds):
+    with punctual_cluster(JobSpec(C10D, 1, 1)) as cluster:
+        start(cluster, "A", standbys="S")
+        cluster.inject(Fault(kind, "S", seconds, at_request=1, within="ShutOut"))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        if kind is FaultKind.REJECT:
+            cluster.inject(Fault(FaultKind.KILL, "A"))
+        assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 30)
+        for name, host in ("B", "A"), ("T", ""):
+            cluster.start_node(name, NodeSpec(host=host))
+            cluster.advance(1)
+        cluster.inject(Fault(FaultKind.PAUSE, "T", 4))  # The second job's store stays until T has left.
+        cluster.finish_training()
+        cluster.advance(12)
+        assert (cluster.exit_codes()["B"], cluster.exit_codes()["S"]) == (0, 1), cluster.timeline()

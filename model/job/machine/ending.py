@@ -101,6 +101,8 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
             return read(ReadRound(record, fates=True))
         case RoundRead(record, roster) if phase.outage is not None and not (record.phase in ENDED and roster.members):
             return Ready(phase, node, event=Failed(phase.outage))
+        case RoundRead(record) if record.phase == SUCCEEDED and _may_be_success_of_next_job(phase, node):
+            return Ready(phase, node, event=Failed(phase.problem))
         case RoundRead(record):
             return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
         case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
@@ -111,6 +113,12 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "the job's outcome is unknown")
     return None
+
+
+def _may_be_success_of_next_job(phase: ShutOut, node: NodeState) -> bool:
+    """The next job may have replaced the TCPStore while this node was held up or cut off."""
+    is_in_doubt = phase.outage is not None and phase.problem.kind is Trouble.CLOSED
+    return (is_in_doubt or phase.problem.outcome == FAILED) and not node.setup.store_outlives_job
 
 
 def _knows_own_store(node: NodeState) -> bool:

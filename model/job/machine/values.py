@@ -33,7 +33,7 @@ class Problem:
     text: str = ""
     """It is for people. No decision reads it."""
     outcome: str = ""
-    """How the job has ended, for JOB_ENDED."""
+    """How the job has ended, for JOB_ENDED, and for CLOSED if the run says so."""
 
 
 @dataclass(frozen=True)
