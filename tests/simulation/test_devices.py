@@ -34,19 +34,20 @@ DEVICES = st.builds(
     has_recorder=st.booleans(),
 )
 LAYOUTS = st.lists(st.integers(1, 3), min_size=2, max_size=3)
+SEEDS = st.integers(0, 999)  # The seed decides the races between the devices.
 
 
-def training_job(device, layout, *, hang_timeout, program=None):
+def training_job(device, layout, *, hang_timeout, seed=0, program=None):
     conf = {"hang_timeout": str(TIMEOUT_S)} if hang_timeout else {}
-    cluster = punctual_cluster(JobSpec(C10D, len(layout), len(layout), max_restarts=5, conf=conf), program)
+    cluster = punctual_cluster(JobSpec(C10D, len(layout), len(layout), max_restarts=5, conf=conf, seed=seed), program)
     cluster._training.device_spec = device if hang_timeout else replace(device, watchdog_s=TIMEOUT_S)
     return cluster, {name: NodeSpec(workers=count) for name, count in zip("ABC", layout, strict=False)}
 
 
-def is_culprit_named(device, layout, fault, rank, hang_timeout, program=None):
+def is_culprit_named(device, layout, fault, rank, hang_timeout, seed, program=None):
     """Let one rank fail in two rounds while a standby waits."""
     device = replace(device, step=(*device.step, Operation.WORLD))
-    cluster, nodes = training_job(device, layout, hang_timeout=hang_timeout, program=program)
+    cluster, nodes = training_job(device, layout, hang_timeout=hang_timeout, seed=seed, program=program)
     with cluster:
         start(cluster, nodes, "S", **nodes)
         for rounds in 1, 2:
@@ -72,12 +73,12 @@ def test_a_healthy_node_is_never_named_or_replaced_and_the_culprit_mostly_is():
     for fault, devices in ("never enters", visible), *((fault, DEVICES) for fault in FAULTS):
 
         @settings(max_examples=settings().max_examples // 8, phases=[Phase.generate])
-        @given(devices, LAYOUTS, st.just(fault), st.integers(0, 8), st.booleans())
-        def play(device, layout, fault, rank, hang_timeout):
+        @given(devices, LAYOUTS, st.just(fault), st.integers(0, 8), st.booleans(), SEEDS)
+        def play(device, layout, fault, rank, hang_timeout, seed):
             is_visible = device.has_recorder and Operation.REPLAY not in device.step
             case = fault if is_visible or fault != "never enters" else "never enters, with graphs or no recorder"
             tried[case] += 1
-            named[case] += is_culprit_named(device, layout, fault, rank, hang_timeout)
+            named[case] += is_culprit_named(device, layout, fault, rank, hang_timeout, seed)
 
         play()
     print(*(f"{case}: named in {named[case]} of {tried[case]} jobs" for case in tried), sep="\n")
@@ -86,9 +87,9 @@ def test_a_healthy_node_is_never_named_or_replaced_and_the_culprit_mostly_is():
 
 
 @settings(max_examples=settings().max_examples // 8, phases=[Phase.generate])
-@given(DEVICES, LAYOUTS)
-def test_a_job_that_makes_progress_is_never_ended_as_hung(device, layout):
-    cluster, nodes = training_job(device, layout, hang_timeout=True)
+@given(DEVICES, LAYOUTS, SEEDS)
+def test_a_job_that_makes_progress_is_never_ended_as_hung(device, layout, seed):
+    cluster, nodes = training_job(device, layout, hang_timeout=True, seed=seed)
     with cluster:
         start(cluster, nodes, **nodes)
         cluster.advance(12 * TIMEOUT_S)
@@ -121,9 +122,9 @@ def test_a_planted_guess_names_a_healthy_node(file, right, wrong):
     program = Program(sources={file: source.replace(right, wrong)})
 
     @settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
-    @given(DEVICES, st.integers(0, 1))
-    def play(device, rank):
-        is_culprit_named(replace(device, has_recorder=True), [1, 1], "stalled device", rank, False, program)
+    @given(DEVICES, st.integers(0, 1), SEEDS)
+    def play(device, rank, seed):
+        is_culprit_named(replace(device, has_recorder=True), [1, 1], "stalled device", rank, False, seed, program)
 
     with pytest.raises(AssertionError, match="a healthy node"):
         play()
