@@ -117,6 +117,8 @@ class Connections:
         try:
             return self._joined(self._handler.next_rendezvous(action.seconds))
         except (RendezvousTimeoutError, RendezvousConnectionError):
+            timer.cancel()
+            timer.join(action.seconds)  # On a slow store, its requests are still under way.
             return JoinAbandoned(found)
         finally:
             timer.cancel()

@@ -121,6 +121,18 @@ def test_a_job_without_restarts_fails_within_90_s_if_two_members_are_killed_toge
 
 
 @every_backend
+def test_a_slow_store_does_not_keep_a_job_without_restarts_waiting_for_its_join_timeout(backend):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        start(cluster, "AB", standbys="S")
+        for node in "SB":
+            cluster.inject(Fault(FaultKind.KILL, node))
+        cluster.advance(60)
+        cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=60))
+        assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 70), cluster.timeline()
+        assert "too few nodes remain" in log_of(cluster, "A")
+
+
+@every_backend
 def test_a_standby_whose_health_command_outlasts_the_grace_period_is_waited_for(backend, health_commands):
     health_commands.update(quick=0, slow=0)
     conf = {"last_call_timeout": "1", "health_command": "quick", "health_timeout": "80"}
