@@ -51,6 +51,7 @@ from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.impl.workers.workers import LocalWorkers
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.evidence import Evidence, Failure
+from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.model.job.machine.actions import (
     CheckDevices,
     CheckHealth,
@@ -89,7 +90,6 @@ from rallypoint.model.workers.stopping import plan_stop
 logger = logging.getLogger(__name__)
 
 EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
-DEFAULT_STOP_TIMEOUT_S = 30  # For a PyTorch that has no --shutdown-timeout.
 
 
 class _AgentSelector(LocalElasticAgent):
@@ -126,7 +126,7 @@ class RallypointAgent(_AgentSelector):
         low, high = self._handler.rendezvous.bounds
         backend, run_id = self._handler.get_backend(), self._handler.run_id
         tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
-        self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_STOP_TIMEOUT_S)
+        self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_LIMITS.stop_s)  # Older PyTorch has none.
         self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
         self._told_of_hangs: set[str] = set()
         self._log_folders = LogFolders()

@@ -118,7 +118,7 @@ class Connections:
             return self._joined(self._handler.next_rendezvous(action.seconds))
         except (RendezvousTimeoutError, RendezvousConnectionError):
             timer.cancel()
-            timer.join(action.seconds)  # On a slow store, its requests are still under way.
+            timer.join(action.read_wait_s)
             return JoinAbandoned(found)
         finally:
             timer.cancel()

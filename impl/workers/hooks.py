@@ -23,7 +23,7 @@ from rallypoint.impl.workers.startup.rallypoint_hook import (
     start,
 )
 from rallypoint.model.job.limits import Limits
-from rallypoint.model.workers.status import WorkerStatus, choose_programs
+from rallypoint.model.workers.status import WorkerStatus, choose_programs, make_status
 
 ANSWER_TIMEOUT_S = 0.1
 STACKS_TIMEOUT_S = 0.5
@@ -101,7 +101,7 @@ class _Connection:
         elif line.startswith("{"):
             self.owes_answer, self._unanswered_since = False, math.inf
             if not self.status.is_exiting:
-                self.status = WorkerStatus(**ast.literal_eval(line))
+                self.status = make_status(**ast.literal_eval(line))
         elif line == "None":
             self.owes_answer, self.status = False, self.status._replace(is_unreadable=True)
         elif line.startswith("!"):

@@ -16,7 +16,7 @@ from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, WAITED, Evidence, Failure
 from rallypoint.model.workers import outcome
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
-from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing, most_telling
+from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing
 from rallypoint.model.workers.saves import follow_save
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.model.workers.stopping import (
@@ -29,6 +29,7 @@ from rallypoint.model.workers.stopping import (
     Survey,
     TellOfWait,
     TerminateLeftovers,
+    heeds_leftovers,
     step_stop,
 )
 
@@ -92,9 +93,8 @@ class LocalWorkers:
         )
 
     def first_failure(self) -> Failure | None:
-        """Return the most telling failure of a worker that has ended by itself, or else the hang."""
         workers = self.processes.read_status()
-        return most_telling(self._describe_exit(rank, workers) for rank in self._failed_exits()) or self._hang
+        return outcome.choose_cause((self._describe_exit(rank, workers) for rank in self._failed_exits()), self._hang)
 
     def find_exit(self, exit_codes: Collection[int]) -> Failure | None:
         """Return the failure of the first worker that has ended with one of these codes, unless it was told to end."""
@@ -154,8 +154,8 @@ class LocalWorkers:
             has_handler = self.processes.catches(local_rank, stop.number)
             has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
             workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection))
-        awaits_children = all(map(self.processes.awaits_child, self.processes.running))
-        return Survey(tuple(workers), self.processes.list_leftovers() if awaits_children else (), signals)
+        are_heeded = heeds_leftovers(self.processes.running, self.processes.awaits_child)
+        return Survey(tuple(workers), self.processes.list_leftovers() if are_heeded else (), signals)
 
     def _perform(self, action: StopAction, stop: Stop) -> None:
         match action:

@@ -38,6 +38,11 @@ def have_failed(
     return bool(find_failed_exits(exit_codes, signalled)) or has_forewarned_ended or hang is not None
 
 
+def choose_cause(failures: Iterable[Failure], hang: Failure | None) -> Failure | None:
+    """A worker that has failed says more than a hang, which may only be the consequence."""
+    return most_telling(failures) or hang
+
+
 def sum_up_workers(*, has_failed: bool, have_all_exited: bool) -> str:
     """Workers that have all exited with 0 may still have failed: they may have done so on another node's signal."""
     if has_failed:

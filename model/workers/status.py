@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from rallypoint.model.job.evidence import BUSY, IDLE, UNCLEAR, WAITING
 from rallypoint.model.job.limits import Limits
+
+TRAINING_COLLECTIVES = 10  # A script that makes more while it handles one exception trains inside that block.
 
 
 class WorkerStatus(NamedTuple):
@@ -48,6 +50,19 @@ class WorkerStatus(NamedTuple):
     """Whether it has left a question unanswered, so that all the rest may be out of date."""
     is_unreadable: bool = False
     """Whether its hook has failed at the last question. Then nothing is known about its progress."""
+
+
+def make_status(exceptions: Iterable[tuple[str, bool, int]] = (), **fields: Any) -> WorkerStatus:
+    """Return the status for a hook's answer. An exception no longer counts once the script trains inside its block.
+
+    The hook tells of each one its text, whether it is a RuntimeError, and how many collectives have followed it.
+    """
+    status = WorkerStatus(**fields)
+    for depth, (text, is_runtime_error, collectives) in enumerate(exceptions):
+        if collectives <= TRAINING_COLLECTIVES or (status.is_uncaught and depth == 0):
+            has_runtime_error = status.has_runtime_error or is_runtime_error
+            status = status._replace(errors=(*status.errors, text), has_runtime_error=has_runtime_error)
+    return status
 
 
 class HookedProgram(Protocol):

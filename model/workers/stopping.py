@@ -9,7 +9,7 @@ Nothing is killed before the timeout, except on a Ctrl-C that comes after the lo
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -70,7 +70,7 @@ class Survey(NamedTuple):
 
     workers: tuple[LivingWorker, ...] = ()
     leftovers: tuple[Leftover, ...] = ()
-    """While workers run, they are listed only if all of those wait for a child."""
+    """They are listed only if the stop ``heeds_leftovers``, because that takes a look at every process."""
     signals: tuple[int, ...] = ()
 
 
@@ -129,6 +129,11 @@ def plan_stop(
     number = order.received_signal or (order.peer_signal if order.peer_signal in handled_signals else SIGTERM)
     has_anything_failed = has_failed or order.has_lost_peer or order.root_cause is not None
     return Stop(number, timeout_s, bool(order.received_signal), is_final, has_anything_failed)
+
+
+def heeds_leftovers(running: Collection[int], awaits_child: Callable[[int], bool]) -> bool:
+    """A worker that does anything else than wait for a child may still need its descendants."""
+    return all(map(awaits_child, running))
 
 
 def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:

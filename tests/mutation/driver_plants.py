@@ -82,9 +82,8 @@ PLANTS = {
     "a_changed_script_does_not_get_the_imports_of_the_old_one": "impl.workers.spares.Spares._begin_round guard 1",
     "a_spare_learns_the_installed_libraries_that_are_safe": "impl.workers.spares.Spares.learn guard 1",
     "a_spare_that_does_not_fit_is_ended_and_not_used": "impl.workers.spares.Spares.take guard 1",
-    "an_exception_no_longer_counts_once_the_script_trains_in_its_block": (
-        "impl.workers.startup.rallypoint_hook.Hook._current_errors comparison 3"
-    ),
+    "an_exception_no_longer_counts_once_the_script_trains_in_its_block": "workers.status.make_status comparison 1",
+    "the_exception_that_ends_a_script_counts_however_old_it_is": "workers.status.make_status comparison 2",
     "only_the_worker_itself_tells_of_its_exit_and_does_so_unasked": (
         "impl.workers.startup.rallypoint_hook.Hook._finish guard 1"
     ),

@@ -1,6 +1,6 @@
 """The hook: a thread in the worker that sleeps until the agent asks what the worker is doing.
 
-Each byte from the agent is a question, and each answer is one line: a dictionary with fields of ``WorkerStatus``.
+Each byte from the agent is a question, and each answer is one line: a dictionary of arguments for ``make_status``.
 On ``STACKS_SIGNAL``, the stacks of all threads are written to the same connection, even if a thread
 holds the GIL. A question that comes at a bad moment gets the answer None, and the next one is answered as usual.
 """
@@ -31,7 +31,6 @@ STACKS_SIGNAL = 57
 FINISH_TIMEOUT_S = 5
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
-TRAINING_COLLECTIVES = 10  # A script that makes more while it handles one exception trains inside that block.
 C10D = "torch.distributed.distributed_c10d"
 RECORDERS = {
     "gloo": ("torch._C._distributed_c10d", "_dump_fr_trace_json"),
@@ -135,8 +134,7 @@ class Hook:
             atexit.register(self._tell_of_end)  # It is registered after the backend's handler, so it runs before that.
         is_destroying = frame is not None and frame.f_code.co_name == "destroy_process_group"
         return {
-            "errors": tuple(map(_describe_error, errors)),
-            "has_runtime_error": any(isinstance(error, RuntimeError) for error in errors),
+            "exceptions": errors,
             "is_uncaught": uncaught is not None,
             "is_exiting": is_exiting,
             "uses_torch": C10D in sys.modules,
@@ -156,17 +154,17 @@ class Hook:
             "device": device,
         }
 
-    def _current_errors(self, uncaught: "BaseException | None", handled: "Any") -> "list[BaseException]":
-        """Return the exception that has ended the script or whose block it is in, and those that led to it."""
+    def _current_errors(self, uncaught: "BaseException | None", handled: "Any") -> "list[tuple[str, bool, int]]":
+        """Describe the exception that has ended the script or whose block it is in, and those that led to it."""
         error = uncaught or (handled[1] if isinstance(handled, tuple) else handled)
         total, errors, since = sum(self._collectives.values()), [], {}
         for _ in range(MAX_ERRORS):
             if error is None or isinstance(error, StopIteration | GeneratorExit):
                 break
-            key = id(error), _describe_error(error)
+            text = _describe_error(error)
+            key = id(error), text
             since[key] = self._handled_since.get(key, total)
-            if error is uncaught or total - since[key] <= TRAINING_COLLECTIVES:
-                errors.append(error)
+            errors.append((text, isinstance(error, RuntimeError), total - since[key]))
             error = error.__cause__ or error.__context__
         self._handled_since = since
         return errors

@@ -259,6 +259,8 @@ class JoinBriefly(JoinAction):
     seconds: float
     count_after_s: float
     read: ReadRound
+    read_wait_s: float
+    """How much longer it waits for a ``read`` that is still under way, as on a slow store."""
 
 
 @dataclass(frozen=True)

@@ -130,7 +130,7 @@ def _join(phase: Joining, node: NodeState) -> Ready:
     patience = node.limits.survivors_s
     if planning.counts_on_next_round(node.rules, node.known, node.setup.max_restarts) and patience < node.limits.join_s:
         read = ReadRound(node.known, living=True, marked=True, fates=True)
-        return perform(phase, node, JoinBriefly(patience, patience - COUNT_AHEAD_S, read))
+        return perform(phase, node, JoinBriefly(patience, patience - COUNT_AHEAD_S, read, node.limits.store_grace_s))
     return perform(phase, node, Join())
 
 

@@ -176,6 +176,15 @@ def an_exit_is_a_failure_unless_it_was_clean_or_asked_for(
     lost = outcome.sum_up_evidence(8, [], None, [1], {}, {}, has_guard_struck=False).failure
     assert lost == Failure(PEER, 9)
     assert failures.most_telling([lost, Failure(OWN, 1, code), killed := Failure(OWN, 2, -9)]) == killed
+    hang = Failure(WAITED)
+    assert (outcome.choose_cause([lost], hang), outcome.choose_cause([], hang)) == (lost, hang)
+
+
+@for_all(collectives=[10, 11])
+def the_exception_that_ends_a_script_counts_however_old_it_is(collectives: int, is_uncaught: bool) -> None:
+    found = status.make_status([("last", False, 99), ("cause", True, collectives)], is_uncaught=is_uncaught)
+    assert found.errors == ("last",) * is_uncaught + ("cause",) * (collectives == 10)
+    assert found.has_runtime_error == (collectives == 10)
 
 
 @for_all(code=[1, -9], sequel=list(Sequel), number=[0, 15])

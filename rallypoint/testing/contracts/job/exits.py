@@ -119,6 +119,13 @@ def a_store_that_answers_again_must_still_know_the_ended_job(phase: str, has_ros
     assert play.trouble is (None if phase == SUCCEEDED and has_roster else Trouble.UNREACHABLE)
 
 
+@for_all(outcome=("", FAILED))
+def a_success_on_a_store_that_may_be_new_is_not_believed(outcome: str, had_outage: bool) -> None:
+    shut_out = phases.ShutOut(Problem(Trouble.CLOSED, outcome=outcome), OUTAGE if had_outage else None)
+    play = Play(shut_out, make_node(store_outlives_job=False), record=RECORD._replace(phase=SUCCEEDED)).run()
+    assert play.trouble is (Trouble.CLOSED if outcome or had_outage else None)
+
+
 @for_all(phase=("starting", "concluding", "restarting", "ending", "joining"))
 def a_signal_ends_a_node_in_any_phase(phase: str) -> None:
     """A node on which the others count tells them. Workers whose job is over are not stopped as for an error."""
