@@ -61,6 +61,7 @@ PLANTS = (
         after(lambda stop: stop or Stop(15, 30)),
         "only_a_final_success_leaves_processes_alone",
     ),
+    Plant(stopping, "heeds_leftovers", "always", after(lambda _: True), "one_busy_worker_protects_all_descendants"),
     Plant(
         stopping,
         "step_stop",

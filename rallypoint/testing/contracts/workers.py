@@ -53,6 +53,11 @@ def only_a_final_success_leaves_processes_alone(sequel: Sequel, has_succeeded: b
     assert (stop is None) == (has_succeeded and sequel is not Sequel.NEXT_ROUND)
 
 
+@Contract.drawing("heeds_leftovers", waits=st.lists(FLAG, max_size=3))
+def one_busy_worker_protects_all_descendants(waits: Sequence[bool]) -> None:
+    assert stopping.heeds_leftovers(range(len(waits)), waits.__getitem__) == (False not in waits)
+
+
 @Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
 def every_stop_ends_within_its_timeout(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     for now, survey, step in play(stop, surveys):
