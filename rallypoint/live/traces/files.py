@@ -41,7 +41,7 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
 """The fields that each kind of event has in addition to those of ``HEAD``, with their types."""
 LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
 MAX_FILE_BYTES = 256 << 20
-ADVICE = "name files that RALLYPOINT_TRACE made (spec/TRACE_FORMAT.md)"
+ADVICE = "name the folder of RALLYPOINT_TRACE, or .jsonl files in it (spec/TRACE_FORMAT.md)"
 LATER = frozenset({"closed_named", "members_decide", "outcome"})
 """The fields of ``Rules`` and ``Worker`` that some releases did not write. Their defaults describe those releases."""
 
