@@ -1,5 +1,7 @@
 """Nobody has a heartbeat in a run that was closed from outside. A late node never closes the run of the next job."""
 
+from itertools import product
+
 import pytest
 from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
 
@@ -145,3 +147,50 @@ def test_a_standby_of_a_failed_job_does_not_take_the_success_of_the_next_job_for
         cluster.finish_training()
         cluster.advance(12)
         assert (cluster.exit_codes()["B"], cluster.exit_codes()["S"]) == (0, 1), cluster.timeline()
+
+
+@pytest.mark.parametrize(
+    ("role", "kind"),
+    [
+        *product(["member", "standby", "benched", "standby from the start"], [FaultKind.PAUSE, FaultKind.REJECT]),
+        ("standby", FaultKind.BLOCK),
+    ],
+)
+def test_a_node_that_has_missed_the_failure_and_the_whole_next_job_does_not_exit_with_0(role, kind):
+    conf = {"node_unit": "2", "last_call_timeout": "1"} if role == "benched" else {}
+    with punctual_cluster(JobSpec(C10D, 2, 4 if conf else 2, conf=conf)) as cluster:
+        if role == "standby from the start":
+            cluster.start_node("A")
+            cluster.start_node("S")
+            cluster.inject(Fault(FaultKind.PAUSE, "S", 2, at_request=1, within="Joining"))
+            assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+            cluster.start_node("B")
+        else:
+            start(cluster, *(["AS"] if role == "member" else ["AB", "S"]))
+        cluster.advance(5)
+        cluster.inject(Fault(kind, "S", 40))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(33)
+        for name, host in ("C", "A"), ("D", ""):
+            cluster.start_node(name, NodeSpec(host=host))
+        cluster.advance(3)
+        cluster.start_node("T")
+        cluster.advance(3)
+        cluster.inject(Fault(FaultKind.PAUSE, "T", 5))  # The second job's store stays until T has left.
+        cluster.finish_training()
+        cluster.advance(25)
+        assert [cluster.exit_codes().get(name) for name in "ASCT"] == [1, 1, 0, 0], cluster.timeline()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_standby_succeeds_with_the_job_that_the_restarted_host_has_begun_anew(seed):
+    with punctual_cluster(JobSpec(C10D, 1, 1, seed=seed)) as cluster:
+        start(cluster, "A", standbys="S")
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 0.1 + 2 * seed))
+        cluster.inject(Fault(FaultKind.KILL_AGENT, "A"))
+        cluster.advance(1)
+        cluster.start_node("B", NodeSpec(host="A"))
+        cluster.advance(30)
+        cluster.finish_training()
+        cluster.advance(10)
+        assert [cluster.exit_codes().get(name) for name in "BS"] == [0, 0], cluster.timeline()

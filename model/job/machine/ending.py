@@ -101,8 +101,10 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
             return read(ReadRound(record, fates=True))
         case RoundRead(record, roster) if phase.outage is not None and not (record.phase in ENDED and roster.members):
             return Ready(phase, node, event=Failed(phase.outage))
-        case RoundRead(record) if record.phase == SUCCEEDED and _may_be_success_of_next_job(phase, node):
-            return Ready(phase, node, event=Failed(phase.problem))
+        case RoundRead(record) if record.phase == SUCCEEDED and _may_be_next_job(phase, node, record.job_id):
+            text = f"run {node.setup.run_id!r} is closed: {messages.MISSED_OUTCOME}"
+            problem = phase.problem if phase.problem.outcome == FAILED else Problem(Trouble.CLOSED, text)
+            return Ready(phase, node, event=Failed(problem))
         case RoundRead(record):
             return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
         case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
@@ -115,10 +117,15 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
     return None
 
 
-def _may_be_success_of_next_job(phase: ShutOut, node: NodeState) -> bool:
+def _may_be_next_job(phase: ShutOut, node: NodeState, job_id: str) -> bool:
     """The next job may have replaced the TCPStore while this node was held up or cut off."""
-    is_in_doubt = phase.outage is not None and phase.problem.kind is Trouble.CLOSED
-    return (is_in_doubt or phase.problem.outcome == FAILED) and not node.setup.store_outlives_job
+    if node.setup.store_outlives_job:
+        return False
+    if seen_running := node.job_id or node.link.witness.job_id:
+        is_in_doubt = job_id != seen_running
+    else:
+        is_in_doubt = phase.outage is not None and phase.problem.kind is Trouble.CLOSED
+    return is_in_doubt or phase.problem.outcome == FAILED
 
 
 def _knows_own_store(node: NodeState) -> bool:

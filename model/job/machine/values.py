@@ -99,6 +99,8 @@ class Witness(NamedTuple):
     round_id: str = ""
     members: tuple[Member, ...] = ()
     seen_at: float = 0.0
+    job_id: str = ""
+    """The job of that round. It is remembered after the round has stopped."""
 
 
 class Link(NamedTuple):
