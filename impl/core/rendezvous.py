@@ -122,6 +122,11 @@ class Rendezvous(ABC, Generic[W]):
         return False
 
     @property
+    def is_stranger(self) -> bool:
+        """Whether this node has registered in an earlier store at this address, and never in the present one."""
+        return False
+
+    @property
     def standby_until(self) -> float:
         """When this node last stopped waiting as a standby, on the monotonic clock, or 0."""
         return self._was_standby_at

@@ -104,6 +104,8 @@ class StateClient:
         self.node = node
         self.former_name = ""
         """The name under which this node has left. It counts as lost, because withdrawing it may have timed out."""
+        self.registered_in = 0
+        """The last incarnation whose state has named this node, or 0."""
         self._ttl = ttl
         self._plain_ttl = plain_ttl
         self._period = min(MAX_POLL_INTERVAL_S, ttl / 6)
@@ -399,6 +401,8 @@ class StateClient:
     def _take_over(self, state: SharedState) -> None:
         self._expired = {name: beat for name, beat in self._expired.items() if state.heartbeats.get(name) == beat}
         self._state = state
+        if self.node in state.names:
+            self.registered_in = state.index // INDEXES_PER_STATE
 
 
 @contextmanager

@@ -219,11 +219,12 @@ class DynamicRendezvous(Rendezvous[Worker]):
 
     def _attempt_join(self) -> Worker:
         if self._pid != os.getpid() or not self._ending.alive:
-            store, former = self._driver.agent_store, self.node
+            store, former = self._driver.agent_store, self._driver.client
             self._create_identity()
             self._driver.agent_store = store
-            if node_of(former).pid == self._pid:
-                self._driver.client.former_name = former
+            if node_of(former.node).pid == self._pid:
+                self._driver.client.former_name = former.node
+                self._driver.client.registered_in = former.registered_in
         return self._run_machine(self.node)
 
     @property
@@ -272,6 +273,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
     @property
     def has_outlived_store(self) -> bool:
         return self._standby_incarnation not in (None, self._driver.client.incarnation)
+
+    @property
+    def is_stranger(self) -> bool:
+        return self._driver.client.registered_in not in (0, self._driver.client.incarnation)
 
     @property
     def slack(self) -> float:

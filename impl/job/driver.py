@@ -212,6 +212,7 @@ class Driver:
             rendezvous.has_outlived_store,
             rendezvous.standby_until,
             self.connections.standby.witness,
+            rendezvous.is_stranger,
         )
 
     def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:

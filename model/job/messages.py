@@ -22,7 +22,7 @@ from rallypoint.model.text import list_names
 
 TOO_FEW_NODES = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
 MISSED_OUTCOME = (
-    "a job has succeeded under this id, but this node has not seen it run. The log of the store's host tells how "
+    "a job has succeeded under this id, but this node had no part in it. The log of the store's host tells how "
     "this node's job has ended. Give each job its own --rdzv-id"
 )
 OTHER_COMMAND = (

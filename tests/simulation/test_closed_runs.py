@@ -152,8 +152,8 @@ def test_a_standby_of_a_failed_job_does_not_take_the_success_of_the_next_job_for
 @pytest.mark.parametrize(
     ("role", "kind"),
     [
-        *product(["member", "standby", "benched", "standby from the start"], [FaultKind.PAUSE, FaultKind.REJECT]),
-        ("standby", FaultKind.BLOCK),
+        *product(["member", "benched"], [FaultKind.PAUSE, FaultKind.REJECT]),
+        *product(["standby", "standby from the start"], [FaultKind.PAUSE, FaultKind.REJECT, FaultKind.BLOCK]),
     ],
 )
 def test_a_node_that_has_missed_the_failure_and_the_whole_next_job_does_not_exit_with_0(role, kind):
@@ -194,3 +194,20 @@ def test_a_standby_succeeds_with_the_job_that_the_restarted_host_has_begun_anew(
         cluster.finish_training()
         cluster.advance(10)
         assert [cluster.exit_codes().get(name) for name in "BS"] == [0, 0], cluster.timeline()
+
+
+@pytest.mark.parametrize(("phase", "request_number"), [("Joining", 3), ("Exchanging", 1)])
+def test_a_former_member_succeeds_as_a_standby_of_the_job_that_has_begun_anew(phase, request_number):
+    with punctual_cluster(JobSpec(C10D, 2, 2, max_restarts=3)) as cluster:
+        start(cluster, "AS")
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 6, at_request=request_number, within=phase))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        assert cluster.wait_until(lambda: not cluster.is_armed, 5)
+        cluster.inject(Fault(FaultKind.KILL_AGENT, "A"))
+        cluster.advance(0.5)
+        for name, host in ("C", "A"), ("D", ""):
+            cluster.start_node(name, NodeSpec(host=host))
+        cluster.advance(30)
+        cluster.finish_training()
+        cluster.advance(12)
+        assert [cluster.exit_codes().get(name) for name in "CDS"] == [0, 0, 0], cluster.timeline()

@@ -34,7 +34,7 @@ def step_standby(state: StandbyState, event: Event, now: float) -> tuple[Standby
     match event:
         case News(sign=sign) if sign is not None and state.rules.proves_stop(sign):
             mark = MarkDead(state.watched_ticket, is_proved=True)
-            return state._replace(witness=Witness(job_id=state.witness.job_id)), (mark, DismissSign(), ReadRecord())
+            return state._replace(witness=Witness()), (mark, DismissSign(), ReadRecord())
         case News():
             return state, (ReadRecord(),)
         case RecordRead(record) if record.phase in ACTIVE and record.round_id != state.round_id:
@@ -42,8 +42,7 @@ def step_standby(state: StandbyState, event: Event, now: float) -> tuple[Standby
         case RoundRead(record, roster):
             state, members = state._replace(round_id=record.round_id), roster.members
             if (member := choose_watched_member(state.name, members)) is not None:
-                witness = Witness(record.round_id, members, now, record.job_id)
-                state = state._replace(witness=witness, watched_ticket=member.ticket)
+                state = state._replace(witness=Witness(record.round_id, members, now), watched_ticket=member.ticket)
                 neighbour = Neighbour(members.index(member), member, member.host, member.liveness_port)
                 return state, (WatchNeighbour(neighbour),)
     return state, ()

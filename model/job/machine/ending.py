@@ -98,7 +98,8 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         case Entered() | Done():
             return read(ReadRecord() if node.final_record is None else ReadRound(node.final_record, fates=True))
         case RecordRead(record):
-            return read(ReadRound(record, fates=True))
+            # The look at the living nodes shows whether this record comes from another TCPStore.
+            return read(ReadRound(record, living=not node.setup.store_outlives_job, fates=True))
         case RoundRead(record, roster) if phase.outage is not None and not (record.phase in ENDED and roster.members):
             return Ready(phase, node, event=Failed(phase.outage))
         case RoundRead(record) if record.phase == SUCCEEDED and _may_be_next_job(phase, node, record.job_id):
@@ -119,13 +120,8 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
 
 def _may_be_next_job(phase: ShutOut, node: NodeState, job_id: str) -> bool:
     """The next job may have replaced the TCPStore while this node was held up or cut off."""
-    if node.setup.store_outlives_job:
-        return False
-    if seen_running := node.job_id or node.link.witness.job_id:
-        is_in_doubt = job_id != seen_running
-    else:
-        is_in_doubt = phase.outage is not None and phase.problem.kind is Trouble.CLOSED
-    return is_in_doubt or phase.problem.outcome == FAILED
+    has_missed_job = node.link.is_stranger and job_id != node.job_id
+    return (has_missed_job or phase.problem.outcome == FAILED) and not node.setup.store_outlives_job
 
 
 def _knows_own_store(node: NodeState) -> bool:

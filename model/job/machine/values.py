@@ -99,8 +99,6 @@ class Witness(NamedTuple):
     round_id: str = ""
     members: tuple[Member, ...] = ()
     seen_at: float = 0.0
-    job_id: str = ""
-    """The job of that round. It is remembered after the round has stopped."""
 
 
 class Link(NamedTuple):
@@ -120,6 +118,8 @@ class Link(NamedTuple):
     standby_until: float = 0.0
     """When this node last stopped waiting as a standby."""
     witness: Witness = Witness()
+    is_stranger: bool = False
+    """Whether the store in which this node has last registered was replaced, as of its last look at the nodes."""
 
 
 class SaveStatus(Enum):

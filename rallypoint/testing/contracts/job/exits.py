@@ -119,16 +119,14 @@ def a_store_that_answers_again_must_still_know_the_ended_job(phase: str, has_ros
     assert play.trouble is (None if phase == SUCCEEDED and has_roster else Trouble.UNREACHABLE)
 
 
-@for_all(outcome=("", FAILED), seen=("", RECORD.job_id, "an earlier job"))
-def a_success_on_a_store_that_may_be_new_is_not_believed(
-    outcome: str, seen: str, as_standby: bool, had_outage: bool
-) -> None:
-    node = make_node(link={"witness": Witness(job_id=seen * as_standby)}, store_outlives_job=False)
-    node = node._replace(job_id="" if as_standby else seen)
-    shut_out = phases.ShutOut(Problem(Trouble.CLOSED, outcome=outcome), OUTAGE if had_outage else None)
+@for_all(outcome=("", FAILED))
+def a_success_on_a_store_that_may_be_new_is_not_believed(outcome: str, is_stranger: bool, knows_job: bool) -> None:
+    node = make_node(link={"is_stranger": is_stranger}, store_outlives_job=False)
+    node = node._replace(job_id=RECORD.job_id if knows_job else "an earlier job")
+    shut_out = phases.ShutOut(Problem(Trouble.CLOSED, outcome=outcome))
     play = Play(shut_out, node, record=RECORD._replace(phase=SUCCEEDED)).run()
-    is_believed = not outcome and (seen == RECORD.job_id or not (seen or had_outage))
-    assert play.trouble is (None if is_believed else Trouble.CLOSED)
+    assert play.trouble is (Trouble.CLOSED if outcome or (is_stranger and not knows_job) else None)
+    assert play.one(do.ReadRound).living
 
 
 @for_all(phase=("starting", "concluding", "restarting", "ending", "joining"))
@@ -279,14 +277,13 @@ def a_standby_witnesses_a_round_until_it_has_proof_of_a_stop(name: str, phase: s
     assert background.step_standby(state, read, 0)[1] == ((do.ReadRound(record),) if phase == RUNNING else ())
     state, actions = background.step_standby(state, events.RoundRead(record, ROSTER), START_TIME)
     assert background.step_standby(state, read, 0) == (state, ())
-    witness = Witness("round", MEMBERS, START_TIME, RECORD.job_id)
-    assert (state.witness, len(actions)) == ((Witness(), 0) if name == "a" else (witness, 1))
+    assert (state.witness, len(actions)) == ((Witness(), 0) if name == "a" else (("round", MEMBERS, START_TIME), 1))
     for watch in actions:
         assert isinstance(watch, do.WatchNeighbour)
         assert watch.neighbour is not None
         later, following = background.step_standby(state, News(RUNNING, sign=sign), 0)
         is_marked = do.MarkDead(watch.neighbour.member.ticket, is_proved=True) in following
-        assert is_marked == (later.witness == Witness(job_id=RECORD.job_id)) == (sign is Sign.GUARD_WORD)
+        assert is_marked == (later.witness == Witness()) == (sign is Sign.GUARD_WORD)
 
 
 @for_all(share=(0.5, 1.5))
