@@ -100,7 +100,7 @@ def test_a_planted_bug_is_found(plant: Plant, contract: Contract, monkeypatch: p
 @pytest.mark.parametrize(("plant", "contract"), EVERY_PLANT)
 def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
-    verdict = judge(contract, examples=500, backend="crosshair")  # It ends at the first failure.
+    verdict = judge(contract, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError), f"{plant.about}: not found in {verdict.tried} calls"
 
 
