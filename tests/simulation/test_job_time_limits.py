@@ -98,12 +98,16 @@ def test_healthy_workers_go_on_for_the_grace_period_while_too_few_nodes_remain(b
         seconds_until_training(cluster, "AB")
 
 
+def lose_a_member_and_the_standby(cluster):
+    start(cluster, "AB", standbys="S")
+    for node in "SB":
+        cluster.inject(Fault(FaultKind.KILL, node))
+
+
 @every_backend
 def test_a_job_without_restarts_fails_within_90_s_if_its_standby_is_lost_with_a_member(backend):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
-        start(cluster, "AB", standbys="S")
-        for node in "SB":
-            cluster.inject(Fault(FaultKind.KILL, node))
+        lose_a_member_and_the_standby(cluster)
         assert seconds_until(cluster, lambda: "A" in cluster.exit_codes()) <= 90 + REACTION_S, cluster.timeline()
         assert cluster.exit_codes()["A"] == 1
         assert "too few nodes remain" in log_of(cluster, "A")
@@ -123,9 +127,7 @@ def test_a_job_without_restarts_fails_within_90_s_if_two_members_are_killed_toge
 @every_backend
 def test_a_slow_store_does_not_keep_a_job_without_restarts_waiting_for_its_join_timeout(backend):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
-        start(cluster, "AB", standbys="S")
-        for node in "SB":
-            cluster.inject(Fault(FaultKind.KILL, node))
+        lose_a_member_and_the_standby(cluster)
         cluster.advance(60)
         cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=60))
         assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 70), cluster.timeline()
