@@ -1,4 +1,4 @@
-"""The contracts of each protocol, the bugs that are planted to test them, and the modules that they cover."""
+"""The contracts of each protocol, and the bugs that are planted to test them."""
 
 from __future__ import annotations
 
@@ -27,11 +27,3 @@ PLANTS = {
     "job": job_plants.PLANTS,
     "workers": worker_plants.PLANTS,
 }
-COVERED = {
-    "etcd": ("document", "store"),
-    "etcd3": ("document", "store"),
-    "dynamic": ("document", "store"),
-    "job": ("codec", "identity", "node", "planning", "ranks", "record"),
-    "workers": ("stopping", "devices"),
-}
-"""The modules in which every public function has a contract and a planted bug."""

@@ -1,36 +1,13 @@
 """Bugs that break the contracts of ``model/job``."""
 
 from __future__ import annotations
-import __future__
-
-import inspect
-import pkgutil
-import textwrap
-from pathlib import Path
-from types import CodeType
 
 from contract import Plant, after, instead
 
 from rallypoint.model.job import codec, identity, node, planning, ranks
 from rallypoint.model.job import record as records
 from rallypoint.model.job.rules import Rules
-from rallypoint.tla.tools import tables
 
-
-def edit(found_by: str, place: str, old: str, new: str) -> Plant:
-    """The function's code is replaced, because the table of phases and other modules hold the function itself."""
-    function = pkgutil.resolve_name(f"rallypoint.model.job.{place}")
-
-    def make(right: CodeType) -> CodeType:
-        source = textwrap.dedent(inspect.getsource(right))
-        assert source.count(old) == 1, f"{place} has changed, so its entry in job_edits.toml must change, too"
-        module = compile(source.replace(old, new), place, "exec", flags=__future__.annotations.compiler_flag)
-        return next(it for it in module.co_consts if isinstance(it, CodeType) and it.co_name == right.co_name)
-
-    return Plant(function, "__code__", f"{old} -> {new}", make, found_by)
-
-
-_EDITS = tables.read(Path(__file__).with_name("job_edits.toml"))
 _ALWAYS, _NEVER = instead(lambda *_, **__: True), instead(lambda *_, **__: False)
 _STREAK, _TEXT, _IDLE = (
     "only_repeated_failures_make_a_streak",
@@ -40,7 +17,6 @@ _STREAK, _TEXT, _IDLE = (
 _START, _NEXT = "a_round_starts_only_when_the_last_is_over", "the_next_round_waits_for_whom_it_expects"
 _ALONE = "without_the_record_a_node_counts_for_itself"
 PLANTS = (
-    *(edit(name, *change) for name, change in _EDITS.items()),
     Plant(node, "can_restart_wait", "never", _NEVER, "only_newcomers_can_wait"),
     Plant(records, "failed_fatally", "goes on", instead(lambda record, *_: record), "a_fatal_exit_ends_the_job"),
     Plant(

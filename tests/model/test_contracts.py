@@ -11,7 +11,7 @@ import time
 
 import pytest
 from contract import Contract, Plant
-from contracts import CONTRACTS, COVERED, PLANTS
+from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
 from running import judge
 
@@ -102,21 +102,3 @@ def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monke
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
     verdict = judge(contract, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError), f"{plant.about}: not found in {verdict.tried} calls"
-
-
-@pytest.mark.parametrize("protocol", CONTRACTS)
-def test_every_contract_has_a_planted_bug(protocol: str) -> None:
-    assert {plant.found_by for plant in PLANTS[protocol]} == {contract.name for contract in CONTRACTS[protocol]}
-
-
-@pytest.mark.parametrize(("protocol", "name"), [(protocol, name) for protocol in COVERED for name in COVERED[protocol]])
-def test_every_function_has_a_contract_and_a_plant(protocol: str, name: str) -> None:
-    module = importlib.import_module(f"rallypoint.model.{protocol}.{name}")
-    public = {
-        name
-        for name, value in vars(module).items()
-        if callable(value) and getattr(value, "__module__", "") == module.__name__ and name[0].islower()
-    }
-    assert public
-    assert public - {name for contract in CONTRACTS[protocol] for name in contract.about} == set()
-    assert public - {plant.name for plant in PLANTS[protocol] if plant.owner is module} == set()

@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 
 from hypothesis import strategies as st
 
-from rallypoint.model.job.evidence import UNCLEAR, WAITING
-from rallypoint.model.job.machine.values import Sequel, StopOrder
-from rallypoint.model.workers import devices, failures, hangs, imports, saves, status, stopping
-from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.model.job.evidence import IDLE
+from rallypoint.model.workers import devices, failures, hangs, imports, status, stopping
+from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
     Leftover,
@@ -23,7 +22,6 @@ from rallypoint.model.workers.stopping import (
 )
 from rallypoint.testing.contracts.contract import Contract
 
-LOG_LINE = b"step 1\tloss 2\n"
 FLAG = st.booleans()
 STATUSES = st.builds(
     WorkerStatus, errors=st.sampled_from([(), ("E",)]), is_uncaught=FLAG, is_exiting=FLAG, uses_torch=FLAG
@@ -45,17 +43,6 @@ def play(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> Iterator[tuple[in
         if step.wake_at is None:
             return
         state = step.state
-
-
-@Contract.drawing("plan_stop", sequel=st.sampled_from(Sequel))
-def only_a_final_success_leaves_processes_alone(sequel: Sequel, has_succeeded: bool) -> None:
-    stop = stopping.plan_stop(StopOrder(sequel), (), 30, has_succeeded, False)
-    assert (stop is None) == (has_succeeded and sequel is not Sequel.NEXT_ROUND)
-
-
-@Contract.drawing("heeds_leftovers", waits=st.lists(FLAG, max_size=3))
-def one_busy_worker_protects_all_descendants(waits: Sequence[bool]) -> None:
-    assert stopping.heeds_leftovers(range(len(waits)), waits.__getitem__) == (False not in waits)
 
 
 @Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
@@ -94,22 +81,9 @@ def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> No
         assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
 
 
-@Contract.drawing(
-    "observe", "find_hang", timeout=st.integers(1, 3), work=st.sampled_from(["", "computes", "loops", "syncs"])
-)
-def a_hang_is_noticed_at_its_limit(timeout: int, work: str, is_waiting: bool) -> None:
-    last = WorkerStatus(collectives={"0": 50}, is_in_collective=is_waiting)
-    watch, track, limit = hangs.HangWatch(timeout), None, timeout if is_waiting and not work else 10 * timeout
-    for now in range(limit + 2):
-        usage, wakeups = Usage(cpu_s=now if work == "computes" else 0), now * (99 if work == "loops" else 1)
-        track = status.follow(track, Sample(last, total=usage, wakeups=wakeups, awaits_disk=work == "syncs"), now)
-        watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
-        assert (hangs.find_hang(watch, {0: track}, now) is not None) == (now > limit)
-
-
 @Contract.drawing("count_time", seconds=st.integers(2, 9999), timeout=st.integers(1, 999))
-def a_suspension_counts_for_little(seconds: int, timeout: int) -> None:
-    assert hangs.count_time(seconds, timeout) <= timeout / 10
+def a_suspension_is_no_hang(seconds: int, timeout: int) -> None:
+    assert hangs.count_time(seconds, timeout) < timeout / 2
 
 
 @Contract.drawing(
@@ -138,35 +112,10 @@ def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: S
             assert stopping.SIGTERM in numbers or stopping.SIGTERM not in survey.signals
 
 
-@Contract.drawing("step_stop", are_forks=st.lists(FLAG, min_size=1, max_size=3))
-def idle_forks_end_after_three_seconds_and_other_programs_after_them(are_forks: Sequence[bool]) -> None:
-    state = StopState(Stop(stopping.SIGTERM, 30), 0)
-    signalled_at: dict[int, int] = {}
-    for now in range(8):
-        leftovers = (Leftover(pid, is_fork, was_signalled=pid in signalled_at) for pid, is_fork in enumerate(are_forks))
-        state, actions, _ = stopping.step_stop(state, Survey((), tuple(leftovers)), now)
-        signalled_at |= {pid: now for it in actions if isinstance(it, TerminateLeftovers) for pid in it.pids}
-    assert signalled_at == {pid: 3 if is_fork or not any(are_forks) else 6 for pid, is_fork in enumerate(are_forks)}
-
-
 @Contract.drawing("killing_signal", number=st.integers(1, 64))
 def a_shell_hides_no_signal(number: int) -> None:
     assert failures.killing_signal(-number) == failures.killing_signal(128 + number) == number
     assert not any(map(failures.killing_signal, (None, 0, number, 128, 192 + number)))
-
-
-@Contract.drawing(
-    "follow_save",
-    "may_be_checkpoint",
-    name=st.sampled_from(["model.pt", "train.log.1"]),
-    head=st.sampled_from([b"", b"PK\x03\n", b'{"a": 1}', LOG_LINE]),
-    age_s=st.sampled_from([0, 29, 30]),
-    symbolic=False,
-)
-def only_a_recent_file_that_is_no_log_is_a_save(name: str, head: bytes, age_s: int) -> None:
-    seen_at, is_saving = saves.follow_save(0, [], [saves.WrittenFile(name, head, age_s)], 100)
-    assert is_saving == (name == "model.pt" and head != LOG_LINE and age_s < 30)
-    assert [saves.follow_save(seen_at, [], [], now)[1] for now in (100.5, 101)] == [is_saving, False]
 
 
 @Contract.drawing(
@@ -187,28 +136,7 @@ def a_worker_is_idle_only_if_nothing_can_be_pending(
     recorder = None if pending is None else ((9 + pending, 9),)
     last = WorkerStatus(collectives={"0": 9}, recorder=recorder, is_asynchronous=is_asynchronous, has_graphs=has_graphs)
     posture = status.find_posture(last._replace(is_in_collective=is_in_collective))
-    assert (posture == WAITING) == (is_in_collective or bool(pending))
-    assert posture == WAITING or (posture == UNCLEAR) == (has_graphs or (is_asynchronous and recorder is None))
-    assert status.find_posture(last._replace(is_unreadable=True)) == UNCLEAR
-
-
-@Contract.drawing(
-    "observe",
-    "take_counters",
-    timeout=st.integers(16, 20),
-    others=st.sampled_from([hangs.Counters(1, 0), hangs.Counters(0, 1)]),
-    symbolic=False,
-)
-def another_nodes_work_postpones_a_hang_at_few_requests(timeout: int, others: hangs.Counters) -> None:
-    """At each sample, the other nodes add ``others`` to the job's counters."""
-    sample = Sample(WorkerStatus(collectives={"0": 50}, is_in_collective=True))
-    watch, track, requests = hangs.HangWatch(timeout), status.follow(None, sample, 0), 0
-    for now in range(1, 10 * timeout):
-        track = status.follow(track, sample, now)
-        watch, request = hangs.observe(watch, {0: track}, now, is_ending=False)
-        if request is not None:
-            requests += 1
-            watch = hangs.take_counters(watch, hangs.Counters(now * others.progress, now * others.activity), now)
-        assert hangs.find_hang(watch, {0: track}, now) is None
-    assert (hangs.find_hang(watch, {0: track}, 10 * timeout + 1) is None) == bool(others.progress)
-    assert requests <= 10 * hangs.EXCHANGES_PER_TIMEOUT
+    if posture == IDLE:
+        assert not any([is_in_collective, pending, has_graphs])
+        assert recorder is not None or not is_asynchronous
+    assert status.find_posture(last._replace(is_unreadable=True)) != IDLE

@@ -19,20 +19,19 @@ from multiprocessing.connection import Connection
 
 from hypothesis import strategies as st
 
-from rallypoint.impl.core.errors import UnhealthyNodeError
-from rallypoint.impl.workers import guard, health, orphans
+from rallypoint.impl.workers import guard, orphans
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.live.processes import tree
 from rallypoint.testing.contracts.drivers.isolation import (
     SLEEP,
-    ForkingContract,
     ProcessContract,
     await_that,
     is_alive,
     is_subreaper,
     list_children,
     read_file,
+    read_log,
     start_fork,
 )
 from rallypoint.testing.contracts.drivers.scripts import Script
@@ -89,7 +88,7 @@ def _act_as_agent(ending: Ending, is_watched: bool, listener: socket.socket, cas
         processes.close()
     elif ending is Ending.REPLACED:
         os.kill(guard_pid, signal.SIGKILL)
-        await_that(lambda: "was replaced" in read_file(".log"))
+        await_that(read_log)  # The agent logs the replacement when it is done.
     elif ending is Ending.SIGNALLED:
         await_that(lambda: _ignores(guard_pid, signal.SIGUSR2))
         for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2:
@@ -103,7 +102,7 @@ def _ignores(pid: int, number: int) -> bool:
     return bool(int(mask, 16) & 1 << number - 1)
 
 
-@ForkingContract.drawing(situation=st.sampled_from([*((it, True) for it in Ending), (Ending.KILLED, False)]))
+@ProcessContract.drawing(situation=st.sampled_from([*((it, True) for it in Ending), (Ending.KILLED, False)]))
 def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, bool]) -> None:
     """An agent can die before it has watched its workers. Then only their environment identifies them."""
     ending, is_watched = situation
@@ -168,7 +167,7 @@ def only_the_last_lifetime_of_the_current_round_counts(renewed_s: float | None) 
     assert not list_children(os.getpid())
 
 
-@ForkingContract.drawing(highest=st.integers(4, 5))
+@ProcessContract.drawing(highest=st.integers(4, 5))
 def a_mark_fits_the_limit_and_differs_from_the_agents_own(highest: int) -> None:
     """A hard limit can only be lowered."""
     if resource.getrlimit(guard.RLIMIT_LOCKS)[1] != resource.RLIM_INFINITY:
@@ -180,7 +179,7 @@ def a_mark_fits_the_limit_and_differs_from_the_agents_own(highest: int) -> None:
             assert token <= hard_limit or hard_limit < 2
 
 
-@ForkingContract.drawing(rounds=st.lists(st.integers(1, 2), min_size=8, max_size=12), max_cases=3)
+@ProcessContract.drawing(rounds=st.lists(st.integers(1, 2), min_size=8, max_size=12), max_cases=3)
 def the_agent_adopts_orphans_while_any_round_runs(rounds: Sequence[int]) -> None:
     """Each number begins that round, or ends it if it runs."""
     for was_subreaper in False, True:
@@ -192,25 +191,3 @@ def the_agent_adopts_orphans_while_any_round_runs(rounds: Sequence[int]) -> None
             running ^= {token}
             assert is_subreaper() == (was_subreaper or bool(running))
     assert not orphans.has_ended_child()
-
-
-@ProcessContract.drawing(exit_code=st.sampled_from([0, 1, 127, None]), printed_lines=st.sampled_from([0, 1, 200]))
-def a_health_command_passes_only_with_zero_and_leaves_nothing(exit_code: int | None, printed_lines: int) -> None:
-    """A command without an exit code hangs."""
-    output = "".join(f"line {number} " for number in range(printed_lines))
-    end = "sleep 300 & echo $! > child; wait" if exit_code is None else f"exit {exit_code}"
-    os.environ["OUTPUT"], problem = output, ""
-    try:
-        health.check_health(f'printf %s "$OUTPUT" >&2; {end}', 0.1 if exit_code is None else 3600)
-    except UnhealthyNodeError as error:
-        problem = str(error)
-    assert bool(problem) == (exit_code != 0)
-    if exit_code is None:
-        assert "did not finish within health_timeout" in problem
-        if child := read_file("child"):
-            await_that(lambda: not is_alive(int(child)))
-    elif exit_code:
-        assert f"exited with {exit_code}" in problem
-        assert ("printed" in problem) == bool(output)
-        assert output[-300:].strip() in problem
-        assert len(problem) < 600

@@ -1,7 +1,7 @@
-"""Runs contracts in forks, where they may start processes and change signal handlers and the environment.
+"""Runs a case in a fork, where it may start processes and change signal handlers and the environment.
 
-A *keeper* is forked for each contract. It is a subreaper, so it can end all that a case leaves behind, and nothing
-else. Each case runs in an empty working directory. It awaits events, and fails if it is not done by one deadline.
+The case's parent is a subreaper, so it can end all that the case leaves behind, and nothing else. The case runs in an
+empty working directory. It awaits events, and fails if it is not done by one deadline.
 """
 
 from __future__ import annotations
@@ -36,86 +36,48 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
-class IsolatedContract(Contract):
-    """Its cases share the keeper's process. Hypothesis tries every case if there are no more than ``max_cases``."""
+class ProcessContract(Contract):
+    """A contract whose cases run isolated. A failure may take the whole deadline, so it is not repeated or shrunk."""
 
     symbolic: bool = False
+    # Hypothesis tries every case if there are no more than these.
     max_cases: int = 100
 
     def try_cases(self, count: int, seed: int, *, shrinks: bool = True) -> int:
-        return call_in_fork(partial(self._keep, min(count, self.max_cases), seed, shrinks))
-
-    def _keep(self, count: int, seed: int, shrinks: bool) -> int:
-        _reset_process()
-        tree.adopt_orphans()
-        environment = dict(os.environ)
-        with tempfile.TemporaryDirectory(prefix="rallypoint-contract-") as folder:
-
-            def try_case(**arguments: object) -> None:
-                _enter_folder(tempfile.mkdtemp(dir=folder))
-                try:
-                    self._run(partial(_call_with_deadline, partial(self.check, **arguments)))
-                finally:
-                    _end_descendants()
-                    os.environ.clear()
-                    os.environ.update(environment)
-
-            return self._search(try_case, count, seed, shrinks)
-
-    def _search(self, try_case: Callable[..., None], count: int, seed: int, shrinks: bool) -> int:
-        return Contract(try_case, self.about, self.arguments).try_cases(count, seed, shrinks=shrinks)
-
-    def _run(self, case: Callable[[], None]) -> None:
-        case()
-
-
-@dataclass(frozen=True)
-class ProcessContract(IsolatedContract):
-    """Its cases await other processes. A failure may take the whole deadline, so it is not repeated or shrunk."""
-
-    def _search(self, try_case: Callable[..., None], count: int, seed: int, shrinks: bool) -> int:
-        failures: list[Exception] = []
+        failures: list[AssertionError] = []
 
         def try_until_failure(**arguments: object) -> None:
             if not failures:
                 try:
-                    try_case(**arguments)
-                except Exception as error:
+                    run_isolated(partial(self.check, **arguments))
+                except AssertionError as error:
                     vars(error)["__notes__"] = [f"Falsifying example: {arguments}"]
                     failures.append(error)
 
-        tried = super()._search(try_until_failure, count, seed, shrinks)
+        tried = Contract(try_until_failure, (), self.arguments).try_cases(min(count, self.max_cases), seed)
         if failures:
             raise failures[0]
         return tried
 
 
-@dataclass(frozen=True)
-class ForkingContract(ProcessContract):
-    """Each case also has a process and a session of its own, which it may change for good."""
+def run_isolated(case: Callable[[], object]) -> None:
+    """Call the function in a process and a session of its own. Raise an AssertionError if it fails."""
 
-    def _run(self, case: Callable[[], None]) -> None:
-        def run_in_session() -> None:
-            os.setsid()
-            case()
+    def run_in_session(folder: str) -> None:
+        os.setsid()
+        _enter_folder(folder)
+        _call_with_deadline(case)
 
-        call_in_fork(run_in_session, 1.5 * CASE_TIMEOUT_S)
-
-
-@dataclass(frozen=True)
-class _IsolatedCombinations(IsolatedContract):
-    """All combinations share one working directory and one deadline, because there may be hundreds."""
-
-    def _keep(self, count: int, seed: int, shrinks: bool) -> int:
+    def supervise() -> None:
         _reset_process()
+        tree.adopt_orphans()
         with tempfile.TemporaryDirectory(prefix="rallypoint-contract-") as folder:
-            _enter_folder(folder)
-            return _call_with_deadline(partial(Contract.try_cases, self, count, seed))
+            try:
+                call_in_fork(partial(run_in_session, folder), 1.5 * CASE_TIMEOUT_S)
+            finally:
+                _end_descendants()
 
-
-def isolated(contract: Contract) -> Contract:
-    """Run a contract of ``for_all`` in a fork."""
-    return _IsolatedCombinations(contract.check, contract.about, contract.arguments, choices=contract.choices)
+    call_in_fork(supervise)
 
 
 def start_fork(function: Callable[[], object]) -> int:
@@ -138,9 +100,7 @@ def call_in_fork(function: Callable[[], _T], timeout_s: float | None = None) -> 
         try:
             writer.send((function(), None))
         except Exception as error:
-            plain = AssertionError(str(error) if isinstance(error, AssertionError) else repr(error))
-            vars(plain)["__notes__"] = getattr(error, "__notes__", [])
-            writer.send((None, plain))
+            writer.send((None, AssertionError(str(error) if isinstance(error, AssertionError) else repr(error))))
 
     with reader:
         with writer:
@@ -224,7 +184,7 @@ def _enter_folder(folder: str) -> None:
 
 
 def _call_with_deadline(case: Callable[[], _T]) -> _T:
-    """The error names the statement of the contract that has failed, because its traceback stays in this process."""
+    """The error names the statement of the case that has failed, because its traceback stays in this process."""
 
     def give_up(*_: object) -> NoReturn:
         raise AssertionError(f"this has not happened within {CASE_TIMEOUT_S:g} s")
@@ -235,12 +195,10 @@ def _call_with_deadline(case: Callable[[], _T]) -> _T:
         return case()
     except Exception as error:
         frames = traceback.extract_tb(error.__traceback__)
-        own = [it for it in frames if Path(it.filename).parent == Path(__file__).parent and it.filename != __file__]
-        place = (own or frames)[-1]
+        case_file = next((it.filename for it in frames if it.filename != __file__), __file__)
+        place = [it for it in frames if it.filename == case_file][-1]
         where = f"`{place.line}` in line {place.lineno} of {Path(place.filename).name}"
-        failure = AssertionError(f"{error!r} at {where}; the log ends with {read_log()[-300:]!r}")
-        vars(failure).update(__notes__=getattr(error, "__notes__", []))
-        raise failure from error
+        raise AssertionError(f"{error!r} at {where}; the log ends with {read_log()[-300:]!r}") from error
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
 

@@ -1,22 +1,23 @@
-"""The contracts of the signals that tell an agent to leave."""
+"""The signals that tell an agent to leave."""
 
 from __future__ import annotations
 
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import product
 
+import pytest
+from isolated_tests import in_own_process
 from torch.distributed.elastic.multiprocessing.api import SignalException
 
 from rallypoint.impl.agent import signals
 from rallypoint.impl.agent.patches import replaced
 from rallypoint.impl.agent.signals import SIGNALS_VARIABLE, Signals
-from rallypoint.testing.contracts.contract import for_all
-from rallypoint.testing.contracts.drivers.isolation import call_in_fork, isolated
+from rallypoint.testing.contracts.drivers.isolation import call_in_fork
 
 STEPS = ("SIGHUP", "acknowledge", "defer", "resume", "hold", "release")
 
@@ -29,9 +30,14 @@ def _find_raised(action: Callable[[], object]) -> int | None:
     return None
 
 
-@isolated
-@for_all(steps=[(*start, *rest) for start in [("defer",), ("SIGTERM",)] for rest in product(STEPS, repeat=3)])
-def the_first_unacknowledged_signal_is_raised_unless_it_is_put_off(steps: Sequence[str]) -> None:
+@pytest.mark.parametrize("first", ["defer", "SIGTERM"])
+@in_own_process
+def test_the_first_unacknowledged_signal_is_raised_unless_it_is_put_off(first):
+    for rest in product(STEPS, repeat=3):
+        _play_steps([first, *rest])
+
+
+def _play_steps(steps):
     received: list[int] = []
     pending: list[int] = []
     blocks: list[ExitStack] = []
@@ -62,9 +68,10 @@ def the_first_unacknowledged_signal_is_raised_unless_it_is_put_off(steps: Sequen
         assert agent.follow(skips_first=True)() == received[1:]
 
 
-@isolated
-@for_all(before=[signal.SIG_DFL, signal.SIG_IGN, print], names=["SIGUSR1, SIGKILL", "SIGHUP"])
-def a_handler_is_taken_over_when_the_workers_start_and_given_back(before: signal.Handlers, names: str) -> None:
+@pytest.mark.parametrize("before", [signal.SIG_DFL, signal.SIG_IGN, print])
+@pytest.mark.parametrize("names", ["SIGUSR1, SIGKILL", "SIGHUP"])
+@in_own_process
+def test_a_handler_is_taken_over_when_the_workers_start_and_given_back(before, names):
     os.environ[SIGNALS_VARIABLE], is_listed = names, "SIGUSR1" in names
     signal.signal(signal.SIGUSR1, before)
     with Signals() as agent:
@@ -78,9 +85,9 @@ def a_handler_is_taken_over_when_the_workers_start_and_given_back(before: signal
     assert (signal.getsignal(signal.SIGUSR1), signal.getsignal(signal.SIGTERM)) == (before, signal.SIG_DFL)
 
 
-@isolated
-@for_all(number=[signal.SIGTERM, signal.SIGHUP])
-def a_swallowed_signal_is_raised_again_but_spares_the_clean_up(number: signal.Signals) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@in_own_process
+def test_a_swallowed_signal_is_raised_again_but_spares_the_clean_up(number):
     """The clean-up handles an exception of its own."""
     with replaced(signals, "REPEAT_INTERVAL_S", 0.005), Signals() as agent:
         try:
@@ -98,9 +105,9 @@ def a_swallowed_signal_is_raised_again_but_spares_the_clean_up(number: signal.Si
     assert agent.received == [number]
 
 
-@isolated
-@for_all()
-def a_signal_is_lost_neither_at_the_end_nor_in_a_fork(has_other_error: bool) -> None:
+@pytest.mark.parametrize("has_other_error", [False, True])
+@in_own_process
+def test_a_signal_is_lost_neither_at_the_end_nor_in_a_fork(has_other_error):
     raised: Exception | None = None
     try:
         with replaced(signals, "REPEAT_INTERVAL_S", 3600), Signals() as agent:

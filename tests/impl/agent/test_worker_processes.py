@@ -1,0 +1,176 @@
+"""What an agent reads about its workers' processes, and which of them get its signals."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from isolated_tests import in_own_process
+
+from rallypoint.impl.workers import procfs
+from rallypoint.testing.contracts.drivers.isolation import (
+    SLEEP,
+    await_that,
+    is_alive,
+    read_file,
+    write_file,
+)
+from rallypoint.testing.contracts.drivers.processes import FORKS, open_round
+from rallypoint.testing.contracts.drivers.scripts import WRAPPER, Script
+
+WORK = """
+import types, _thread
+group = types.SimpleNamespace(name=lambda: "gloo", _get_sequence_number_for_group=lambda: 20)
+world = types.SimpleNamespace(pg_names={type("Group", (), dict(_device_types=[0], _get_backend=lambda *_: group))(): 0})
+sys.modules["torch.distributed.distributed_c10d"] = types.SimpleNamespace(_world=world)
+def work():
+    with open("/dev/zero", "r+b", 0) as file:
+        file.read(3_000_000)
+        file.write(bytes(1_000_000))
+    began = time.thread_time()
+    while time.thread_time() < began + 0.08:
+        sum(range(1000))
+    say("done")
+def work_aside():
+    os.read(0, 1)
+    work()
+    time.sleep(300)
+if WHERE == "child":
+    os.fork() or work_aside()
+    say(os.getpid())
+    os.wait()
+elif WHERE == "thread":
+    _thread.start_new_thread(work_aside, ())
+    say(os.getpid())
+else:
+    pause(os.getpid())
+    work()
+time.sleep(300)
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("number", [int(signal.SIGTERM), int(signal.SIGUSR1)])
+@in_own_process
+def test_without_a_hook_the_whole_group_gets_the_signal(number):
+    with open_round() as processes:
+        script = Script(FORKS.format(number=number), processes.environment(0), has_hook=False)
+        processes.watch({0: script.pid}, {})
+        script.resume()
+        worker, heir, saver, loader, program = script.read_numbers()
+        assert processes.catches(0, number)
+        assert processes.read_status() == {}
+        doubtful = {it.pid for it in processes.list_leftovers() if it.may_run_inherited_handler}
+        assert doubtful == ({heir, saver} if number == signal.SIGTERM else set())
+        processes.send_signal(0, number)
+        await_that(
+            lambda: {f"script {worker}", f"script {heir}", f"own {saver}"} <= set(read_file("handled").split("\n"))
+        )
+        signalled = {it.pid: it.was_signalled for it in processes.list_leftovers() if it.pid not in (worker, loader)}
+        assert signalled == {heir: True, saver: True, program: False}
+        processes.kill()
+        assert not any(map(is_alive, (worker, heir, saver, loader, program)))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("where", ["main thread", "thread", "child"])
+@in_own_process
+def test_work_is_counted_for_the_process_and_the_thread_that_do_it(where):
+    with open_round() as processes:
+        script = Script(f"WHERE = {where!r}{WORK}", processes.environment(0), wrapper=WRAPPER)
+        processes.watch({0: script.pid}, {})
+        [pid] = script.read_numbers()
+        await_that(lambda: processes.read_samples()[0].status.collectives)
+        before = processes.read_samples()[0]
+        script.resume()
+        assert script.read_line() == "done"
+        tells_wait = read_file(f"/proc/{script.pid}/wchan") == "do_wait"  # Some kernels do not tell.
+        if tells_wait and where == "child":
+            await_that(lambda: processes.awaits_child(0))
+        elif tells_wait and sys.version_info >= (3, 11):  # An older Python sleeps in ``select``.
+            await_that(lambda: (sample := processes.read_samples()[0]).is_asleep and not sample.awaits_disk)
+            assert not processes.awaits_child(0)
+        after = processes.read_samples()[0]
+        own_cpu_s, total_cpu_s = after.own.cpu_s - before.own.cpu_s, after.total.cpu_s - before.total.cpu_s
+        assert total_cpu_s > 0.03
+        assert (total_cpu_s - own_cpu_s > 0.03) == (where == "child")
+        assert (after.background_cpu_s - before.background_cpu_s > 0.025) or where != "thread"
+        assert after.background_cpu_s < after.own.cpu_s - 0.025 or where != "main thread"
+        if os.path.exists(f"/proc/{pid}/io"):
+            assert (after.total.read_bytes - before.total.read_bytes) // 1_000_000 == 3
+            assert (after.total.written_bytes - before.total.written_bytes) // 1_000_000 == 1
+            assert (after.own.written_bytes - before.own.written_bytes > 500_000) == (where != "child")
+            assert max(it.work for it in processes.list_leftovers()) >= 1_000_000
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_signalled", [False, True])
+@in_own_process
+def test_a_process_that_a_handler_starts_gets_no_signal_of_its_own(is_signalled):
+    """It may be writing a checkpoint."""
+    with open_round() as processes:
+        command = ["sh", "-c", 'exec 3<&0; (trap "" TERM; echo; read go <&3; sleep 300 & echo $!; wait) & wait']
+        pipe = subprocess.PIPE
+        worker = subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0, start_new_session=True)
+        assert worker.stdin is not None
+        assert worker.stdout is not None
+        processes.watch({0: worker.pid}, {})
+        worker.stdout.readline()
+        if is_signalled:
+            processes.send_signal(0, signal.SIGTERM)
+        worker.stdin.write(b"\n")
+        child = int(worker.stdout.readline())
+        assert [it.was_signalled for it in processes.list_leftovers() if it.pid == child] == [is_signalled]
+
+
+@settings(max_examples=20)
+@given(
+    uses=st.lists(st.sampled_from(["written", "read", "deleted", "pipe", "device"]), max_size=9),
+    age_s=st.sampled_from([0, 1000]),
+)
+@in_own_process
+def test_only_regular_files_that_are_open_for_writing_are_listed(uses, age_s):
+    files = {}
+    for number, use in enumerate(uses):
+        path = Path(f"file{number}")
+        if use == "pipe":
+            os.mkfifo(path)
+        else:
+            path.write_bytes(b"head%d" % number)
+            os.utime(path, (time.time() - age_s,) * 2)
+        files[path] = os.open(os.devnull if use == "device" else path, os.O_RDONLY if use == "read" else os.O_RDWR)
+        if use == "deleted":
+            path.unlink()
+    with open("output", "wb") as output:
+        child = subprocess.Popen(SLEEP, pass_fds=[output.fileno(), *files.values()], stdout=output)
+    for descriptor in files.values():
+        os.close(descriptor)
+    listed = sorted(procfs.list_written_files(child.pid))
+    child.kill()
+    child.wait()
+    if not os.getcwd().startswith("/dev/"):  # Shared memory is no place for a checkpoint.
+        written = [number for number, use in enumerate(uses) if use == "written"]
+        assert [it[:2] for it in listed] == [(f"file{number}", b"head%d" % number) for number in written]
+        assert all(age_s - 5 < it.age_s < age_s + 500 for it in listed)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("device", ["cuda", "npu"])
+@pytest.mark.parametrize("is_listed", [False, True])
+@in_own_process
+def test_the_next_round_waits_for_the_workers_that_the_gpu_lists(device, is_listed):
+    with open_round() as processes:
+        worker = subprocess.Popen(SLEEP)
+        processes.watch({0: worker.pid}, {})
+    write_file("bin/nvidia-smi", f"#!/bin/sh\necho {os.getpid()}; echo {worker.pid if is_listed else worker.pid * 10}")
+    os.chmod("bin/nvidia-smi", 0o700)
+    os.environ["PATH"] = os.path.abspath("bin")
+    is_held = is_listed and device == "cuda" and os.access("bin/nvidia-smi", os.X_OK)
+    assert processes.find_device_holders({device}) == ({worker.pid} if is_held else set())
