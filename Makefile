@@ -70,11 +70,11 @@ $(ARCHIVE): | setup
 lint: setup
 	$(BIN)/python -m ruff check .
 	$(BIN)/python -m ruff format --check .
-	$(BIN)/python -m mypy --strict -p rallypoint
+	$(BIN)/python -m mypy --strict -p rallypoint -p tools
 
 # Not in CI: an environment of its own for each version, in .matrix (see docs/reference/versions.md).
 matrix: setup
-	@$(BIN)/python -m rallypoint.cli.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
+	@$(BIN)/python -m tools.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 
 # On a machine that does nothing else. ARGS=--resume goes on with what was interrupted. ft_launcher is in .venv/ft.
 figures: setup frameworks

@@ -13,16 +13,16 @@ from pathlib import Path
 
 from rallypoint.testing.campaign import Result, plan_batches, play_batch
 from rallypoint.testing.cluster import Fault, FaultKind
-from rallypoint.testing.costs import COST_POLICIES
 from rallypoint.testing.generator import JobGenerator
-from rallypoint.testing.invariants import INVARIANTS
-from rallypoint.testing.logs import LOG_POLICIES
-from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.requests import REQUESTS
-from rallypoint.testing.restarts import RESTART_POLICIES
+from rallypoint.testing.invariants.catalog import POLICIES
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.invariants.promises.documented_timeouts import TIMEOUTS
+from rallypoint.testing.invariants.promises.protocol import REQUESTS
+from rallypoint.testing.invariants.promises.restarts import RESTART_POLICIES
+from rallypoint.testing.invariants.regressions.costs import COST_POLICIES
+from rallypoint.testing.invariants.regressions.log_wording import LOG_POLICIES
 from rallypoint.testing.run import Violation
 from rallypoint.testing.simulation import BACKENDS, Program, workers
-from rallypoint.testing.timeouts import TIMEOUTS
 
 RELEASE = "cf02cc5"
 NEWER_PROMISES = {

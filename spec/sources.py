@@ -16,7 +16,7 @@ ROOT = Path(rallypoint.model.__path__[0]).resolve().parent
 """The folder that holds ``model/``, ``impl/`` and, in a clone, ``tests/``."""
 IS_CLONE = (ROOT / "tests").is_dir()
 
-_TESTED_FOLDERS = ("model", "impl", "spec", "tla", "rallypoint", "tests", "examples")
+_TESTED_FOLDERS = ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "examples")
 _TESTED_SUFFIXES = {".py", ".tla", ".cfg", ".toml", ".c", ".h", ".yaml", ".sbatch"}
 
 

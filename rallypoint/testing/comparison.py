@@ -12,8 +12,8 @@ from importlib.metadata import PackageNotFoundError, version
 from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.testing.campaign import search
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.invariants import INVARIANTS
-from rallypoint.testing.policies import POLICIES
+from rallypoint.testing.invariants.catalog import POLICIES
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS

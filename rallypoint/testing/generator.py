@@ -9,7 +9,7 @@ from typing import ClassVar, TypeVar
 
 from rallypoint.testing.choices import Choices
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.limits import REGISTRATION_S
+from rallypoint.testing.invariants.limits import REGISTRATION_S
 from rallypoint.testing.moves import MOVES, Move
 from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Settle, Start, Step, Wait

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.former_rules import FormerRules
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
-from rallypoint.testing.promises import Tally
+from rallypoint.testing.invariants.definition import Tally
 from rallypoint.testing.reporting import FailedJob, shorten_events, with_short_failures
 from rallypoint.testing.run import Violation
 from rallypoint.testing.schedule import Schedule

@@ -12,8 +12,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
-from rallypoint.testing.history import FATAL_FAULTS
-from rallypoint.testing.limits import MISFIT_S, PROMPT_EXIT_S, SHUTDOWN_TIMEOUT_S
+from rallypoint.testing.invariants.history import FATAL_FAULTS
+from rallypoint.testing.invariants.limits import MISFIT_S, PROMPT_EXIT_S, SHUTDOWN_TIMEOUT_S
 from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
 from rallypoint.testing.simulation.sites import request_sites
 

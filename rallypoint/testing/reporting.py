@@ -14,7 +14,7 @@ from unittest import TestCase
 from hypothesis.control import current_build_context
 from hypothesis.errors import Flaky
 
-from rallypoint.testing.promises import Tally
+from rallypoint.testing.invariants.definition import Tally
 from rallypoint.testing.run import Violation
 from rallypoint.testing.schedule import Schedule, describe_step
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.coverage import Coverage
-from rallypoint.testing.promises import Tally
+from rallypoint.testing.invariants.definition import Tally
 
 if TYPE_CHECKING:
     from rallypoint.live.traces.recorded import RecordedRun

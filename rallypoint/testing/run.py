@@ -10,12 +10,12 @@ from dataclasses import replace
 from time import monotonic
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec
-from rallypoint.testing.endings import end_limit_s, nodes_that_must_exit
-from rallypoint.testing.history import FATAL_FAULTS, History, Incident, Node
-from rallypoint.testing.invariants import INVARIANTS, Invariant
-from rallypoint.testing.log_lines import Says
-from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.requests import is_worth_recording
+from rallypoint.testing.invariants.catalog import POLICIES
+from rallypoint.testing.invariants.history import FATAL_FAULTS, History, Incident, Node
+from rallypoint.testing.invariants.log_lines import Says
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS, Invariant
+from rallypoint.testing.invariants.promises.endings import end_limit_s, nodes_that_must_exit
+from rallypoint.testing.invariants.promises.protocol import is_worth_recording
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait, describe_step
 from rallypoint.testing.simulation import SimulatedCluster

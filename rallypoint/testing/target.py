@@ -13,7 +13,7 @@ from rallypoint.npu.pool import pool_size
 from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeSpec
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
-from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun, Violation

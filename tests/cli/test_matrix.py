@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from rallypoint.cli import matrix
 from rallypoint.cli.main import main
+from tools import matrix
 
 
 def test_the_tests_that_it_names_exist():

@@ -32,8 +32,8 @@ from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.job.limits import DEFAULT_LIMITS
-from rallypoint.spec.picture import mermaid
 from rallypoint.tla.tools.manifest import load_manifest
+from tools.diagrams import mermaid
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(sys.executable).parent

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.testing.definitions import TOPICS, as_markdown
+from tools.invariants_page import TOPICS, as_markdown
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 EXCUSES = dict.fromkeys(excuse for table in TOPICS.values() for promise in table.values() for excuse in promise.unless)
@@ -26,5 +26,5 @@ def test_the_manual_has_the_words_that_an_exception_cites(excuse):
 
 
 def test_the_page_is_up_to_date():
-    remedy = "run: python -m rallypoint.testing.definitions > docs/verification/invariants.md"
+    remedy = "run: python -m tools.invariants_page > docs/verification/invariants.md"
     assert (DOCS / "verification/invariants.md").read_text(encoding="utf-8") == as_markdown(), remedy

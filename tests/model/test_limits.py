@@ -7,10 +7,10 @@ from rallypoint.cli.check.contracts import check_contracts
 from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.model.workers.hangs import SAMPLE_INTERVAL_S
-from rallypoint.spec.node_life import limits_table, phase_diagram
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.contracts import limits
 from rallypoint.testing.contracts.contract import contracts_of
+from tools.node_life import limits_table, phase_diagram
 
 
 @pytest.mark.parametrize("contract", contracts_of(limits), ids=lambda contract: contract.name)
@@ -29,7 +29,7 @@ def test_check_runs_the_contracts_and_names_a_broken_one(monkeypatch):
 
 
 def test_the_manual_has_the_limits_and_phases_of_today():
-    """``python -m rallypoint.spec.picture`` updates both."""
+    """``python -m tools.diagrams`` updates both."""
     assert (DEFAULT_LIMITS.outage_s, DEFAULT_LIMITS.last_call_s) == (
         DEFAULTS.outage_timeout,
         DEFAULTS.last_call_timeout,

@@ -38,7 +38,7 @@ from rallypoint.testing.campaign import plan_batches, play_batch, simulate
 from rallypoint.testing.contracts import CONTRACTS, drivers
 from rallypoint.testing.contracts.contract import Contract
 from rallypoint.testing.contracts.drivers import isolation
-from rallypoint.testing.floors import fixed_schedules
+from rallypoint.testing.invariants.floors import fixed_schedules
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun, replay
 from rallypoint.testing.schedule import load_schedule

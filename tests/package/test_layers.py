@@ -36,6 +36,7 @@ MAY_IMPORT = {
     "defects": ("model", "impl", "live"),
     "testing": (*VERIFICATION, "impl", "npu", "live"),
     "cli": (*VERIFICATION, "impl", "npu", "live", "defects", "testing"),
+    "compat": (*VERIFICATION, "impl", "testing"),
 }
 
 

@@ -113,7 +113,7 @@ def test_a_break_is_noticed():
 
 @pytest.mark.ci
 def test_every_line_of_the_table_leads_somewhere():
-    for old, new in re.findall(r"^(\w\S+) (\S+)$", (ROOT / "rallypoint/moved.txt").read_text(), re.M):
+    for old, new in re.findall(r"^(\w\S+) (\S+)$", (ROOT / "rallypoint/compat/moved.txt").read_text(), re.M):
         module, _, name = old.partition(":")
         owner, _, member = name.partition(".")
         found = getattr(importlib.import_module(f"rallypoint.{module}"), owner or "__name__")
@@ -124,3 +124,8 @@ def test_a_moved_module_is_the_same_object_and_still_runs():
     assert importlib.import_module("rallypoint.impl.retry") is importlib.import_module("rallypoint.impl.core.retry")
     command = [sys.executable, "-m", "rallypoint.tla.modules"]
     assert subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 0
+
+
+def test_a_tool_still_runs_under_its_old_name_from_any_folder(tmp_path):
+    command = [sys.executable, "-m", "rallypoint.cli.matrix", "--help"]
+    assert "--versions" in subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)

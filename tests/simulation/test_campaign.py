@@ -4,7 +4,7 @@ import pytest
 
 from rallypoint.cli.main import main
 from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated, simulate
-from rallypoint.testing.floors import MEMBERS_BEHIND_FIREWALL, fixed_schedules
+from rallypoint.testing.invariants.floors import MEMBERS_BEHIND_FIREWALL, fixed_schedules
 from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE
 

@@ -14,11 +14,11 @@ from rallypoint.model.job.events import Written
 from rallypoint.testing import JobMachine
 from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome
-from rallypoint.testing.history import Incident, Node
-from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.invariants.catalog import POLICIES
+from rallypoint.testing.invariants.definition import Ledger
+from rallypoint.testing.invariants.history import Incident, Node
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.moves import lose_machine_repeatedly
-from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.promises import Ledger
 from rallypoint.testing.run import JobRun, Violation
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster

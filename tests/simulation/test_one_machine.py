@@ -13,8 +13,9 @@ from rallypoint.model.job.machine.phases import Errand
 from rallypoint.testing import Fault, FaultKind, JobSpec, Settle, Start, Wait
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.schedule import Schedule
-from rallypoint.testing.simulation import Program, scenarios
+from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE
+from tools import scenarios
 
 CHECK_MODEL = """
 from rallypoint.cli.shared import spaces
@@ -48,7 +49,7 @@ def plant(package, file, right, wrong):
 
 @pytest.mark.parametrize("name", scenarios.SCENARIOS)
 def test_a_stored_scenario_is_what_the_machine_does(name):
-    """``python -m rallypoint.testing.simulation.scenarios`` stores an intended change."""
+    """``python -m tools.scenarios`` stores an intended change."""
     assert scenarios.play(scenarios.SCENARIOS[name]) == (scenarios.FOLDER / f"{name}.txt").read_text()
 
 

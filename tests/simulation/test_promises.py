@@ -11,9 +11,9 @@ from scripted_jobs import C10D, ETCD, ETCD3
 from rallypoint.cli.check.simulation import check_floors
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.cluster import Fault, FaultKind
-from rallypoint.testing.floors import FIXED_JOBS
-from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.promises import Ledger, Promises, Tally, excuse
+from rallypoint.testing.invariants.catalog import POLICIES
+from rallypoint.testing.invariants.definition import Ledger, Promises, Tally, excuse
+from rallypoint.testing.invariants.floors import FIXED_JOBS
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Start, Wait

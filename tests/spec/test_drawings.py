@@ -11,10 +11,10 @@ from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec.clauses import ROOT
-from rallypoint.spec.picture import update, worker3_table, worker_table
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.readme import generated
+from tools.diagrams import update, worker3_table, worker_table
+from tools.tla_configurations import generated
 
 MODEL_DIR = Path(rallypoint.model.__path__[0])
 
@@ -35,7 +35,7 @@ def test_an_outdated_block_is_replaced_and_nothing_else(tmp_path: Path) -> None:
 
 def test_the_generated_files_agree_with_the_manifests() -> None:
     outdated = [name for name, text in generated().items() if (SPEC_DIR / name).read_text(encoding="utf-8") != text]
-    assert outdated == [], "run python -m rallypoint.tla.tools.readme"
+    assert outdated == [], "run python -m tools.tla_configurations"
 
 
 def test_the_specification_in_an_hour_begins_with_the_definition() -> None:

@@ -17,7 +17,7 @@ from rich.console import Console
 
 from rallypoint.cli.shared import console
 from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
-from rallypoint.testing.invariants import INVARIANTS
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
 from rallypoint.testing.results import describe_count
 from rallypoint.testing.schedule import Schedule, load_schedule

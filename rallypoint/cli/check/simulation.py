@@ -10,7 +10,7 @@ from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.spec.protocols import JOB
 from rallypoint.testing.campaign import Batch, plan_batches, play_batch, shrink_simulated
-from rallypoint.testing.floors import find_shortfalls, fixed_schedules
+from rallypoint.testing.invariants.floors import find_shortfalls, fixed_schedules
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule

@@ -225,4 +225,4 @@ def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator
         yield f"The shortest violation is that of `{name}` in `{found.config.name}`:"
         yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
     elif any(row.part == "model" and " where " in row.detail for row in results.rows):
-        yield "If the new sizes are intended, `python -m rallypoint.cli.pins` writes them into the manifests."
+        yield "If the new sizes are intended, `python -m tools.pins` writes them into the manifests."

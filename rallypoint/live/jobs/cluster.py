@@ -254,7 +254,7 @@ def use_release(folder: str, backend: str) -> None:
     from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
     from torch.distributed.launcher import api as launcher
 
-    sys.meta_path[:] = [finder for finder in sys.meta_path if finder.__module__ != "rallypoint.moved"]
+    sys.meta_path[:] = [finder for finder in sys.meta_path if finder.__module__ != "rallypoint.compat.moved"]
     for name in [name for name in sys.modules if name.partition(".")[0] == "rallypoint"]:
         del sys.modules[name]
     if vars(launcher)["LocalElasticAgent"].__module__.startswith("rallypoint."):  # The parent has created a handler.

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from rallypoint.testing.cluster import NodeKind
-from rallypoint.testing.promises import Ledger, Promises, excuse
+from rallypoint.testing.invariants.definition import Ledger, Promises, excuse
 
 DEFINITIONS = {
     "RankUnique": "No two members of a round have the same rank.",

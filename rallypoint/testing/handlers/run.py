@@ -14,8 +14,8 @@ from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.history import History, Incident, Node
-from rallypoint.testing.invariants import Invariant
+from rallypoint.testing.invariants.history import History, Incident, Node
+from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import (

@@ -6,12 +6,18 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, Outcome, Worker
-from rallypoint.testing.history import DEATHS, FAILURES, FATAL_FAULTS, Group, History, end_of, simulated
-from rallypoint.testing.log_lines import Says
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.situations import children_of, next_event, reactions, successes, undisturbed_successes
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import DEATHS, FAILURES, FATAL_FAULTS, Group, History, end_of, simulated
+from rallypoint.testing.invariants.log_lines import Says
+from rallypoint.testing.invariants.situations import (
+    children_of,
+    next_event,
+    reactions,
+    successes,
+    undisturbed_successes,
+)
 
 ENDINGS = Promises()
 PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND, FaultKind.REJECT})

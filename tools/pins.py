@@ -1,4 +1,4 @@
-"""After a change of the rules: ``python -m rallypoint.cli.pins [NAME...]`` writes the model's numbers into
+"""After a change of the rules: ``python -m tools.pins [NAME...]`` writes the model's numbers into
 the manifests in ``tla/``.
 
 May live here: numbers of states, edges, depths and steps. Must not live here: verdicts. Those are claims, so a run

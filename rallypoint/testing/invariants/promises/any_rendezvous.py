@@ -1,6 +1,6 @@
 """What every rendezvous must do, whoever wrote it. The first four are those of ``Meeting.tla``.
 
-Groups are told apart by the token that their workers have exchanged. rallypoint's own rules are in ``policies.py``.
+Groups are told apart by the token that their workers have exchanged.
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeAlias
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import Outcome, Worker
-from rallypoint.testing.history import Group, History, end_of
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.situations import shared, successes, workers
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import Group, History, end_of
+from rallypoint.testing.invariants.situations import shared, successes, workers
 
 Invariant: TypeAlias = Callable[[History], Iterator[str]]
 INVARIANTS = Promises()

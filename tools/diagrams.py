@@ -1,4 +1,4 @@
-"""``python -m rallypoint.spec.picture`` updates what the manual shows of the models' tables, in a clone.
+"""``python -m tools.diagrams`` updates what the manual shows of the models' tables.
 
 These are the diagram of the etcd v2 document in docs/verification/specification.md, the tables of the nodes in
 model/README.md, and a node's phases and time limits. A test fails when one of them is out of date.
@@ -19,8 +19,9 @@ from rallypoint.model.etcd.store import Await, Cad, Cas, Create, Delete, Get, Li
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.etcd3 import worker as worker3
-from rallypoint.spec.node_life import limits_table, phase_diagram
 from rallypoint.spec.statechart import ways
+
+from .node_life import limits_table, phase_diagram
 
 
 def mermaid() -> str:
@@ -93,8 +94,6 @@ def update(page: Path, block: str) -> None:
 
 def main() -> None:
     clone = Path(__file__).resolve().parents[1]
-    if not (clone / "docs").is_dir():
-        sys.exit("the manual is not installed: run this in a clone of rallypoint")
     update(clone / "docs/verification/specification.md", mermaid())
     update(clone / "model/README.md", worker_table())
     update(clone / "model/README.md", worker3_table())

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, Outcome, Worker
-from rallypoint.testing.history import DEATHS, History, end_of, simulated, simulated_to_its_end
-from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import DEATHS, History, end_of, simulated, simulated_to_its_end
+from rallypoint.testing.invariants.situations import Reaction, next_event, reactions, simulation_of
 from rallypoint.testing.simulation.training import Activity, Agent, Habit
-from rallypoint.testing.situations import Reaction, next_event, reactions, simulation_of
 
 NODE_POLICIES = Promises()
 SIGNAL_UNDER_WAY_S = 0.1

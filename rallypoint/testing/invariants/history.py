@@ -9,9 +9,9 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, NodeSpec, Outcome, Worker
-from rallypoint.testing.limits import GRACE_S, SHUTDOWN_TIMEOUT_S, SLOW_REPLY_MEMORY_S
-from rallypoint.testing.log_lines import Log
-from rallypoint.testing.promises import Ledger
+from rallypoint.testing.invariants.definition import Ledger
+from rallypoint.testing.invariants.limits import GRACE_S, SHUTDOWN_TIMEOUT_S, SLOW_REPLY_MEMORY_S
+from rallypoint.testing.invariants.log_lines import Log
 
 ROUND = "RALLYPOINT_ROUND"
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"

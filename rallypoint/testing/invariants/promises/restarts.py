@@ -6,9 +6,17 @@ from collections import Counter
 from collections.abc import Iterator
 
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.history import FAILURES, FATAL_FAULTS, WORKER_FAULTS, Group, History, end_of, simulated
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.situations import (
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import (
+    FAILURES,
+    FATAL_FAULTS,
+    WORKER_FAULTS,
+    Group,
+    History,
+    end_of,
+    simulated,
+)
+from rallypoint.testing.invariants.situations import (
     Change,
     Reaction,
     Restart,

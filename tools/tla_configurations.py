@@ -1,4 +1,4 @@
-"""``python -m rallypoint.tla.tools.readme`` updates the files in ``tla/`` that are generated from the manifests.
+"""``python -m tools.tla_configurations`` updates the files in ``tla/`` that are generated from the manifests.
 
 These are ``configurations.md`` and the ready MC files. A test fails when one of them is out of date.
 """
@@ -21,7 +21,7 @@ READY = (
 INTRODUCTION = """\
 # The configurations
 
-`python -m rallypoint.tla.tools.readme` writes this page from the files `manifest*.toml`. [README.md](README.md) says how to run a configuration.
+`python -m tools.tla_configurations` writes this page from the files `manifest*.toml`. [README.md](README.md) says how to run a configuration.
 
 | name | meaning |
 |---|---|

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
+    from rallypoint.compat.retired_jobs import Setting
     from rallypoint.impl.transport.etcd_http import Access
-    from rallypoint.retired_jobs import Setting
     from rallypoint.testing.results import Result
 
 Progressing = Callable[[str], None]

@@ -8,9 +8,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, LogLine, Outcome, Worker
-from rallypoint.testing.history import (
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import (
     CUTS_FROM_STORE,
     FAILURES,
     FATAL_FAULTS,
@@ -23,10 +24,8 @@ from rallypoint.testing.history import (
     simulated,
     simulated_to_its_end,
 )
-from rallypoint.testing.log_lines import Says, Statement, without_durations
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.situations import (
+from rallypoint.testing.invariants.log_lines import Says, Statement, without_durations
+from rallypoint.testing.invariants.situations import (
     Change,
     Restart,
     changes,
@@ -40,6 +39,7 @@ from rallypoint.testing.situations import (
     undisturbed_successes,
     whole_job,
 )
+from rallypoint.testing.simulation import SimulatedCluster
 
 LOG_POLICIES = Promises()
 CAUSES = {

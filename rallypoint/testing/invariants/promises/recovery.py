@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import Fault, FaultKind, Outcome
-from rallypoint.testing.history import (
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import (
     CUTS_FROM_STORE,
     DEATHS,
     FATAL_FAULTS,
@@ -20,9 +21,8 @@ from rallypoint.testing.history import (
     Incident,
     simulated,
 )
-from rallypoint.testing.log_lines import Says, Statement
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.situations import complete_rounds, shared, store_was_lost
+from rallypoint.testing.invariants.log_lines import Says, Statement
+from rallypoint.testing.invariants.situations import complete_rounds, shared, store_was_lost
 
 TIMING = Promises()
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})

@@ -11,11 +11,11 @@ from rallypoint.live.traces.record import MEET, Record
 from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
 from rallypoint.model.etcd3.store import Txn
 from rallypoint.testing.cluster import JobSpec
-from rallypoint.testing.endings import nodes_that_must_exit
-from rallypoint.testing.history import History
-from rallypoint.testing.promises import Promises, excuse
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import History
+from rallypoint.testing.invariants.promises.endings import nodes_that_must_exit
+from rallypoint.testing.invariants.situations import shared, whole_job
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.situations import shared, whole_job
 
 REQUESTS = Promises()
 

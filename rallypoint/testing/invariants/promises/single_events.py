@@ -7,13 +7,21 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind, Outcome
-from rallypoint.testing.history import CUTS_FROM_STORE, FAILURES, ROUND, Group, History, Incident, end_of, simulated
-from rallypoint.testing.log_lines import Says
-from rallypoint.testing.promises import Promises
-from rallypoint.testing.simulation.training import Habit
-from rallypoint.testing.situations import (
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises
+from rallypoint.testing.invariants.history import (
+    CUTS_FROM_STORE,
+    FAILURES,
+    ROUND,
+    Group,
+    History,
+    Incident,
+    end_of,
+    simulated,
+)
+from rallypoint.testing.invariants.log_lines import Says
+from rallypoint.testing.invariants.situations import (
     Reaction,
     Restart,
     children_of,
@@ -25,6 +33,7 @@ from rallypoint.testing.situations import (
     store_was_lost,
     workers_were_starting,
 )
+from rallypoint.testing.simulation.training import Habit
 
 REACTIONS = Promises()
 

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.history import Group, History, simulated_to_its_end
-from rallypoint.testing.limits import SIGNAL_SETTLE_S
-from rallypoint.testing.promises import Promises
-from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.situations import (
+from rallypoint.testing.invariants.definition import Promises
+from rallypoint.testing.invariants.history import Group, History, simulated_to_its_end
+from rallypoint.testing.invariants.limits import SIGNAL_SETTLE_S
+from rallypoint.testing.invariants.promises.recovery import Training, members_joined_again
+from rallypoint.testing.invariants.situations import (
     Restart,
     is_undisturbed,
     next_event,
@@ -26,7 +26,7 @@ from rallypoint.testing.situations import (
     undisturbed_successes,
     whole_job,
 )
-from rallypoint.testing.timing import Training, members_joined_again
+from rallypoint.testing.simulation import SimulatedCluster
 
 COST_POLICIES = Promises()
 FEW_NODES = 8

@@ -8,9 +8,9 @@ from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
 from rallypoint.testing.cluster import FaultKind, Worker
-from rallypoint.testing.history import FATAL_FAULTS, Group, History, Incident
-from rallypoint.testing.limits import REGISTRATION_S, START_UP_S
-from rallypoint.testing.promises import excuse
+from rallypoint.testing.invariants.definition import excuse
+from rallypoint.testing.invariants.history import FATAL_FAULTS, Group, History, Incident
+from rallypoint.testing.invariants.limits import REGISTRATION_S, START_UP_S
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.simulation.training import Activity, Habit
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from rallypoint.testing import limits
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.history import CUTS_FROM_STORE, History, end_of, simulated
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.situations import Reaction, job_has_one_port, reactions, shared
+from rallypoint.testing.invariants import limits
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import CUTS_FROM_STORE, History, end_of, simulated
+from rallypoint.testing.invariants.situations import Reaction, job_has_one_port, reactions, shared
 
 TIMEOUTS = Promises()
 SILENCES = FaultKind.POWER_OFF, FaultKind.PAUSE, FaultKind.ISOLATE, FaultKind.CUT_STORE

@@ -35,7 +35,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.npu.cann import DRIVER, release_of
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[1]
 VERSIONS = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.16.0")
 DISK_GB, MINUTES = 2.2, 2  # for one version, on two cores
 STEP_TIMEOUT_S = 1800.0
@@ -142,7 +142,7 @@ class Column:
             raise UnusableError(f"no end after {STEP_TIMEOUT_S:g} s", " ".join(step[:4]), "run it by hand") from error
 
 
-@click.command("python -m rallypoint.cli.matrix")
+@click.command("python -m tools.matrix")
 @click.option("--place", type=NEW_FOLDER, default=Path(".matrix"), show_default=True)
 @click.option(
     "--versions",
@@ -203,7 +203,7 @@ def _results(column: Column, tests: Path | None, examples: int, console: Console
 def _fingerprint(tests: Path | None, examples: int) -> str:
     """Return a hash of the code and the options, without which stored results would pass for today's."""
     digest = hashlib.sha256(f"{tests and tests.resolve()} {examples}".encode())
-    for folder in ("rallypoint", "impl", "model", "spec", "tla", "tests", "benchmarks", "examples"):
+    for folder in ("rallypoint", "impl", "model", "spec", "tla", "tests", "tools", "benchmarks", "examples"):
         for path in sorted((ROOT / folder).rglob("*")):
             if path.suffix in (".py", ".c", ".h", ".tla", ".toml") and path.is_file():
                 digest.update(path.read_bytes())

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.invariants import INVARIANTS
-from rallypoint.testing.policies import POLICIES
-from rallypoint.testing.promises import Tally
+from rallypoint.testing.invariants.catalog import POLICIES
+from rallypoint.testing.invariants.definition import Tally
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait
 from rallypoint.testing.simulation.cluster import C10D, ETCD3
 

@@ -1,16 +1,16 @@
-"""Generates docs/verification/invariants.md. Run ``python -m rallypoint.testing.definitions`` to print it."""
+"""Generates docs/verification/invariants.md. Run ``python -m tools.invariants_page`` to print it."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from rallypoint.testing.costs import has_budget
 from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
-from rallypoint.testing.history import simulated, simulated_to_its_end
-from rallypoint.testing.invariants import INVARIANTS
-from rallypoint.testing.policies import POLICIES_BY_TOPIC
-from rallypoint.testing.promises import Promise
-from rallypoint.testing.requests import recorded_to_its_end
+from rallypoint.testing.invariants.catalog import POLICIES_BY_TOPIC
+from rallypoint.testing.invariants.definition import Promise
+from rallypoint.testing.invariants.history import simulated, simulated_to_its_end
+from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.invariants.promises.protocol import recorded_to_its_end
+from rallypoint.testing.invariants.regressions.costs import has_budget
 
 TOPICS = {"Every rendezvous": INVARIANTS, **POLICIES_BY_TOPIC, "Bare handlers": HANDLER_INVARIANTS}
 SIMULATION_CONDITIONS = (simulated, simulated_to_its_end, has_budget, recorded_to_its_end)
@@ -24,7 +24,7 @@ Invariants marked † are checked only [under simulation](simulation.md), never 
 An invariant that never applied is reported as "not checked".
 `rallypoint simulate --json FILE` counts checked and excused situations,
 and `rallypoint check` demands a minimum.
-Raised numbers link to exceptions. `python -m rallypoint.testing.definitions` generates this page.
+Raised numbers link to exceptions. `python -m tools.invariants_page` generates this page.
 """
 
 

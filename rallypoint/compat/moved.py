@@ -10,12 +10,13 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
-from importlib.util import find_spec
+from importlib.util import find_spec, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
 PACKAGE = "rallypoint."
+TOOLS = Path(__file__).resolve().parents[2] / "tools"
 
 
 class _RenamedMember:
@@ -87,6 +88,13 @@ class _OldNamesLoader(SourceFileLoader):
         return _resolve_target(self._old_names[name])
 
 
+def _find_tools(name: str) -> ModuleSpec | None:
+    """Offer the clone's ``tools/`` as a part of the package, which its modules were in earlier releases."""
+    if not (TOOLS / "invariants_page.py").is_file():
+        raise ModuleNotFoundError("this tool for developers is not installed: find it in tools/ of a clone", name=name)
+    return spec_from_file_location(name, TOOLS / "__init__.py")
+
+
 class _MovedNamesFinder(MetaPathFinder):
     def __init__(self, table: str) -> None:
         self._modules: dict[str, str] = {}
@@ -101,6 +109,8 @@ class _MovedNamesFinder(MetaPathFinder):
                     self._modules[PACKAGE + module] = PACKAGE + new
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name == f"{PACKAGE}tools":
+            return _find_tools(name)
         if name in self._modules:
             spec = find_spec(self._modules[name])
             return spec and ModuleSpec(name, _MovedModuleLoader(spec.name), origin=spec.origin)

@@ -1,4 +1,4 @@
-"""What rallypoint promises beyond every rendezvous. The rules on rounds are here, and ``POLICIES`` has all."""
+"""What rallypoint promises about rounds: their members, ranks, counts and ports."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ from collections.abc import Iterable, Iterator
 from itertools import combinations, combinations_with_replacement
 
 from rallypoint.model.job.record import Record
-from rallypoint.testing.costs import COST_POLICIES
-from rallypoint.testing.endings import ENDINGS
-from rallypoint.testing.history import FAILURES, RESTARTS, ROUND, Group, History, simulated, simulated_to_its_end
-from rallypoint.testing.invariants import describe_standstill, quiet_times, trains_on_healthy_nodes
-from rallypoint.testing.log_lines import Says
-from rallypoint.testing.logs import LOG_POLICIES
-from rallypoint.testing.node_policies import NODE_POLICIES
-from rallypoint.testing.promises import Promises, excuse
-from rallypoint.testing.reactions import REACTIONS
-from rallypoint.testing.requests import REQUESTS
-from rallypoint.testing.restarts import RESTART_POLICIES
+from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.history import (
+    FAILURES,
+    RESTARTS,
+    ROUND,
+    Group,
+    History,
+    simulated,
+    simulated_to_its_end,
+)
+from rallypoint.testing.invariants.log_lines import Says
+from rallypoint.testing.invariants.promises.any_rendezvous import (
+    describe_standstill,
+    quiet_times,
+    trains_on_healthy_nodes,
+)
+from rallypoint.testing.invariants.situations import Change, changes, complete_rounds, rounds, whole_job
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.situations import Change, changes, complete_rounds, rounds, whole_job
-from rallypoint.testing.timeouts import TIMEOUTS
-from rallypoint.testing.timing import TIMING
 from rallypoint.tla.tools.trace_job import count_versions
 
 ROUNDS = Promises()
@@ -210,18 +213,3 @@ def ports_are_free(history: History, change: Change) -> Iterator[str]:
             yield f"{later} has the port {later.number('MASTER_PORT')}"
     elif is_same_port and min(earlier.gone_at, history.cluster.now) > new.started_at:
         yield f"{later} got the port of {earlier} at {new.started_at:.1f} s, while a worker of that still ran"
-
-
-POLICIES_BY_TOPIC = {
-    "Rounds": ROUNDS,
-    "Endings": ENDINGS,
-    "Recovery": TIMING,
-    "Single events": REACTIONS,
-    "Restarts": RESTART_POLICIES,
-    "Time limits": TIMEOUTS,
-    "Nodes that differ": NODE_POLICIES,
-    "Costs": COST_POLICIES,
-    "The log": LOG_POLICIES,
-    "The protocol": REQUESTS,
-}
-POLICIES = Promises(item for table in POLICIES_BY_TOPIC.values() for item in table.items())

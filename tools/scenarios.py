@@ -1,4 +1,4 @@
-"""``python -m rallypoint.testing.simulation.scenarios`` writes ``spec/scenarios``: a node's steps, one in a line.
+"""``python -m tools.scenarios`` writes ``spec/scenarios``: a node's steps, one in a line.
 
 A test keeps these files current, so a change of the machine's behaviour shows as a diff in a review.
 """

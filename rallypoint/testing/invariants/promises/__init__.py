@@ -1,0 +1,1 @@
+"""The invariants that state what users may rely on."""
