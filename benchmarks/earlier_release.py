@@ -21,7 +21,7 @@ from rallypoint.testing.invariants.promises.protocol import REQUESTS
 from rallypoint.testing.invariants.promises.restarts import RESTART_POLICIES
 from rallypoint.testing.invariants.regressions.costs import COST_POLICIES
 from rallypoint.testing.invariants.regressions.log_wording import LOG_POLICIES
-from rallypoint.testing.run import Violation
+from rallypoint.testing.results import Violation
 from rallypoint.testing.simulation import BACKENDS, Program, workers
 
 RELEASE = "cf02cc5"

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rallypoint.impl.core.options import OPTION_TABLE, Options, options_table, parse_options, parse_text, redacted
-from rallypoint.impl.transport.etcd_http import checked_key, joined_key, key_segment, parse_endpoints
+from rallypoint.impl.transport.etcd_address import parse_endpoints
+from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousParameters

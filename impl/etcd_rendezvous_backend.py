@@ -29,17 +29,9 @@ from rallypoint.impl.etcd.exactly_once import HistoryLostError, is_absent, retry
 from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_access import access_of
-from rallypoint.impl.transport.etcd_http import (
-    ATTEMPT_TIMEOUT,
-    READ_TIMEOUT,
-    Answer,
-    EtcdHttp,
-    EtcdUnavailable,
-    Refusal,
-    checked_key,
-    joined_key,
-    key_segment,
-)
+from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import READ_TIMEOUT, Answer, EtcdHttp, Refusal
+from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND
 

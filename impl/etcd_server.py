@@ -37,7 +37,7 @@ from subprocess import TimeoutExpired
 from typing import IO, TYPE_CHECKING, Any
 
 from rallypoint.impl.server.process import ProcessExit, SupervisedProcess, await_ready
-from rallypoint.impl.transport.etcd_http import bracketed
+from rallypoint.impl.transport.etcd_address import bracketed
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:

@@ -26,7 +26,8 @@ from rallypoint.impl.etcd.exactly_once import HistoryLostError
 from rallypoint.impl.etcd.kv import KeyValue, UnreadableError
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Endpoints, EtcdHttp
+from rallypoint.impl.transport.etcd_endpoints import Endpoints
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.impl.transport.etcd_keyspace import Slot
 from rallypoint.model.errors import UnusableError
 

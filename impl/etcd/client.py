@@ -14,7 +14,9 @@ from posixpath import commonpath
 from typing import TypeAlias
 
 from rallypoint.impl.core.retry import sleep_within
-from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal, joined_key
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.membership import Lease
 

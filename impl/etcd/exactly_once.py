@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
-from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, EtcdUnavailable, Refusal
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keyspace import retry_with_backoff
 from rallypoint.model.etcd.store import NOT_FOUND
 

@@ -28,7 +28,8 @@ from rallypoint.impl.etcd.exactly_once import (
     retry_until_answered,
     write_once,
 )
-from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, EtcdUnavailable, Node, Refusal
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
 from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_DIRECTORY, NOT_A_FILE, NOT_FOUND

@@ -10,7 +10,7 @@ from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.etcd3.client import REWATCH_PAUSE_S, WatchCache
 from rallypoint.impl.transport.connections import Stream
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import UnusableError
 
 MAX_WATCH_AGE_S = 120.0  # A proxy may forget a quiet connection without ending it.

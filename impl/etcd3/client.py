@@ -36,7 +36,7 @@ from rallypoint.impl.transport.etcd3_http import (
     parse_reply,
     refusal_error,
 )
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.etcd3 import store as model
 from rallypoint.model.etcd3.worker import Lease
 

@@ -21,7 +21,7 @@ from typing import Protocol
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
 from rallypoint.impl.etcd3.client import prefix_range
 from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refusal_error
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot, retry_with_backoff
 
 

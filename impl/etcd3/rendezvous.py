@@ -26,7 +26,7 @@ from rallypoint.impl.etcd3.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as requests

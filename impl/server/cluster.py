@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from rallypoint.impl.etcd_server import EtcdServer, EtcdStartTimeout, etcd_command, find_free_port
 from rallypoint.impl.server.process import SupervisedProcess, fetch_page
-from rallypoint.impl.transport.etcd_http import bracketed
+from rallypoint.impl.transport.etcd_address import bracketed
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:

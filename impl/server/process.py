@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO
 
 from rallypoint.impl.transport.connections import ConnectionPool
-from rallypoint.impl.transport.etcd_http import bracketed
+from rallypoint.impl.transport.etcd_address import bracketed
 from rallypoint.model.errors import UnusableError
 
 KILL_TIMEOUT_S = 5.0  # seconds between SIGTERM and SIGKILL

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from rallypoint.impl.transport.connections import Stream
 from rallypoint.impl.transport.credentials import PasswordRefusedError
-from rallypoint.impl.transport.etcd_http import ATTEMPT_TIMEOUT, Access, Endpoints, EtcdUnavailable
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, Endpoints, EtcdUnavailable
 from rallypoint.model.errors import UnusableError
 
 Fields: TypeAlias = Mapping[str, Any]

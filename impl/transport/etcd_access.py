@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from rallypoint.impl.transport.credentials import read_password
 from rallypoint.impl.transport.etcd3_http import NO_V3, Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable, parse_endpoints
+from rallypoint.impl.transport.etcd_address import Access, parse_endpoints
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable, checked_key, joined_key
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_keys import checked_key, joined_key
 
 MIN_KEYS_AT_ONCE = 5  # Such a read also returns other keys, which is not worth it for a few.
 

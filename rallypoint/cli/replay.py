@@ -27,9 +27,10 @@ from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import replay_handlers
 from rallypoint.testing.real import RealCluster
-from rallypoint.testing.results import Result, describe_count
-from rallypoint.testing.run import Violation, replay
-from rallypoint.testing.schedule import Schedule, Start, load_schedule
+from rallypoint.testing.results import Result, Violation, describe_count
+from rallypoint.testing.run import replay
+from rallypoint.testing.schedule import Schedule, Start
+from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.simulation import SimulatedCluster
 
 LONGEST = 1 << 20  # bytes of a schedule; one that was drawn has less than a thousand

@@ -17,8 +17,7 @@ from rallypoint.cli.shared.options import json_option, number_option, write_json
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.campaign import BACKEND_ORDER, plan_batches, play_batch, shrink_simulated
-from rallypoint.testing.results import Result, describe_count
-from rallypoint.testing.run import Violation
+from rallypoint.testing.results import Result, Violation, describe_count
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.probes import install_probes

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
     from rallypoint.compat.retired_jobs import Setting
-    from rallypoint.impl.transport.etcd_http import Access
+    from rallypoint.impl.transport.etcd_address import Access
     from rallypoint.testing.results import Result
 
 Progressing = Callable[[str], None]

@@ -12,8 +12,9 @@ from typing import NamedTuple
 from hypothesis import strategies as st
 
 from rallypoint.testing.real import RealCluster
-from rallypoint.testing.run import Violation, replay
-from rallypoint.testing.schedule import load_schedule
+from rallypoint.testing.results import Violation
+from rallypoint.testing.run import replay
+from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
 EVENTS = ("kill", "terminate", "pause", "restart container", "fail", "join")

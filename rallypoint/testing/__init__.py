@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
     from rallypoint.testing.machine import JobMachine
     from rallypoint.testing.real import RealCluster
-    from rallypoint.testing.run import Violation
+    from rallypoint.testing.results import Violation
 
 __all__ = [
     "BackendTests",
@@ -37,7 +37,7 @@ __all__ = [
     "Worker",
 ]
 
-_MODULES = {"BackendTests": "backends", "JobMachine": "machine", "RealCluster": "real", "Violation": "run"}
+_MODULES = {"BackendTests": "backends", "JobMachine": "machine", "RealCluster": "real", "Violation": "results"}
 
 
 def __getattr__(name: str) -> object:

@@ -20,8 +20,8 @@ from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLAT
 from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
-from rallypoint.testing.results import Result
-from rallypoint.testing.run import JobRun, Violation, replay, shrink
+from rallypoint.testing.results import Result, Violation
+from rallypoint.testing.run import JobRun, replay, shrink
 from rallypoint.testing.schedule import Finish, Schedule, Settle
 from rallypoint.testing.search import Search, SearchedRun
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster

@@ -11,7 +11,8 @@ from rallypoint.testing.choices import Choices
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.invariants.limits import REGISTRATION_S
 from rallypoint.testing.moves import MOVES, Move
-from rallypoint.testing.run import JobRun, Violation
+from rallypoint.testing.results import Violation
+from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program

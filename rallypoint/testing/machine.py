@@ -19,7 +19,7 @@ from rallypoint.testing.former_rules import FormerRules
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
 from rallypoint.testing.invariants.definition import Tally
 from rallypoint.testing.reporting import FailedJob, shorten_events, with_short_failures
-from rallypoint.testing.run import Violation
+from rallypoint.testing.results import Violation
 from rallypoint.testing.schedule import Schedule
 
 HYPOTHESIS_STEPS = 50

@@ -15,7 +15,7 @@ from hypothesis.control import current_build_context
 from hypothesis.errors import Flaky
 
 from rallypoint.testing.invariants.definition import Tally
-from rallypoint.testing.run import Violation
+from rallypoint.testing.results import Violation
 from rallypoint.testing.schedule import Schedule, describe_step
 
 NOT_REPEATED = "The job did not fail in the same way when it was repeated, so a replay may need several tries."

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.coverage import Coverage
 from rallypoint.testing.invariants.definition import Tally
+from rallypoint.testing.schedule import Schedule
 
 if TYPE_CHECKING:
     from rallypoint.live.traces.recorded import RecordedRun
-    from rallypoint.testing.run import Violation
     from rallypoint.tla.tools.trace_job import AgentTrace
 
 SHOWN_LOG_LINES = 40
@@ -26,6 +26,25 @@ def describe_count(count: int, plural: str) -> str:
         return f"{count:,} {plural}"
     endings = {"ies": "y", "sses": "ss", "s": ""}
     return "1 " + re.sub(r"(ies|sses|s)\b", lambda ending: endings[ending[0]], plural, count=1)
+
+
+class Violation(AssertionError):  # noqa: N818
+    """A broken invariant, what shows it, and the schedule that leads to it."""
+
+    def __init__(self, invariant: str, evidence: str, schedule: Schedule) -> None:
+        super().__init__(invariant, evidence, schedule)
+        self.invariant = invariant
+        self.evidence = evidence
+        self.schedule = schedule
+        self.timeline = ""
+        """The logs of a real job, which a replay may not show again."""
+
+    @property
+    def summary(self) -> str:
+        return f"{self.invariant}: {self.evidence}"
+
+    def __str__(self) -> str:
+        return f"{self.summary}\nschedule: {self.schedule.dumps()}"
 
 
 @dataclass

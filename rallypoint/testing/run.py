@@ -16,7 +16,7 @@ from rallypoint.testing.invariants.log_lines import Says
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS, Invariant
 from rallypoint.testing.invariants.promises.endings import end_limit_s, nodes_that_must_exit
 from rallypoint.testing.invariants.promises.protocol import is_worth_recording
-from rallypoint.testing.results import Result
+from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.schedule import Finish, Schedule, Settle, Start, Step, Wait, describe_step
 from rallypoint.testing.simulation import SimulatedCluster
 
@@ -24,25 +24,6 @@ LAST_STEPS: tuple[Step, ...] = (Settle(), Finish(), Settle())
 LATE_NODE_S = 3
 NEW_GUARD_S = 2.5
 """By then, an agent that acts has replaced a dead guard."""
-
-
-class Violation(AssertionError):  # noqa: N818
-    """A broken invariant, what shows it, and the schedule that leads to it."""
-
-    def __init__(self, invariant: str, evidence: str, schedule: Schedule) -> None:
-        super().__init__(invariant, evidence, schedule)
-        self.invariant = invariant
-        self.evidence = evidence
-        self.schedule = schedule
-        self.timeline = ""
-        """The logs of a real job, which a replay may not show again."""
-
-    @property
-    def summary(self) -> str:
-        return f"{self.invariant}: {self.evidence}"
-
-    def __str__(self) -> str:
-        return f"{self.summary}\nschedule: {self.schedule.dumps()}"
 
 
 class JobRun:

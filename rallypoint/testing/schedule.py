@@ -6,20 +6,13 @@ import json
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
-from difflib import get_close_matches
 from enum import Enum
-from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
+from typing import Any, TypeAlias, get_origin, get_type_hints
 
-from rallypoint.impl.core.options import BACKENDS, parse_options
-from rallypoint.model.job.rules import Rules
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, KillPoint, NodeKind, NodeSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 
 FORMAT_VERSION = 2
-MAX_NODES = 64
-MAX_WORKERS = 16
 MAX_SECONDS = 100_000
-_FIELDS = {"version", "cluster", "job", "policies", "only", "steps"}
-_BACKENDS_IN_OPTION_TABLE = {"rallypoint": "etcd", **{f"rallypoint-{name}": name for name in BACKENDS}}
 
 
 @dataclass(frozen=True)
@@ -101,7 +94,6 @@ class Reuse:
 
 HandlerStep: TypeAlias = Call | Advance | Recover | Race | Reuse
 Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep
-_STEPS: dict[str, type[Step]] = {kind.__name__.lower(): kind for kind in get_args(Step)}
 
 
 @dataclass(frozen=True)
@@ -137,103 +129,6 @@ def describe_step(step: Step) -> str:
     return " ".join([*words, *(f"{name}={value}" for name, value in given.items())])
 
 
-def load_schedule(text: str) -> Schedule:
-    """Read what ``Schedule.dumps`` or an earlier release has written. Raises ValueError."""
-    from rallypoint.testing.old_schedules import convert_old_schedule  # It is written in this module's terms.
-
-    data = json.loads(text)
-    try:
-        schedule = convert_old_schedule(from_json(dict, data, "the file")) or _read_schedule(data)
-        _validate(schedule)
-    except KeyError as error:
-        raise ValueError(f"not the schedule of a job: {error} is unknown or missing") from None
-    except (TypeError, AttributeError, IndexError) as error:
-        raise ValueError(f"not the schedule of a job: {error}") from None
-    return schedule
-
-
-def _read_schedule(data: dict[str, Any]) -> Schedule:
-    if data.get("version", FORMAT_VERSION) != FORMAT_VERSION:
-        raise ValueError(f"version: this release reads version {FORMAT_VERSION}; use the one that wrote the schedule")
-    for name in sorted(data.keys() - _FIELDS):  # Other fields are people's notes, which earlier releases accept.
-        for meant in get_close_matches(name, _FIELDS - {"version", *data}, n=1, cutoff=0.7):
-            raise ValueError(f"{name!r:.40} is unknown: write {meant!r}")
-    steps = []
-    for index, step in enumerate(from_json(list, data["steps"], "steps")):
-        path = f"steps[{index}]"
-        for name, value in from_json(dict, step, path).items():
-            _check_choice(name, _STEPS, path)
-            steps.append(from_json(_STEPS[name], value, f"{path}.{name}"))
-    _check_choice(data["cluster"], ("simulated", "real"), "cluster")
-    policies = from_json(bool, data.get("policies", True), "policies")
-    only = tuple(from_json(str, name, "only") for name in from_json(list, data.get("only", []), "only"))
-    job = from_json(JobSpec, data["job"], "job")
-    return Schedule(job, tuple(steps), data["cluster"] == "simulated", policies, only)
-
-
-def _validate(schedule: Schedule) -> None:
-    has_agents = schedule.job.kind is NodeKind.AGENT
-    for index, step in enumerate(schedule.steps):
-        if isinstance(step, Start) and (step.spec.kind is NodeKind.AGENT) != has_agents:
-            raise ValueError(f"steps[{index}].start.spec.kind: a job has agents or bare handlers, as job.kind says")
-        if has_agents and isinstance(step, HandlerStep):
-            raise ValueError(f"steps[{index}]: this step is only for bare handlers")
-        if isinstance(step, Fault) and not 1 <= step.exit_code <= 255:
-            raise ValueError(f"steps[{index}].fault.exit_code: a worker fails with a code from 1 to 255")
-    if has_agents:
-        _validate_agents(schedule)
-    else:
-        _validate_handlers(schedule)
-    if schedule.job.backend in _BACKENDS_IN_OPTION_TABLE:
-        _validate_options(schedule)
-
-
-def _validate_options(schedule: Schedule) -> None:
-    """A node with an invalid option exits at once, which would look like a job that does not recover."""
-    job = schedule.job
-    confs = {"job.conf": job.conf}
-    for index, step in enumerate(schedule.steps):
-        if isinstance(step, Start) and step.spec.conf:
-            confs[f"steps[{index}].start.spec.conf"] = {**job.conf, **step.spec.options}
-    for path, conf in confs.items():
-        try:
-            Rules(job.min_nodes, job.max_nodes, parse_options(conf, _BACKENDS_IN_OPTION_TABLE[job.backend]).node_unit)
-        except ValueError as error:
-            raise ValueError(f"{path}: {error}") from None
-
-
-def _validate_handlers(schedule: Schedule) -> None:
-    if schedule.is_simulated:
-        raise ValueError('cluster: bare handlers run only on a "real" one')
-    if not 1 <= schedule.job.min_nodes <= min(schedule.job.max_nodes, MAX_NODES):
-        raise ValueError(f"job.min_nodes: the minimum of a job is 1 to {MAX_NODES}, and not above its maximum")
-    if schedule.job.store_members not in (1, 3):
-        raise ValueError("job.store_members: etcd has 1 or 3 members")
-    for index, step in enumerate(schedule.steps):
-        if isinstance(step, Fault):
-            path = f"steps[{index}].fault"
-            _check_choice(step.within or KillPoint.BEFORE, [point.value for point in KillPoint], f"{path}.within")
-            if step.seconds and step.kind is not FaultKind.DELAY_REPLY:
-                raise ValueError(f'{path}.seconds: the step "recover" ends the fault of a bare handler')
-            if step.at_request and step.kind not in (FaultKind.KILL, FaultKind.LOSE_REPLY):
-                raise ValueError(f'{path}.at_request: the step "advance" takes a bare handler to a request')
-
-
-def _validate_agents(schedule: Schedule) -> None:
-    if schedule.job.bug or schedule.job.store_members != 1:
-        raise ValueError("job: bug and store_members are only for bare handlers")
-    starts = {index: step for index, step in enumerate(schedule.steps) if isinstance(step, Start)}
-    if not 1 <= schedule.job.max_nodes <= MAX_NODES:
-        raise ValueError(f"job.max_nodes: a job has 1 to {MAX_NODES} nodes")
-    if not 1 <= schedule.job.min_nodes <= schedule.job.max_nodes:
-        raise ValueError("job.min_nodes: the minimum of a job is at least 1, and not above its maximum")
-    if len(starts) > MAX_NODES:
-        raise ValueError(f"steps: a job starts at most {MAX_NODES} nodes")
-    for index, start in starts.items():
-        if not 1 <= start.spec.workers <= MAX_WORKERS:
-            raise ValueError(f"steps[{index}].start.spec.workers: a job has nodes of 1 to {MAX_WORKERS} workers")
-
-
 def _to_json(value: Any) -> Any:
     """Leave out the fields that have their default."""
     if is_dataclass(value):
@@ -249,7 +144,7 @@ def from_json(kind: Any, value: Any, path: str) -> Any:
     if isinstance(kind, type) and is_dataclass(kind):
         kinds = get_type_hints(kind)
         for name in from_json(dict, value, path):
-            _check_choice(name, kinds, path)
+            check_choice(name, kinds, path)
         for field in fields(kind):
             if field.name not in value and field.default is MISSING and field.default_factory is MISSING:
                 raise TypeError(f"{path}.{field.name}: this field is missing")
@@ -258,7 +153,7 @@ def from_json(kind: Any, value: Any, path: str) -> Any:
         entries = from_json(dict, value, path)
         return {name: from_json(str, item, f"{path}[{name!r:.40}]") for name, item in entries.items()}
     if issubclass(kind, Enum):
-        _check_choice(value, [member.value for member in kind], path)
+        check_choice(value, [member.value for member in kind], path)
         return kind(value)
     if type(value) is not kind and not (kind is float and type(value) is int):
         raise TypeError(f"{path}: {value!r:.40} is no {kind.__name__}")
@@ -267,6 +162,6 @@ def from_json(kind: Any, value: Any, path: str) -> Any:
     return value
 
 
-def _check_choice(value: object, choices: Collection[str], path: str) -> None:
+def check_choice(value: object, choices: Collection[str], path: str) -> None:
     if value not in choices:
         raise TypeError(f"{path}: {value!r:.40} is unknown (known: {', '.join(choices) or 'none'})")

@@ -15,8 +15,8 @@ from rallypoint.testing.cluster import Cluster, ClusterError, JobSpec, NodeSpec
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
 from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.real import RealCluster
-from rallypoint.testing.results import Result
-from rallypoint.testing.run import JobRun, Violation
+from rallypoint.testing.results import Result, Violation
+from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import Schedule, Start
 
 _T = TypeVar("_T")

@@ -9,9 +9,8 @@ from rallypoint.live.traces.timeline import timeline
 from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.model.etcd.worker import Rules
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
-from rallypoint.testing.results import Result
-from rallypoint.testing.run import Violation
-from rallypoint.testing.schedule import load_schedule
+from rallypoint.testing.results import Result, Violation
+from rallypoint.testing.schedule_reader import load_schedule
 
 RUNS_PER_JVM = 250
 

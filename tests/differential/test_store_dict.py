@@ -18,7 +18,8 @@ from rallypoint.impl.etcd import kv as etcd_kv
 from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Refusal
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 # "ab?" has a slash in its base64; \xff\xff\xff is nothing but slashes.

@@ -30,7 +30,8 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
 from rallypoint.impl.transport import etcd_keyspace
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, is_write
 
 # The wire

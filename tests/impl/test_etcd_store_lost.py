@@ -17,7 +17,8 @@ from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
 
 Connect: TypeAlias = Callable[[str, int], Any]

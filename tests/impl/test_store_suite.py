@@ -23,7 +23,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_address import Access
 
 Store: TypeAlias = Any  # EtcdStore or TCPStore; torch's stubs know a part of the interface only
 SHORT = timedelta(milliseconds=300)

@@ -15,7 +15,9 @@ from torch.distributed.elastic.rendezvous import etcd_rendezvous as upstream_ren
 
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, EtcdUnavailable
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.live.proxies.gate import Gate, HeldRequest, is_watch
 from rallypoint.live.proxies.proxy import Exchange, FaultProxy
 from rallypoint.model.errors import UnusableError

@@ -41,7 +41,7 @@ from rallypoint.testing.contracts.drivers import isolation
 from rallypoint.testing.invariants.floors import fixed_schedules
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun, replay
-from rallypoint.testing.schedule import load_schedule
+from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.simulation.cluster import SimulatedCluster, installed_program
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -19,8 +19,10 @@ from rallypoint.testing.invariants.definition import Ledger
 from rallypoint.testing.invariants.history import Incident, Node
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.moves import lose_machine_repeatedly
-from rallypoint.testing.run import JobRun, Violation
-from rallypoint.testing.schedule import Schedule, Settle, Start, Wait, load_schedule
+from rallypoint.testing.results import Violation
+from rallypoint.testing.run import JobRun
+from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
+from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
 from rallypoint.testing.simulation.training import Activity, Habit

@@ -6,7 +6,8 @@ from scripted_jobs import C10D
 from rallypoint.testing.campaign import Batch, play_batch
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.run import replay
-from rallypoint.testing.schedule import Schedule, Settle, Start, load_schedule
+from rallypoint.testing.schedule import Schedule, Settle, Start
+from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.search import Search, SearchedRun
 from rallypoint.testing.simulation import Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rallypoint.testing.campaign import simulate
-from rallypoint.testing.schedule import load_schedule
+from rallypoint.testing.schedule_reader import load_schedule
 
 FILES = sorted(Path(__file__).with_name("schedules").iterdir())
 

@@ -160,7 +160,7 @@ def test_a_request_to_etcd_ends_with_its_deadline_or_its_attempt(simulated):
     @simulated
     def _(script):
         model, now = script.module("rallypoint.model.etcd.store"), script.module("time").monotonic
-        unavailable = script.impl("transport.etcd_http").EtcdUnavailable
+        unavailable = script.impl("transport.etcd_endpoints").EtcdUnavailable
 
         def perform(request, seconds):
             client = script.impl("etcd.client").EtcdV2(script.etcd_client("v2", attempt_timeout=4), "/run")

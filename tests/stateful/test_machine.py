@@ -26,9 +26,9 @@ from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import COUNTED
 from rallypoint.testing.handlers.servers import OwnEtcd, RunningEtcd
 from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget
-from rallypoint.testing.results import Result
-from rallypoint.testing.run import Violation
-from rallypoint.testing.schedule import Method, Schedule, load_schedule
+from rallypoint.testing.results import Result, Violation
+from rallypoint.testing.schedule import Method, Schedule
+from rallypoint.testing.schedule_reader import load_schedule
 
 OURS, PYTORCH = NodeKind.HANDLER, NodeKind.PYTORCH_HANDLER
 JOB = JobSpec(ETCD, 1, 3, kind=OURS)

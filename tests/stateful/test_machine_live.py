@@ -25,7 +25,7 @@ from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorc
 from rallypoint.testing.handlers.servers import OwnEtcd
 from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.results import Result
-from rallypoint.testing.schedule import load_schedule
+from rallypoint.testing.schedule_reader import load_schedule
 
 pytestmark = pytest.mark.ci
 

@@ -5,7 +5,8 @@ from dataclasses import replace
 
 from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.target import HandlerTarget
-from rallypoint.testing.schedule import Wait, load_schedule
+from rallypoint.testing.schedule import Wait
+from rallypoint.testing.schedule_reader import load_schedule
 
 ETCD, ETCD3, C10D, ETCD_V2 = "rallypoint-etcd", "rallypoint-etcd3", "rallypoint-c10d", "rallypoint-etcd-v2"
 

@@ -13,7 +13,7 @@ from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 
 from rallypoint.cli.main import main
 from rallypoint.testing import Fault, FaultKind, JobMachine, Settle, Violation, comparison
-from rallypoint.testing.schedule import load_schedule
+from rallypoint.testing.schedule_reader import load_schedule
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = runpy.run_path(str(ROOT / "examples/sqlite_backend/sqlite_backend.py"))

@@ -10,7 +10,7 @@ import pytest
 
 from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.live.processes import tree
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import ClusterError, Fault, FaultKind, JobSpec, NodeSpec

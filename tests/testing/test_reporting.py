@@ -20,7 +20,8 @@ from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSp
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
 from rallypoint.testing.results import describe_count
-from rallypoint.testing.schedule import Schedule, load_schedule
+from rallypoint.testing.schedule import Schedule
+from rallypoint.testing.schedule_reader import load_schedule
 
 
 def run_jobs(folder, examples):

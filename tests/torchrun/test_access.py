@@ -28,7 +28,9 @@ from rallypoint.impl.etcd_server import EtcdServer, ServerTls
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import NO_TOKEN, Answer, Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_access import access_to
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 
 PASSWORD = " correct horse b\u00e4ttery \u99ac "  # as etcd takes it: blanks count, and letters are UTF-8
 WRONG = "incorrect-horse-battery"

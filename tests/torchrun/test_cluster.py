@@ -18,7 +18,8 @@ from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_etcd3_
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3 import store as etcd3
 

@@ -14,7 +14,7 @@ from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.live.processes.child import wait_until
 
 

@@ -122,7 +122,8 @@ def etcd_binary() -> Finding:
 
 def embedded_v2() -> Finding:
     from rallypoint.impl.etcd_server import EtcdServer
-    from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+    from rallypoint.impl.transport.etcd_address import Access
+    from rallypoint.impl.transport.etcd_http import EtcdHttp
 
     server = EtcdServer()
     try:

@@ -19,15 +19,11 @@ from rallypoint.cli.shared.sight import RunInspector
 from rallypoint.impl.transport.connections import ConnectionPool, NotConnectedError
 from rallypoint.impl.transport.etcd3_http import FULL, NO_V3, Etcd3Http
 from rallypoint.impl.transport.etcd_access import is_v2_unprotected
-from rallypoint.impl.transport.etcd_http import (
-    NO_V2,
-    EtcdHttp,
-    EtcdUnavailable,
-    bracketed,
-    create_tls_context,
-    joined_key,
-    translate_network_error,
-)
+from rallypoint.impl.transport.etcd_address import bracketed
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable, translate_network_error
+from rallypoint.impl.transport.etcd_http import NO_V2, EtcdHttp
+from rallypoint.impl.transport.etcd_keys import joined_key
+from rallypoint.impl.transport.etcd_tls import create_tls_context
 from rallypoint.model.errors import UnusableError
 
 PATIENCE = 5  # seconds for an answer

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from rallypoint.cli.shared.runs import Runs
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_address import Access
 
 
 class ModelText(typing.Protocol):

@@ -22,7 +22,8 @@ from rallypoint.impl.dynamic.trace import Told, view_of
 from rallypoint.impl.etcd.exactly_once import HistoryLostError
 from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_options import OPTIONS
-from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, Node, bracketed
+from rallypoint.impl.transport.etcd_address import Access, bracketed
+from rallypoint.impl.transport.etcd_http import NO_V2, Answer, EtcdHttp, Node
 from rallypoint.model.dynamic import store as stores
 from rallypoint.model.dynamic.document import NOTHING, Document, is_pytorch_node
 from rallypoint.model.dynamic.system import Config, State

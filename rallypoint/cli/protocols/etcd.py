@@ -15,7 +15,10 @@ from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, Found, O
 from rallypoint.cli.status.report import Report, member
 from rallypoint.impl.core.identity import RoundMembers, decode_members, join_time_of, new_identity
 from rallypoint.impl.etcd.kv import KeyValue
-from rallypoint.impl.transport.etcd_http import NO_V2, Access, Answer, EtcdHttp, EtcdUnavailable, Node, joined_key
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import NO_V2, Answer, EtcdHttp, Node
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import forecast as future

@@ -17,7 +17,8 @@ from rallypoint.impl.core.identity import RoundMembers, decode_members
 from rallypoint.impl.etcd3.client import lease_id, node_of, prefix_range
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refusal_error
-from rallypoint.impl.transport.etcd_http import Access, joined_key
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd.document import ABSENT, CLOSED
 from rallypoint.model.etcd3 import document as docs

@@ -17,7 +17,7 @@ from rallypoint.cli.status.report import Report
 from rallypoint.impl.etcd_options import OPTIONS, settings_of
 from rallypoint.impl.transport.connections import NotConnectedError
 from rallypoint.impl.transport.etcd_access import access_to
-from rallypoint.impl.transport.etcd_http import key_segment
+from rallypoint.impl.transport.etcd_keys import key_segment
 from rallypoint.model.errors import Unavailable, UnusableError
 from rallypoint.model.text import printable
 from rallypoint.spec.protocols import PROTOCOLS

@@ -24,7 +24,8 @@ from rallypoint.impl.core.identity import new_identity
 from rallypoint.impl.etcd import client as etcd_client
 from rallypoint.impl.etcd import rendezvous as etcd_run
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, EtcdRendezvousHandler
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.proxies.gate import Gate, HeldRequest
 from rallypoint.model.etcd.worker import Rules
 

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from rallypoint.testing.cluster import ClusterError
 from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.handlers.target import PYTORCH, HandlerTarget
-from rallypoint.testing.run import Violation, shrink
+from rallypoint.testing.results import Violation
+from rallypoint.testing.run import shrink
 from rallypoint.testing.schedule import Schedule
 
 BREAKING_DEFECTS = ("L-A", "L-B", "L-C", "L-J", "L-K", "L-L", "L-M", "L-O", "L-V", "L-W", "D-A", "D-B", "D-E", "D-K")

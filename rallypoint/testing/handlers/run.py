@@ -19,7 +19,6 @@ from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import (
-    MAX_NODES,
     Advance,
     Call,
     Method,
@@ -33,6 +32,7 @@ from rallypoint.testing.schedule import (
     Wait,
     describe_step,
 )
+from rallypoint.testing.schedule_reader import MAX_NODES
 
 LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
 SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.

@@ -12,7 +12,8 @@ from rallypoint.impl.etcd3.client import put_fields
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, Node
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node
 from rallypoint.impl.transport.tcpstore import TcpStore, serve
 from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.processes.shared_etcd import SharedEtcd

@@ -14,7 +14,8 @@ from staged import FINAL
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Answer, Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 
 FINAL3 = '{"status":"final","leader":"w","min":1,"max":1,"members":["w"],"address":"h:1","waiting":0}'
 DAMAGED = [FINAL3.replace(*parts).encode() for parts in (('["w"]', "[[]]"), ('"w"', "{}"), ("1", "1e9"))]

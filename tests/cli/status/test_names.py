@@ -17,7 +17,8 @@ from rallypoint.cli.main import main
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import EtcdHttp, EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.text import printable
 
 TYPED = ("a/b", "a%2Fb", "100%", "..", "a  b", "Größe 日本", "[red]a[/red]", ":smile:", "a|`*_<b>&amp;", "C:\\new")

@@ -18,7 +18,7 @@ from rallypoint.impl.core.identity import host_of
 from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Answer, Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access
+from rallypoint.impl.transport.etcd_address import Access
 
 pytestmark = pytest.mark.v3
 

@@ -27,7 +27,8 @@ from rallypoint.defects.stage import wait_until
 from rallypoint.impl.etcd import rendezvous as etcd_run
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_keys import joined_key
 
 Make = Callable[..., EtcdRendezvousHandler]
 TORCHS_LOGGER = "torchelastic-events-dynamic_rendezvous"

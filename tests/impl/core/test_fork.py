@@ -21,7 +21,8 @@ from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.server.process import is_healthy
-from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease
 

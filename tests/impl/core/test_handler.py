@@ -47,7 +47,9 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.connections import ConnectionPool
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, Answer, EtcdHttp, joined_key
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.etcd import document
 from rallypoint.model.etcd3 import document as document3
 

@@ -11,7 +11,8 @@ from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core import leases
 from rallypoint.impl.core.leases import LeaseKeeper
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.transport.etcd_http import EtcdHttp, joined_key
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease
 

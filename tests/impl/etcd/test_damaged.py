@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rallypoint.impl.transport.etcd3_http import Answer, Refusal, parse_reply
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd3 import document as document3
 

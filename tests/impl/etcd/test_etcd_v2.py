@@ -12,12 +12,9 @@ from quiet_etcd import quiet_etcd
 
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
-from rallypoint.impl.transport.etcd_http import (
-    Access,
-    Answer,
-    EtcdHttp,
-    EtcdUnavailable,
-)
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.live.proxies.proxy import Fault, FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (

@@ -14,7 +14,8 @@ from rallypoint.defects.stage import Attempt
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import EtcdHttp, Refusal, joined_key
+from rallypoint.impl.transport.etcd_http import EtcdHttp, Refusal
+from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd

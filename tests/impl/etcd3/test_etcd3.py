@@ -26,7 +26,8 @@ from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, parse_reply
-from rallypoint.impl.transport.etcd_http import Access, EtcdUnavailable
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3 import store as model

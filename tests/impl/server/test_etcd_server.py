@@ -32,7 +32,8 @@ from rallypoint.impl.etcd_server import (
 from rallypoint.impl.server import process as etcd_process
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Answer, Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.errors import UnusableError
 
 CREATOR = """

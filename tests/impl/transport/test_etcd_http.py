@@ -17,13 +17,9 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport import connections
-from rallypoint.impl.transport.etcd_http import (
-    Access,
-    Answer,
-    EtcdHttp,
-    EtcdUnavailable,
-    parse_endpoints,
-)
+from rallypoint.impl.transport.etcd_address import Access, parse_endpoints
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.live.proxies.proxy import FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (

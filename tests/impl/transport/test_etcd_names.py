@@ -7,11 +7,8 @@ import time
 import pytest
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import (
-    EtcdHttp,
-    joined_key,
-    key_segment,
-)
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_keys import joined_key, key_segment
 
 
 def soon(seconds: float = 10.0) -> float:

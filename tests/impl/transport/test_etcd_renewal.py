@@ -13,7 +13,9 @@ from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import Access, EtcdHttp, EtcdUnavailable
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 
 NAMES = ("ca.pem", "cert.pem", "key.pem")
 AUTHORITY, STRANGER = trustme.CA(), trustme.CA()

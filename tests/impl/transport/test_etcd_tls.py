@@ -17,11 +17,9 @@ from cryptography.hazmat.primitives.serialization import (
 
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import (
-    Access,
-    EtcdHttp,
-    EtcdUnavailable,
-)
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import (
     Done,

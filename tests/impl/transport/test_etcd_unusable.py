@@ -19,14 +19,10 @@ import rallypoint.impl
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
-from rallypoint.impl.transport.etcd_http import (
-    Access,
-    EtcdHttp,
-    EtcdUnavailable,
-    checked_key,
-    key_segment,
-    parse_endpoints,
-)
+from rallypoint.impl.transport.etcd_address import Access, parse_endpoints
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.etcd_keys import checked_key, key_segment
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import (
     Done,

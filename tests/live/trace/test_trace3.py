@@ -21,7 +21,7 @@ from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.live.traces.files import Run, read, read_runs
 from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.live.traces.replay import RejectedError, Replayed, replay

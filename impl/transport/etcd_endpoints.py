@@ -1,0 +1,132 @@
+"""Holds the connections to etcd's endpoints, and turns to the next one after a failure. Both APIs build on it."""
+
+from __future__ import annotations
+
+import contextlib
+import ssl
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from rallypoint.impl.transport.connections import ClosedWithoutReplyError, ConnectionPool, Http2Error, NotConnectedError
+from rallypoint.impl.transport.credentials import Password
+from rallypoint.impl.transport.etcd_address import Access, bracketed, check_access
+from rallypoint.impl.transport.etcd_tls import watch_certificates
+from rallypoint.impl.transport.latency import Latency
+from rallypoint.model.errors import Unavailable, UnusableError
+
+ATTEMPT_TIMEOUT = 5.0  # seconds for one request
+MIN_BYTES_PER_SECOND = 500_000  # bytes of a large request that etcd may take in a second
+HTTP_PORT = "name the port of etcd's --listen-client-http-urls"
+_Kind = TypeVar("_Kind")
+
+
+class EtcdUnavailable(Unavailable):
+    """No usable reply. ``maybe_applied``: the request may have been carried out, or may still be."""
+
+    def __init__(self, reason: str, *, maybe_applied: bool) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.maybe_applied = maybe_applied
+
+
+class Endpoints:
+    """The configured endpoints, one of which is the current one: after a failure it is the next, in a circle.
+
+    ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
+    Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a
+    certificate cannot be read.
+
+    Credentials that have never worked are an UnusableError. Those that stop working are an EtcdUnavailable if their
+    files can be renewed, so that the caller waits for that as for the end of an outage.
+    """
+
+    def __init__(self, access: Access, attempt_timeout: float) -> None:
+        check_access(access)
+        if attempt_timeout <= 0:
+            raise ValueError("time-outs must be positive")
+        self.access = access
+        self.attempt_timeout = attempt_timeout
+        tls = watch_certificates(access) if access.protocol == "https" else None
+        self._connections = [ConnectionPool(host, port, tls) for host, port in access.endpoints]
+        self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
+        self.turn = 0
+        self._latency = Latency()
+        self._password = Password(access.password, access.password_file)
+        self._has_connected = False
+
+    def close(self) -> None:
+        """Close all idle connections. The object stays usable."""
+        for connections in self._connections:
+            connections.close()
+
+    @property
+    def endpoint(self) -> str:
+        """The current endpoint, for messages."""
+        return self._names[self.turn % len(self._names)]
+
+    @property
+    def slack(self) -> float:
+        """The seconds to add to the deadline of a few requests, because etcd has lately been slow."""
+        return self._latency.slack()
+
+    def first(self, ask: Callable[[], _Kind]) -> _Kind:
+        """The first answer, with one attempt on each endpoint. Raises what the last one does."""
+        for _ in self.access.endpoints[1:]:
+            with contextlib.suppress(EtcdUnavailable, UnusableError):
+                return ask()
+        return ask()
+
+    def _attempt_deadline(self, deadline: float, size: int) -> float:
+        """Return when one attempt to send so many bytes must end."""
+        now = time.monotonic()
+        if now >= deadline:
+            raise EtcdUnavailable("the deadline has passed", maybe_applied=False)
+        return min(deadline, now + self.attempt_timeout + size / MIN_BYTES_PER_SECOND)
+
+    def _password_outdated(self, where: str) -> EtcdUnavailable:
+        reason = f"etcd at {where} no longer accepts the password: put the new one into {self._password.path}"
+        return EtcdUnavailable(reason, maybe_applied=False)
+
+    @contextlib.contextmanager
+    def _exchanging(self, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
+        """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
+        turn = self.turn
+        where = self._names[turn % len(self._names)]
+        connections = self._connections[turn % len(self._connections)]
+        began = time.monotonic()
+        try:
+            yield connections, where
+            self._has_connected = True
+            if is_timed:
+                self._latency.note_reply(time.monotonic() - began)
+        except (OSError, EtcdUnavailable, UnusableError) as error:
+            if isinstance(error, TimeoutError):
+                self._latency.note_timeout(time.monotonic() - began)
+            self.turn = max(self.turn, turn + 1)  # several threads that find this at once all do the same
+            if not isinstance(error, OSError):
+                raise
+            connections.close()  # a proxy that has forgotten this one without a word has forgotten the idle ones, too
+            failure = translate_network_error(error, where)
+            if self._has_connected and isinstance(error, ssl.SSLError) and isinstance(failure, UnusableError):
+                failure = EtcdUnavailable(str(failure), maybe_applied=True)
+            raise failure from error
+
+
+def translate_network_error(error: Exception, where: str) -> EtcdUnavailable | UnusableError:
+    """Return the error that a failed exchange means to the caller."""
+    if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return UnusableError("no trusted TLS connection", where, f"check protocol and certificates ({error})")
+    if isinstance(error, Http2Error):
+        return UnusableError("this port of etcd serves gRPC only", where, HTTP_PORT)
+    secure = where.startswith("https:")
+    if isinstance(error, ClosedWithoutReplyError):
+        hint = (
+            f"; if that is always so: {f'is it for gRPC only? Then {HTTP_PORT}' if secure else 'does it want https?'}"
+        )
+    else:
+        hint = "; is TLS on there?" if secure else ""
+    cause = str(error) or type(error).__name__
+    return EtcdUnavailable(
+        f"etcd at {where} cannot be reached ({cause}{hint})", maybe_applied=not isinstance(error, NotConnectedError)
+    )
