@@ -14,6 +14,7 @@ from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 
 if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
+    from rallypoint.testing.generator import Opening
     from rallypoint.testing.machine import JobMachine
     from rallypoint.testing.real import RealCluster
     from rallypoint.testing.results import Violation
@@ -28,6 +29,7 @@ __all__ = [
     "JobMachine",
     "JobSpec",
     "NodeSpec",
+    "Opening",
     "Outcome",
     "RealCluster",
     "Settle",
@@ -37,7 +39,13 @@ __all__ = [
     "Worker",
 ]
 
-_MODULES = {"BackendTests": "backends", "JobMachine": "machine", "RealCluster": "real", "Violation": "results"}
+_MODULES = {
+    "BackendTests": "backends",
+    "JobMachine": "machine",
+    "Opening": "generator",
+    "RealCluster": "real",
+    "Violation": "results",
+}
 
 
 def __getattr__(name: str) -> object:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from enum import Enum
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 _ClusterT = TypeVar("_ClusterT", bound="Cluster")
 
@@ -19,7 +19,20 @@ class ClusterError(Exception):
     """The cluster itself has failed. That says nothing about the job."""
 
 
-class NodeKind(str, Enum):
+class _Kind(str, Enum):
+    def __repr__(self) -> str:
+        """The rules that hypothesis prints for a failure can be pasted into a test."""
+        return f"{type(self).__name__}.{self.name}"
+
+
+class _PrintedBriefly:
+    def _repr_pretty_(self: Any, printer: Any, is_cycle: bool) -> None:
+        """Let hypothesis print a dataclass in one line, without the fields that have their defaults."""
+        given = (each.name for each in fields(self) if getattr(self, each.name) != each.default)
+        printer.text(f"{type(self).__name__}({', '.join(f'{name}={getattr(self, name)!r}' for name in given)})")
+
+
+class NodeKind(_Kind):
     """What runs on a node. A job has either agents or bare handlers."""
 
     AGENT = "agent"
@@ -30,7 +43,7 @@ class NodeKind(str, Enum):
 
 
 @dataclass(frozen=True)
-class JobSpec:
+class JobSpec(_PrintedBriefly):
     """The options that all nodes of a job pass to torchrun."""
 
     backend: str
@@ -52,7 +65,7 @@ class JobSpec:
 
 
 @dataclass(frozen=True)
-class NodeSpec:
+class NodeSpec(_PrintedBriefly):
     """How one node differs from the others."""
 
     workers: int = 1
@@ -77,7 +90,7 @@ class NodeSpec:
         return {name: value for name, _, value in entries}
 
 
-class FaultKind(str, Enum):
+class FaultKind(_Kind):
     """What can go wrong. The first six kinds happen once, and most others last for ``Fault.seconds``."""
 
     FAIL_WORKER = "fail worker"
@@ -170,7 +183,7 @@ class KillPoint(str, Enum):
 
 
 @dataclass(frozen=True)
-class Fault:
+class Fault(_PrintedBriefly):
     """One fault. Those of the store need no ``node``."""
 
     kind: FaultKind

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from random import Random
 from typing import ClassVar, TypeVar
 
@@ -30,6 +30,20 @@ OWN_OPTIONS = ("health_command", "true", 4), ("fatal_exit_codes", "42+43", 3), (
 """One node in so many has this option for itself."""
 MIX_FACTORS = (0, 0, 1, 1, 4)
 """Each job multiplies the weight of each move and fault by one of these. So some jobs repeat what others never do."""
+
+
+@dataclass(frozen=True)
+class Opening:
+    """All that is drawn before the first move of a job."""
+
+    job: JobSpec
+    nodes: Sequence[NodeSpec]
+    afterwards: Step
+    rest_s: float = 0
+    """The wait after each ``Settle``. After a rest, the job knows its standbys, and the workers have warmed up."""
+    has_late_node: bool = False
+    mix: int = 0
+    """The seed of the job's ``MIX_FACTORS``, or 0 if it has none."""
 
 
 class JobGenerator:
@@ -70,6 +84,8 @@ class JobGenerator:
     def __init__(self, choices: Choices) -> None:
         self.has_failed = False
         self._choices = choices
+        self._opening: Opening | None = None
+        """How the job starts, if that has been drawn beforehand."""
         self._mix = 0
         self._rest_s = 0.0
         self._has_late_node = False
@@ -172,21 +188,25 @@ class JobGenerator:
         conf = ",".join(f"{name}={value}" for name, value in self._drop_unknown_options(own).items())
         return replace(spec, start_s=start_s, stop_s=stop_s, finish_s=finish_s, habits=habits, conf=conf)
 
-    def start_job(self) -> None:
+    def draw_opening(self) -> Opening:
         count = self.pick(range(min(self.min_size, self.max_nodes), self.max_nodes + 1))
         job = self.draw_job(count)
-        specs = [self.draw_node() for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
-        afterwards = self.pick(AFTER_START)
-        if self.is_simulated():  # After a rest, the job knows its standbys, and the workers have warmed up.
-            self._rest_s = self.pick({0: 2, REGISTRATION_S: 1})
-            self._has_late_node = self.one_in(3)
-            self._mix = self.pick(range(1000))
-        self.cluster = self.create_cluster(job)
+        nodes = [self.draw_node() for _ in range(min(count, 4))] + [NodeSpec()] * (count - 4)
+        opening = Opening(job, nodes, self.pick(AFTER_START))
+        if not self.is_simulated():
+            return opening
+        rest_s = self.pick({0: 2, REGISTRATION_S: 1})
+        return replace(opening, rest_s=rest_s, has_late_node=self.one_in(3), mix=self.pick(range(1000)))
+
+    def start_job(self) -> None:
+        opening = self._opening or self.draw_opening()
+        self._rest_s, self._has_late_node, self._mix = opening.rest_s, opening.has_late_node, opening.mix
+        self.cluster = self.create_cluster(opening.job)
         self.run = self.create_run()
-        for spec in specs:
+        for spec in opening.nodes:
             self.start_node(spec)
-        self.perform(afterwards)
-        if self.is_simulated() and job.conf.get("closed_ttl") == str(SHORT_CLOSED_TTL_S):
+        self.perform(opening.afterwards)
+        if self.is_simulated() and opening.job.conf.get("closed_ttl") == str(SHORT_CLOSED_TTL_S):
             self.perform(Settle(), Wait(LONGER_THAN_ANY_LEASE_S))
 
     def make_move(self) -> None:
@@ -195,9 +215,12 @@ class JobGenerator:
         self.pick(mixed if any(mixed.values()) else possible).make(self)
 
     def check_promises(self) -> None:
+        self._check(self.run.check_all)
+
+    def _check(self, check: Callable[[], None]) -> None:
         try:
             if not self.has_failed:
-                self.run.check_all()
+                check()
         except Violation as violation:
             self._fail(violation)
 

@@ -1,4 +1,7 @@
-"""The moves of a random job. Each draws a few steps that belong together, and performs them.
+"""The moves of a random job. Each performs a few steps that belong together.
+
+``@draws`` says where the arguments of a move come from. A campaign draws them from a seed, and ``JobMachine`` makes
+strategies of them, so that each move is also one of its rules.
 
 The timing of a real job is not repeatable, and hypothesis has to repeat its draws. So what a move for real jobs draws
 never depends on the state of the job.
@@ -7,9 +10,10 @@ never depends on the state of the job.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from functools import update_wrapper
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
 from rallypoint.testing.invariants.history import FATAL_FAULTS
@@ -50,11 +54,17 @@ AIMED_FAULTS = {**AGENT_FAULTS, **LOSSES, **STORE_FAULTS, FaultKind.LOSE_REPLY: 
 """The faults that strike at an exact request."""
 
 EXIT_CODES = {1: 3, 137: 1, 42: 2}
+ROUND_CHANGES: Mapping[str, int] = {FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1}
+RACING_CHANGES = {**ROUND_CHANGES, FaultKind.FAIL_WORKER: 4, FaultKind.KILL: 1, FaultKind.TERMINATE: 2}
 RACE_GAPS_S = 0, 0.002, 0.01, 0.03, 0.1, 0.3
 NUMBERS = range(24)
 """Chooses among whatever nodes the running job has."""
 SECONDS = {1: 5, 4: 3, 7: 2, 8.5: 2, 12: 3, 19: 2, 50: 1}
 AFTERWARDS: Mapping[Step, int] = {Settle(): 5, Wait(0): 2, Wait(0.1): 1, Wait(0.5): 1, Wait(3): 1, Wait(12): 1}
+SETTLE = Settle()
+
+Source: TypeAlias = "Iterable[object] | Callable[[JobGenerator], object]"
+"""Where an argument comes from: options for ``JobGenerator.pick``, or a function that draws it."""
 
 
 def _always(job: JobGenerator) -> bool:
@@ -95,6 +105,41 @@ class Move(NamedTuple):
     is_possible: Callable[[JobGenerator], bool] = _always
 
 
+class MoveFunction:
+    """Makes a move. If it is called with the job alone, it draws its other arguments from ``sources``."""
+
+    def __init__(self, function: Callable[..., None], sources: Mapping[str, Source]) -> None:
+        update_wrapper(self, function)
+        self.function = function
+        self.sources = sources
+
+    def __call__(self, job: JobGenerator, *arguments: Any, **keywords: Any) -> None:
+        if not (arguments or keywords):
+            keywords = {name: self.draw_argument(job, name) for name in self.sources}
+        self.function(job, *arguments, **keywords)
+
+    def draw_argument(self, job: JobGenerator, name: str) -> object:
+        source = self.sources[name]
+        return source(job) if callable(source) else job.pick(source)
+
+
+def draws(**sources: Source) -> Callable[[Callable[..., None]], MoveFunction]:
+    return lambda function: MoveFunction(function, sources)
+
+
+def _kind_from(kinds: Mapping[FaultKind, int]) -> Source:
+    return lambda job: job.pick_kind(kinds)
+
+
+def _if_simulated(options: Iterable[object]) -> Source:
+    """A real job gets the first option."""
+    return lambda job: job.pick(options) if job.cluster.is_simulated else next(iter(options))
+
+
+def _choose(nodes: Sequence[str], number: int) -> str:
+    return nodes[number % len(nodes)] if nodes else ""
+
+
 def draw_fault(job: JobGenerator, kind: FaultKind, seconds: float = 0) -> Fault:
     return aim_fault(job, kind, job.pick(NUMBERS), seconds)
 
@@ -106,7 +151,7 @@ def aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 
         nodes = [name for name in nodes if name != job.cluster.store_node]
     if kind in (FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER):
         nodes = job.cluster.training_nodes() or nodes
-    node, peer = (nodes[(number + offset) % len(nodes)] if nodes else "" for offset in (0, 1))
+    node, peer = _choose(nodes, number), _choose(nodes, number + 1)
     if not job.cluster.is_simulated:
         seconds = min(seconds, REAL_WAIT_S)
     return Fault(
@@ -117,40 +162,45 @@ def aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 
     )
 
 
-def fail_worker(job: JobGenerator) -> None:
-    fault = draw_fault(job, FaultKind.FAIL_WORKER)
-    if job.cluster.is_simulated:
-        fault = replace(fault, worker=job.pick(range(3)), exit_code=job.pick(EXIT_CODES))
-    job.perform(fault, job.pick(AFTERWARDS))
+@draws(node=NUMBERS, afterwards=AFTERWARDS, worker=_if_simulated(range(3)), exit_code=_if_simulated(EXIT_CODES))
+def fail_worker(job: JobGenerator, node: int, afterwards: Step, worker: int = 0, exit_code: int = 1) -> None:
+    job.perform(replace(aim_fault(job, FaultKind.FAIL_WORKER, node), worker=worker, exit_code=exit_code), afterwards)
 
 
-def lose_node(job: JobGenerator) -> None:
-    job.perform(draw_fault(job, job.pick_kind(LOSSES)), job.pick(AFTERWARDS))
-
-
-def restart_node(job: JobGenerator) -> None:
-    fault, afterwards = draw_fault(job, job.pick_kind(LOSSES)), job.pick(AFTERWARDS)
-    job.perform(fault, Wait(0.1) if afterwards == Settle() else afterwards)
-    job.start_node(NodeSpec(host=fault.node))
+@draws(kind=_kind_from(LOSSES), node=NUMBERS, afterwards=AFTERWARDS)
+def lose_node(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step, comes_back: bool = False) -> None:
+    fault = aim_fault(job, kind, node)
+    if comes_back:
+        job.perform(fault, Wait(0.1) if afterwards == Settle() else afterwards)
+        job.start_node(NodeSpec(host=fault.node))
+    else:
+        job.perform(fault)
     job.perform(afterwards)
 
 
-def lose_machine_repeatedly(job: JobGenerator) -> None:
+@draws(**lose_node.sources)
+def restart_node(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step) -> None:
+    lose_node(job, kind, node, afterwards, comes_back=True)
+
+
+@draws(node=NUMBERS, afterwards=AFTERWARDS)
+def lose_machine_repeatedly(job: JobGenerator, node: int, afterwards: Step) -> None:
     """Kill a node and start it again, three times, as if it kept running out of memory."""
     if not job.can_inject(FaultKind.KILL) or job.run.history.count_failures() >= job.cluster.job.max_restarts:
         return
-    name = draw_fault(job, FaultKind.KILL).node
+    name = aim_fault(job, FaultKind.KILL, node).node
     for _ in range(3):
         job.perform(Settle(), Fault(FaultKind.KILL, name), Wait(0.1))
         host, name = name, job.run.unused_name("N")
         job.perform(Start(name, NodeSpec(host=host)))
-    job.perform(job.pick(AFTERWARDS))
+    job.perform(afterwards)
 
 
-def leave_repeatedly(job: JobGenerator) -> None:
+@draws(node=NUMBERS)
+def leave_repeatedly(job: JobGenerator, node: int) -> None:
     """Pre-empt one machine more often than it may crash."""
     job.perform(Settle())
-    name = job.pick(members_without_store(job) or [""])
+    name = _choose(members_without_store(job), node)
     for _ in range(4 if name and job.can_inject(FaultKind.TERMINATE) else 0):
         if name in job.run.history.healthy_nodes():
             job.perform(Fault(FaultKind.TERMINATE, name), Wait(job.run.history.nodes[name].spec.stop_s + PROMPT_EXIT_S))
@@ -158,166 +208,195 @@ def leave_repeatedly(job: JobGenerator) -> None:
             job.perform(Start(name, NodeSpec(host=host)), Settle())
 
 
-def race(job: JobGenerator) -> None:
-    """Let several changes begin within the time of a few requests."""
-    for _ in range(job.pick({2: 3, 3: 1})):
-        _begin_change(
-            job, {FaultKind.FAIL_WORKER: 4, FaultKind.TERMINATE: 2, FaultKind.KILL: 1, "join": 2, "finish": 1}
-        )
-        job.perform(Wait(job.pick(RACE_GAPS_S)))
+def _draw_racing_changes(job: JobGenerator) -> list[tuple[str, int, float]]:
+    count = job.pick({2: 3, 3: 1})
+    return [(job.pick(RACING_CHANGES), job.pick(NUMBERS), job.pick(RACE_GAPS_S)) for _ in range(count)]
+
+
+@draws(changes=_draw_racing_changes)
+def race(job: JobGenerator, changes: Iterable[tuple[str, int, float]]) -> None:
+    """Let several changes begin within the time of a few requests. Each has a node, and the seconds until the next."""
+    for change, node, gap_s in changes:
+        _begin_change(job, change, node)
+        job.perform(Wait(gap_s))
     job.perform(Settle())
 
 
-def fail_health_command(job: JobGenerator) -> None:
+@draws(node=NUMBERS, failing_node=NUMBERS)
+def fail_health_command(job: JobGenerator, node: int, failing_node: int) -> None:
     """A member finds out that it is unhealthy when it comes back from a failure."""
-    name = job.pick(_members_with_health_command(job))
-    job.perform(Fault(FaultKind.FAIL_HEALTH, name), draw_fault(job, FaultKind.FAIL_WORKER), Settle())
+    unhealthy = Fault(FaultKind.FAIL_HEALTH, _choose(_members_with_health_command(job), node))
+    job.perform(unhealthy, aim_fault(job, FaultKind.FAIL_WORKER, failing_node), Settle())
 
 
-def join_during_a_save(job: JobGenerator) -> None:
-    name = job.pick(job.cluster.training_nodes())
-    job.perform(Fault(FaultKind.SAVE, name, job.pick([4, 9]), worker=job.pick(range(3))), Wait(0.1))
+@draws(node=NUMBERS, worker=range(3), seconds=(4, 9), afterwards=AFTERWARDS)
+def join_during_a_save(job: JobGenerator, node: int, worker: int, seconds: float, afterwards: Step) -> None:
+    job.perform(Fault(FaultKind.SAVE, _choose(job.cluster.training_nodes(), node), seconds, worker=worker), Wait(0.1))
     for _ in range(int(job.run.history.option("node_unit", 1))):
         job.start_node(NodeSpec())
-    job.perform(job.pick(AFTERWARDS))
+    job.perform(afterwards)
 
 
-def start_misfit(job: JobGenerator) -> None:
+@draws(node=NUMBERS)
+def start_misfit(job: JobGenerator, node: int) -> None:
     job.perform(Settle())
     if _is_untouched(job):
-        job.perform(Fault(FaultKind.MISFIT, job.pick(job.cluster.training_nodes())), Wait(MISFIT_S + 1))
+        job.perform(Fault(FaultKind.MISFIT, _choose(job.cluster.training_nodes(), node)), Wait(MISFIT_S + 1))
 
 
-def add_node(job: JobGenerator) -> None:
-    job.start_node(job.draw_node())
-    if job.cluster.is_simulated and job.one_in(2):  # Newcomers compete for the vacant places.
+@draws(spec=lambda job: job.draw_node(), afterwards=AFTERWARDS, has_rival=_if_simulated((False, True)))
+def add_node(job: JobGenerator, spec: NodeSpec, afterwards: Step, has_rival: bool = False) -> None:
+    """A rival is a second newcomer, which competes for the vacant places."""
+    job.start_node(spec)
+    if has_rival:
         job.start_node(NodeSpec())
-    job.perform(job.pick(AFTERWARDS))
+    job.perform(afterwards)
 
 
-def disturb_warm_job(job: JobGenerator) -> None:
-    """Let one fault take its course in a job that has trained for a while."""
+@draws(
+    kind=_kind_from({**DISTURBANCES, FaultKind.HANG_WORKER: 3, FaultKind.STORE_RESTART: 2}),
+    node=NUMBERS,
+    seconds=SECONDS,
+)
+def disturb_warm_job(job: JobGenerator, kind: FaultKind | None, node: int, seconds: float) -> None:
+    """Let one fault take its course in a job that has trained for a while. Without a kind, the store is restarted."""
     job.perform(Settle(), Wait(WARM_UP_S))
-    kind, seconds = (
-        job.pick_kind({**DISTURBANCES, FaultKind.HANG_WORKER: 3, FaultKind.STORE_RESTART: 2}),
-        job.pick(SECONDS),
-    )
-    if kind.is_of_store:
-        strike_store(job, kind, seconds + job.run.history.heartbeat_timeout_s)
+    if kind is None or kind.is_of_store:
+        disturb_store(job, kind or FaultKind.STORE_RESTART, seconds + job.run.history.heartbeat_timeout_s, Settle())
     else:
-        job.perform(draw_fault(job, kind, seconds))
-    job.perform(Settle())
+        disturb_node(job, kind, node, seconds, Settle())
 
 
-def disturb_node(job: JobGenerator) -> None:
-    job.perform(draw_fault(job, job.pick_kind(DISTURBANCES), job.pick(SECONDS)), job.pick(AFTERWARDS))
+@draws(kind=_kind_from(DISTURBANCES), node=NUMBERS, seconds=SECONDS, afterwards=AFTERWARDS)
+def disturb_node(job: JobGenerator, kind: FaultKind, node: int, seconds: float, afterwards: Step) -> None:
+    job.perform(aim_fault(job, kind, node, seconds), afterwards)
 
 
-def disturb_store(job: JobGenerator) -> None:
-    strike_store(job, job.pick_kind(STORE_FAULTS), job.pick(SECONDS))
-    job.perform(job.pick(AFTERWARDS))
-
-
-def strike_store(job: JobGenerator, kind: FaultKind, seconds: float) -> None:
+@draws(kind=_kind_from(STORE_FAULTS), seconds=SECONDS, afterwards=AFTERWARDS)
+def disturb_store(job: JobGenerator, kind: FaultKind, seconds: float, afterwards: Step) -> None:
     """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
     host = job.cluster.store_node
     if host is not None and job.cluster.is_simulated and kind not in job.cluster.supported_faults:
         job.perform(Fault(FaultKind.PAUSE, host, seconds), Fault(FaultKind.CUT_STORE, host, seconds))
     else:
         job.perform(aim_fault(job, kind, 0, seconds))
+    job.perform(afterwards)
 
 
-def cut_members_from_store(job: JobGenerator) -> None:
-    members, seconds = members_without_store(job), job.pick(SECONDS)
-    job.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members), job.pick(AFTERWARDS))
+@draws(seconds=SECONDS, afterwards=AFTERWARDS)
+def cut_members_from_store(job: JobGenerator, seconds: float, afterwards: Step) -> None:
+    job.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members_without_store(job)), afterwards)
 
 
-def lose_guard_and_then_agent(job: JobGenerator) -> None:
+@draws(kind=(FaultKind.KILL_AGENT, FaultKind.PAUSE), node=NUMBERS, afterwards=AFTERWARDS)
+def lose_guard_and_then_agent(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step) -> None:
     """A pause outlasts the lifetime of the workers, so that only a new guard can stop them."""
     job.perform(Settle())
     lifetime_s = job.run.history.longest_outage_timeout_s() + SHUTDOWN_TIMEOUT_S
-    fault = draw_fault(job, job.pick([FaultKind.KILL_AGENT, FaultKind.PAUSE]), lifetime_s + PAST_LIFETIME_S)
-    job.perform(Fault(FaultKind.KILL_GUARD, fault.node), fault, job.pick(AFTERWARDS))
+    fault = aim_fault(job, kind, node, lifetime_s + PAST_LIFETIME_S)
+    job.perform(Fault(FaultKind.KILL_GUARD, fault.node), fault, afterwards)
 
 
-def put_members_behind_firewall(job: JobGenerator) -> None:
+@draws(seconds={19: 2, 50: 2, 4: 1}, afterwards=AFTERWARDS)
+def put_members_behind_firewall(job: JobGenerator, seconds: float, afterwards: Step) -> None:
     """The members go on training, and look dead to the standbys that watch them."""
     job.perform(Settle(), Wait(WARM_UP_S))
-    seconds = job.pick({19: 2, 50: 2, 4: 1})
-    job.perform(*(Fault(FaultKind.REJECT, name, seconds) for name in job.cluster.training_nodes()))
-    job.perform(job.pick(AFTERWARDS))
+    job.perform(*(Fault(FaultKind.REJECT, name, seconds) for name in job.cluster.training_nodes()), afterwards)
 
 
-def strike_during_a_change(job: JobGenerator) -> None:
-    """Arm faults for exact requests, and then change the round. Random timing would miss these windows."""
-    sites = request_sites(job.backend, job.program)
+def _draw_traps(job: JobGenerator) -> list[Fault]:
+    sites, traps = request_sites(job.backend, job.program), []
     for _ in range(job.pick({1: 2, 2: 1})):
         fault, site = draw_fault(job, job.pick_kind(AIMED_FAULTS), job.pick(SECONDS)), job.pick(list(sites))
-        job.perform(replace(fault, node="", at_request=1 + job.pick(range(sites[site])), within=site))
-    _change_round(job)
+        traps.append(replace(fault, node="", at_request=1 + job.pick(range(sites[site])), within=site))
+    return traps
 
 
-def delay_a_write(job: JobGenerator) -> None:
-    """Hold a node up between its read and its write, so that others overtake it or even go on without it."""
+@draws(traps=_draw_traps, change=ROUND_CHANGES, node=NUMBERS, afterwards=AFTERWARDS)
+def strike_during_a_change(
+    job: JobGenerator,
+    data: object = None,
+    node: int = 0,
+    afterwards: Step = SETTLE,
+    traps: Sequence[Fault] = (),
+    change: str = "",
+) -> None:
+    """Arm faults for exact requests, and then change the round. Random timing would miss these windows.
+
+    The job draws the ``traps`` and the ``change`` if they are left out. ``data`` is not needed for that.
+    """
+    job.perform(*(traps or _draw_traps(job)))
+    _begin_change(job, change or job.pick(ROUND_CHANGES), node)
+    job.perform(Wait(0.5), afterwards)
+
+
+def _draw_delays(job: JobGenerator) -> list[Fault]:
     sites = request_sites(job.backend, job.program)
     pattern = job.pick([SWAPPING_FUNCTION, WRITING_FUNCTION])
     site = job.pick([name for name in sites if pattern.search(name)] or list(sites))
-    request = 1 + job.pick(range(min(sites[site], 4)))
+    lost_reply = Fault(FaultKind.LOSE_REPLY, at_request=1 + job.pick(range(min(sites[site], 4))), within=site)
     kind, seconds = job.pick({FaultKind.PAUSE: 2, FaultKind.BLOCK: 1}), job.pick({16: 2, 1: 1})
-    job.perform(Fault(kind, seconds=seconds, at_request=request, within=site))
-    if job.one_in(3):
-        job.perform(Fault(FaultKind.LOSE_REPLY, at_request=request, within=site))
-    _change_round(job)
+    delay = replace(lost_reply, kind=kind, seconds=seconds)
+    return [delay, lost_reply] if job.one_in(3) else [delay]
 
 
-def _change_round(job: JobGenerator) -> None:
-    _begin_change(job, {FaultKind.FAIL_WORKER: 3, FaultKind.KILL: 2, "join": 2, "finish": 1})
-    job.perform(Wait(0.5), job.pick(AFTERWARDS))
+@draws(traps=_draw_delays, change=ROUND_CHANGES, node=NUMBERS, afterwards=AFTERWARDS)
+def delay_a_write(
+    job: JobGenerator,
+    data: object = None,
+    node: int = 0,
+    afterwards: Step = SETTLE,
+    traps: Sequence[Fault] = (),
+    change: str = "",
+) -> None:
+    """Hold a node up between its read and its write, so that others overtake it or even go on without it."""
+    strike_during_a_change(job, data, node, afterwards, traps or _draw_delays(job), change)
 
 
-def _begin_change(job: JobGenerator, changes: Mapping[str, int]) -> None:
-    change = job.pick(changes)
+def _begin_change(job: JobGenerator, change: str, node: int) -> None:
     if isinstance(change, FaultKind):
-        job.perform(draw_fault(job, change))
+        job.perform(aim_fault(job, change, node))
     elif change == "join":
         job.start_node(NodeSpec())
     else:
         job.perform(Finish())
 
 
-def leave_alone(job: JobGenerator) -> None:
-    """Let a job run for long. Sometimes it has to recover from a failure while another fault outlasts all waits."""
-    if not job.one_in(8):
-        job.perform(Settle(), Wait(job.idle_s))
-        return
-    lasting = [FaultKind.BLOCK, FaultKind.PAUSE]
+@draws(choice=NUMBERS, node=NUMBERS)
+def leave_alone(job: JobGenerator, choice: int, node: int) -> None:
+    """Let a job run for long. With a ``choice`` of 1 to 3, it has to recover while another fault outlasts all waits."""
+    lasting = {1: FaultKind.BLOCK, 2: FaultKind.PAUSE}
     # A slow store starves the heartbeats of etcd-v2, which share one value, and outlasts a short outage_timeout.
     if job.backend != "rallypoint-etcd-v2" and job.run.history.option("outage_timeout", 120) >= 40:
-        lasting.append(FaultKind.STORE_SLOW)
-    number = job.pick(NUMBERS)
-    fault = aim_fault(job, job.pick(lasting), number, LONGER_THAN_ANY_WAIT_S)
-    loses_node = fault.kind is FaultKind.STORE_SLOW and job.cluster.job.min_nodes > 1 and number % 2 == 0
-    failure = aim_fault(job, FaultKind.POWER_OFF if loses_node else FaultKind.FAIL_WORKER, number + 1)
+        lasting[3] = FaultKind.STORE_SLOW
+    if choice not in lasting:
+        job.perform(Settle(), Wait(job.idle_s))
+        return
+    fault = aim_fault(job, lasting[choice], node, LONGER_THAN_ANY_WAIT_S)
+    loses_node = fault.kind is FaultKind.STORE_SLOW and job.cluster.job.min_nodes > 1 and node % 2 == 0
+    failure = aim_fault(job, FaultKind.POWER_OFF if loses_node else FaultKind.FAIL_WORKER, node + 1)
     job.perform(Settle(), fault, failure, Settle())
 
 
-def end_training(job: JobGenerator) -> None:
-    """Let the workers finish while further faults come."""
-    afterwards = job.pick([Wait(0), Wait(0.2), Wait(1)])
-    if job.one_in(2) or job.run.history.incidents:
+@draws(afterwards=(Wait(0), Wait(0.2), Wait(1)))
+def end_training(job: JobGenerator, afterwards: Step, node: int = 0, fails: bool = False) -> None:
+    """Let the workers finish while further faults come, or let those of ``node`` fail until no restart is left."""
+    if fails:
+        use_up_restarts(job, node)
+    else:
         job.perform(Finish(), afterwards)
 
 
-def use_up_restarts(job: JobGenerator) -> None:
-    """The last failure can come when other workers have already finished."""
-    number = job.pick(NUMBERS)
+@draws(node=NUMBERS, fails_late=_if_simulated((False, True)))
+def use_up_restarts(job: JobGenerator, node: int, fails_late: bool = False) -> None:
+    """The last failure can come late, when other workers have already finished."""
     for _ in range(job.cluster.job.max_restarts - job.run.history.count_failures()):
-        job.perform(Settle(), aim_fault(job, FaultKind.FAIL_WORKER, number))
+        job.perform(Settle(), aim_fault(job, FaultKind.FAIL_WORKER, node))
     job.perform(Settle())
-    if job.cluster.is_simulated and job.one_in(2):
+    if fails_late:
         _fail_after_first_node_finishes(job)
     else:
-        job.perform(aim_fault(job, FaultKind.FAIL_WORKER, number))
+        job.perform(aim_fault(job, FaultKind.FAIL_WORKER, node))
 
 
 def _fail_after_first_node_finishes(job: JobGenerator) -> None:
@@ -338,7 +417,7 @@ MOVES = (
     Move(add_node, 4),
     Move(disturb_node, 4),
     Move(disturb_store, 4),
-    Move(end_training, 3),
+    Move(end_training, 2),
     Move(use_up_restarts, 1),
     Move(lose_machine_repeatedly, 1, _runs_simulated),
     Move(strike_during_a_change, 4, _runs_simulated),

@@ -1,8 +1,7 @@
-"""Keeps the output of a ``JobMachine`` readable: a failure fits on a screen, and its details go into files."""
+"""Keeps the output of a ``JobMachine`` readable: a failure has its rules and steps, and its logs go into a file."""
 
 from __future__ import annotations
 
-import re
 import shlex
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -11,7 +10,6 @@ from functools import wraps
 from pathlib import Path
 from unittest import TestCase
 
-from hypothesis.control import current_build_context
 from hypothesis.errors import Flaky
 
 from rallypoint.testing.invariants.definition import Tally
@@ -19,7 +17,6 @@ from rallypoint.testing.results import Violation
 from rallypoint.testing.schedule import Schedule, describe_step
 
 NOT_REPEATED = "The job did not fail in the same way when it was repeated, so a replay may need several tries."
-_LIST_OF_RULES = re.compile(r"sampled_from\(.Rule\(.*\)", re.S)
 
 
 @dataclass(frozen=True)
@@ -32,22 +29,23 @@ class FailedJob:
     replay_options: Sequence[str]
 
     def attach_to(self, error: BaseException) -> None:
-        """Save the schedule and the logs, and replace the error's notes by a summary. They go into the log."""
+        """Save the schedule and the logs, and let the error's notes end with a summary."""
         log = self.file.with_suffix(".log")
-        self.file.parent.mkdir(parents=True, exist_ok=True)
-        self.file.write_text(f"{self.schedule.dumps()}\n")
-        log.write_text("\n".join([self.timeline, *getattr(error, "__notes__", ()), ""]), "utf-8", "backslashreplace")
         summary = [
             "The steps of the job:",
             *(f"  {describe_step(step)}" for step in self.schedule.steps),
             f"The logs of all nodes: {log}",
             f"To repeat this job: rallypoint replay {shlex.join([str(self.file), *self.replay_options])}",
         ]
-        vars(error).update(failed_job=self, __notes__=summary)
+        notes = [note for note in getattr(error, "__notes__", ()) if note not in summary]
+        self.file.parent.mkdir(parents=True, exist_ok=True)
+        self.file.write_text(f"{self.schedule.dumps()}\n")
+        log.write_text("\n".join([self.timeline, *notes, ""]), "utf-8", "backslashreplace")
+        vars(error).update(failed_job=self, __notes__=[*notes, *summary])
 
 
 def with_short_failures(run_test: Callable[[TestCase], None], tally: Tally) -> Callable[[TestCase], None]:
-    """Leave out hypothesis's list of draws. A job that has failed only once is a failure, and no flaky test."""
+    """Leave out the frames of the harness. A job that has failed only once is a failure, and no flaky test."""
 
     @wraps(run_test)
     def run(case: TestCase) -> None:
@@ -87,12 +85,3 @@ def _find_job_failures(error: BaseException) -> Iterator[BaseException]:
         yield error
     for member in getattr(error, "exceptions", ()):
         yield from _find_job_failures(member)
-
-
-def shorten_events() -> None:
-    """hypothesis spells out all rules and their strategies in its statistics, whenever it has picked a disabled one."""
-    events = current_build_context().data.events
-    for name, value in list(events.items()):
-        del events[name]
-        short_value = _LIST_OF_RULES.sub("the rules", value) if isinstance(value, str) else value
-        events[_LIST_OF_RULES.sub("the rules", name)] = short_value

@@ -11,8 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 from hypothesis import Phase, settings
-from hypothesis.stateful import precondition, rule
-from hypothesis.statistics import collector, describe_statistics
 from rich.console import Console
 
 from rallypoint.cli.shared import console
@@ -31,11 +29,6 @@ def run_jobs(folder, examples):
         max_nodes = 2
         policies = False
 
-        @precondition(lambda self: self.has_failed)
-        @rule()
-        def wait_after_a_failure(self):
-            self.perform(Wait(1))
-
     how = {"max_examples": examples, "phases": [Phase.generate], "derandomize": True, "database": None}
     Mine.TestCase.settings = settings(Mine.TestCase.settings, **how)
     Mine.TestCase().runTest()
@@ -49,9 +42,15 @@ def test_a_failure_has_the_promise_the_steps_and_the_place_of_the_logs(tmp_path,
     with pytest.raises(Violation, match="WorldAgree: planted") as failure:
         run_jobs(tmp_path, 1)
     notes, log = failure.value.__notes__, tmp_path / "Mine-WorldAgree.log"
-    assert notes[1:5] == ["  start N1", "  start N2", "  settle", f"The logs of all nodes: {log}"]
+    assert "state.is_a_rendezvous()" in notes or not repeats
+    assert notes[notes.index("The steps of the job:") + 1 :][:4] == [
+        "  start N1",
+        "  start N2",
+        "  settle",
+        f"The logs of all nodes: {log}",
+    ]
     assert (NOT_REPEATED in notes) != repeats
-    assert "".join(traceback.format_exception(failure.value)).count("\n") < 25
+    assert "".join(traceback.format_exception(failure.value)).count("\n") < 40
     assert " N2 | " in log.read_text()
     assert load_schedule(log.with_suffix(".json").read_text()) == failure.value.schedule
 
@@ -61,16 +60,6 @@ def test_a_test_that_passes_names_the_invariants_that_never_applied(tmp_path, mo
     monkeypatch.setitem(INVARIANTS, "WorldAgree", replace(INVARIANTS["WorldAgree"], about=lambda history: ()))
     with pytest.warns(UserWarning, match="^5 of 6 invariants checked; not checked: WorldAgree$"):
         run_jobs(tmp_path, 1)
-
-
-@pytest.mark.ci
-def test_the_statistics_do_not_spell_out_the_rules(tmp_path):
-    statistics = []
-    with collector.with_value(statistics.append):
-        run_jobs(tmp_path, 10)
-    text = describe_statistics(statistics[0])
-    assert "the rules" in text
-    assert "Rule(" not in text
 
 
 @pytest.mark.parametrize(
