@@ -26,7 +26,7 @@ from rallypoint.testing.simulation import BACKENDS, Program, workers
 
 RELEASE = "cf02cc5"
 NEWER_PROMISES = {
-    *("CutOffWorkersStop", "HungWorkerIsKilled", "RepeatedLossUsesARestart"),
+    *("CutOffWorkersStop", "HungWorkerIsKilled", "NoRoundIsWasted", "RepeatedLossUsesARestart"),
     *COST_POLICIES,
     *LOG_POLICIES,
     *REQUESTS,

@@ -2,48 +2,100 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
-from rallypoint.testing.invariants.catalog import POLICIES_BY_TOPIC
-from rallypoint.testing.invariants.definition import Promise
+from rallypoint.testing.invariants.catalog import PROMISES_BY_TOPIC, REGRESSION_CHECKS_BY_TOPIC
+from rallypoint.testing.invariants.definition import Excuse, Promise, Promises
 from rallypoint.testing.invariants.history import simulated, simulated_to_its_end
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.invariants.promises.protocol import recorded_to_its_end
 from rallypoint.testing.invariants.regressions.costs import has_budget
 
-TOPICS = {"Every rendezvous": INVARIANTS, **POLICIES_BY_TOPIC, "Bare handlers": HANDLER_INVARIANTS}
+PROMISES = {"Every rendezvous": INVARIANTS, **PROMISES_BY_TOPIC, "Bare handlers": HANDLER_INVARIANTS}
+TOPICS = PROMISES | REGRESSION_CHECKS_BY_TOPIC
 SIMULATION_CONDITIONS = (simulated, simulated_to_its_end, has_budget, recorded_to_its_end)
-INTRODUCTION = """\
+PAGE = """\
 # Invariants
 
-The property tests check these invariants on whole jobs, and those of the last section on
-[handlers without an agent](tests.md#jobs-of-handlers). A *group* is the workers that have formed one process group.
+The property tests check two kinds of invariants, and their reports keep them apart.
+[Promises](#promises) are what you may rely on.
+[Regression checks](#regression-checks) record today's speed and wording.
+An invariant does not apply where one of its [exceptions](#exceptions) does.
+
+A *group* is the workers that have formed one process group.
 Invariants marked † are checked only [under simulation](simulation.md), never on real agents.
 
 An invariant that never applied is reported as "not checked".
-`rallypoint simulate --json FILE` counts checked and excused situations,
-and `rallypoint check` demands a minimum.
-Raised numbers link to exceptions. `python -m tools.invariants_page` generates this page.
+`rallypoint simulate --json FILE` counts the situations that each invariant has checked and each exception has excused,
+and `rallypoint check` demands a minimum. `python -m tools.invariants_page` generates this page.
+
+## Promises
+
+A violation of a promise is a bug. Those of the last section are checked on
+[handlers without an agent](tests.md#jobs-of-handlers), and all others on whole jobs.
+
+{promises}
+
+## Regression checks
+
+The manual does not promise these exact times, counts and words. A violation shows that the agent has become
+slower or logs something else, which a deliberate change may do.
+
+{regression_checks}
+
+## Exceptions
+
+{exceptions}
 """
 
 
-def _define(promise: Promise[Any, Any]) -> str:
+def _link(excuse: Excuse[Any, Any]) -> str:
+    return f"[`{excuse.name}`](#{excuse.name})"
+
+
+def _define(promise: Promise[Any, Any], *, lists_exceptions: bool) -> str:
     sentence = (promise.find_violations.__doc__ or "").partition("\n")[0].replace("``", "`")
-    sections = dict.fromkeys(excuse.section for excuse in promise.unless)
-    links = ",".join(f"[{number}](../{section})" for number, section in enumerate(sections, 1))
     mark = "†" if promise.when in SIMULATION_CONDITIONS else ""
-    return f"* `{promise.name}`{mark}: {sentence}" + (f"<sup>{links}</sup>" if links else "")
+    exceptions = f" Exceptions: {', '.join(map(_link, promise.unless))}." if promise.unless and lists_exceptions else ""
+    return f"* `{promise.name}`{mark}: {sentence}{exceptions}"
+
+
+def _define_topics(topics: Mapping[str, Promises]) -> Iterator[str]:
+    """Exceptions that all invariants of a topic share are named once, above them."""
+    for title, table in topics.items():
+        yield f"### {title}"
+        first, *others = (tuple(promise.unless) for promise in table.values())
+        are_shared = bool(first) and set(others) == {first}
+        if are_shared:
+            yield f"Each of these has the exceptions {' and '.join(map(_link, first))}."
+        yield "\n".join(_define(promise, lists_exceptions=not are_shared) for promise in table.values())
+
+
+def invariants_by_exception() -> dict[Excuse[Any, Any], list[str]]:
+    found: dict[Excuse[Any, Any], list[str]] = {}
+    for table in TOPICS.values():
+        for promise in table.values():
+            for excuse in promise.unless:
+                found.setdefault(excuse, []).append(promise.name)
+    return found
+
+
+def _explain(excuse: Excuse[Any, Any], invariants: list[str]) -> str:
+    text = " ".join((excuse.applies.__doc__ or "").split()).replace("``", "`")
+    is_of_handlers = invariants == list(HANDLER_INVARIANTS)
+    names = "all invariants of bare handlers" if is_of_handlers else ", ".join(f"`{name}`" for name in invariants)
+    return f"### `{excuse.name}`\n\n{text}\nIt applies to {names}. See [the manual](../{excuse.section})."
 
 
 def as_markdown() -> str:
-    """An invariant that handlers share with whole jobs is defined only once."""
-    parts, defined = [INTRODUCTION], set[str]()
-    for title, promises in TOPICS.items():
-        lines = "\n".join(_define(promise) for name, promise in promises.items() if name not in defined)
-        parts.append(f"## {title}\n\n{lines}\n")
-        defined.update(promises)
-    return "\n".join(parts)
+    exceptions = sorted(invariants_by_exception().items(), key=lambda item: item[0].name)
+    return PAGE.format(
+        promises="\n\n".join(_define_topics(PROMISES)),
+        regression_checks="\n\n".join(_define_topics(REGRESSION_CHECKS_BY_TOPIC)),
+        exceptions="\n\n".join(_explain(*item) for item in exceptions),
+    )
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from rallypoint.cli.shared.options import json_option, number_option, write_json
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.campaign import BACKEND_ORDER, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.invariants.definition import Kind
 from rallypoint.testing.results import Result, Violation, describe_count
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program
@@ -70,11 +71,15 @@ def command(
             where = f"{violation.invariant} on {violation.schedule.job.backend}, in {affected}"
             click.echo(printable(f"{where}: {violation.evidence}\n  rallypoint replay {file}", "\n"))
     click.echo(f"reached: {total.coverage}")
-    click.echo(total.tally)
+    parts = {kind: total.of_kind(kind) for kind in Kind}
+    for kind, part in parts.items():
+        violated = f" ({', '.join(part.findings)})" if part.violations else ""
+        click.echo(f"{kind.value}s: {part.verdict}{violated}, {part.tally}")
     click.echo(f"{total.verdict}: {total.size}, {total.seconds:.0f} s of CPU")
     found = {"verdict": total.verdict, "seed": seed, "counts": dict(total.counts), "seconds": total.seconds}
     details = {"violations": dict(counts), "invariants": total.tally.as_json(), "coverage": total.coverage.as_json()}
-    write_json(json_file, {**found, **details})
+    kinds = {kind.value: {"verdict": it.verdict, "invariants": list(it.tally.counts)} for kind, it in parts.items()}
+    write_json(json_file, {**found, **details, "kinds": kinds})
     return int(total.verdict != HOLDS)
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.coverage import Coverage
-from rallypoint.testing.invariants.definition import Tally
+from rallypoint.testing.invariants.definition import Kind, Tally
 from rallypoint.testing.schedule import Schedule
 
 if TYPE_CHECKING:
@@ -31,17 +31,19 @@ def describe_count(count: int, plural: str) -> str:
 class Violation(AssertionError):  # noqa: N818
     """A broken invariant, what shows it, and the schedule that leads to it."""
 
-    def __init__(self, invariant: str, evidence: str, schedule: Schedule) -> None:
+    def __init__(self, invariant: str, evidence: str, schedule: Schedule, kind: Kind = Kind.PROMISE) -> None:
         super().__init__(invariant, evidence, schedule)
         self.invariant = invariant
         self.evidence = evidence
         self.schedule = schedule
+        self.kind = kind
         self.timeline = ""
         """The logs of a real job, which a replay may not show again."""
 
     @property
     def summary(self) -> str:
-        return f"{self.invariant}: {self.evidence}"
+        remark = " (a regression check of speed or wording, not a promise)" * (self.kind is Kind.REGRESSION_CHECK)
+        return f"{self.invariant}: {self.evidence}{remark}"
 
     def __str__(self) -> str:
         return f"{self.summary}\nschedule: {self.schedule.dumps()}"
@@ -81,6 +83,11 @@ class Result:
             runs=self.runs + other.runs,
             replayed_runs=self.replayed_runs + other.replayed_runs,
         )
+
+    def of_kind(self, kind: Kind) -> Result:
+        """Return what the same jobs have shown of the promises alone, or of the regression checks."""
+        violations = [violation for violation in self.violations if violation.kind is kind]
+        return replace(self, violations=violations, tally=self.tally.of_kind(kind))
 
     @property
     def findings(self) -> dict[str, Violation]:

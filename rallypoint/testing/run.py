@@ -116,7 +116,8 @@ class JobRun:
         for name, invariant in invariants.items():
             if name in self._only or not self._only:
                 for evidence in invariant(self.history):
-                    raise self.violations.setdefault(name, Violation(name, evidence, self.schedule))
+                    kind = self.history.ledger.tally.kind_of(name)
+                    raise self.violations.setdefault(name, Violation(name, evidence, self.schedule, kind))
 
     def check_all(self) -> None:
         self.check(self.invariants)

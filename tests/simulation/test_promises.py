@@ -1,5 +1,7 @@
 """Invariants count what they check, a campaign notices one that has gone quiet, and planted bugs break them."""
 
+import json
+import re
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
@@ -8,15 +10,16 @@ import pytest
 from planted_bugs import BUGS
 from scripted_jobs import C10D, ETCD, ETCD3
 
-from rallypoint.cli.check.simulation import check_floors
+from rallypoint.cli.check.simulation import check_floors, report_jobs
+from rallypoint.cli.main import main
 from rallypoint.testing.campaign import simulate
-from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.invariants.catalog import POLICIES
 from rallypoint.testing.invariants.definition import Ledger, Promises, Tally, excuse
 from rallypoint.testing.invariants.floors import FIXED_JOBS
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import replay
-from rallypoint.testing.schedule import Start, Wait
+from rallypoint.testing.schedule import Schedule, Start, Wait
 from rallypoint.testing.simulation import Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
 
@@ -26,7 +29,7 @@ OVERTAKEN_WRITE = Start("A"), Wait(2), PAUSE_BEFORE_SWAP, Start("B"), Wait(1), S
 """A is about to admit B by a compare-and-set. It sends that only after B and C have formed a round without it."""
 
 
-@excuse("page.md#section", "odd")
+@excuse("page.md#section")
 def number_is_odd(history, number):
     return number % 2 == 1
 
@@ -51,6 +54,36 @@ def test_each_situation_is_counted_once_as_checked_or_by_its_exception(once, exp
     assert (tally + tally).as_json() == {"Small": {"checked": 4, "excused": {"number_is_odd": 2}}}
     assert list(is_small(history)) == ["10 is large"]
     assert looked_at == expected
+
+
+@pytest.fixture
+def jobs_seem_costly(monkeypatch):
+    """Every job that reaches its end violates the regression check ``NobodySpins``."""
+    monkeypatch.setattr("rallypoint.testing.invariants.regressions.costs.MAX_BUSY_LOOP_S", -1)
+
+
+@pytest.mark.usefixtures("jobs_seem_costly")
+def test_check_does_not_report_a_regression_as_a_broken_promise():
+    schedule = Schedule(JobSpec(ETCD3, 1, 1), (Start("A"),))
+    run, violation = replay(schedule, SimulatedCluster(schedule.job))
+    assert "not a promise" in violation.summary
+    assert re.match(r"\d+ of \d+ promises and \d+ of \d+ regression checks", str(run.result().tally))
+    promises, regression_checks = report_jobs(ETCD3, run.result())
+    assert (promises.verdict, regression_checks.verdict) == ("holds", "violated")
+    assert regression_checks.detail.startswith("NobodySpins: ")
+
+
+@pytest.mark.usefixtures("jobs_seem_costly")
+def test_simulate_gives_a_verdict_for_each_kind_and_fails_for_either(tmp_path, capsys):
+    options = ["--jobs=1", "--seed=7", f"--backend={ETCD3}", f"--save={tmp_path}", f"--json={tmp_path / 'report'}"]
+    assert main(["simulate", *options]) == 1
+    printed = capsys.readouterr().out
+    assert "\npromises: holds, " in printed
+    assert "\nregression checks: violated (NobodySpins), " in printed
+    report = json.loads((tmp_path / "report").read_text())
+    promises, regression_checks = report["kinds"]["promise"], report["kinds"]["regression check"]
+    assert (report["verdict"], promises["verdict"], regression_checks["verdict"]) == ("violated", "holds", "violated")
+    assert sorted(promises["invariants"] + regression_checks["invariants"]) == sorted(report["invariants"])
 
 
 def test_what_needs_the_simulation_is_not_checked_on_another_cluster():

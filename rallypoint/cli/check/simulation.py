@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.spec.protocols import JOB
 from rallypoint.testing.campaign import Batch, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.invariants.definition import Kind
 from rallypoint.testing.invariants.floors import find_shortfalls, fixed_schedules
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import replay
@@ -19,20 +20,21 @@ from rallypoint.tla.tools.trace_job import validate_jobs
 
 JOBS_PER_EXAMPLE = {"rallypoint-c10d": 11, "rallypoint-etcd3": 7, "rallypoint-etcd": 1, "rallypoint-etcd-v2": 1}
 """With the default of ``--examples``, these are 400 jobs. A few more are traced, and CI plays 1,000 others."""
+CLAIMS = {
+    Kind.PROMISE: "whole jobs keep their ranks, restarts, exit codes and time limits under faults",
+    Kind.REGRESSION_CHECK: "regression checks: the speed, the requests and the log of these jobs are as before",
+}
 
 
 def check_simulation(backends: Sequence[str], examples: int, seed: int) -> Checked:
     gc.freeze()
-    rows, traces = [], []
+    rows, traces = list[Row](), []
     for backend in backends:
         batches = plan_batches(JOBS_PER_EXAMPLE[backend] * examples, seed, [backend])
         batches.append(Batch(backend, max(1, examples // 10), seed + len(batches), is_traced=True))
         schedules = fixed_schedules(backend)
         result = sum([*map(play_batch, batches), *map(_play_fixed_job, schedules)], Result())
-        failure = str(shrink_simulated(result.violations[0])) if result.violations else ""
-        what = f"{backend}: whole jobs keep their ranks, restarts, exit codes and time limits under faults"
-        size = f"{result.size}, {result.tally.size}"
-        rows.append(Row("simulation", what, size, result.verdict, result.seconds, failure, JOB.title))
+        rows += report_jobs(backend, result)
         if schedules and not result.violations:  # A violation ends its job early.
             rows.append(check_floors(backend, result))
         traces += result.traces
@@ -41,6 +43,15 @@ def check_simulation(backends: Sequence[str], examples: int, seed: int) -> Check
     what = f"{' and '.join(backends)}: TLC accepts the traces of {len(traces)} of these jobs"
     seconds, problem = time.monotonic() - started, "; ".join(validation.problems[:1])
     return Checked([*rows, Row("simulation", what, validation.size, validation.verdict, seconds, problem, JOB.title)])
+
+
+def report_jobs(backend: str, result: Result) -> Iterator[Row]:
+    """Yield one row for the promises and one for the regression checks. The first has the time of the jobs."""
+    for kind, claim in CLAIMS.items():
+        part = result.of_kind(kind)
+        failure = str(shrink_simulated(part.violations[0])) if part.violations else ""
+        size, seconds = f"{part.size}, {part.tally.size}", part.seconds if kind is Kind.PROMISE else 0
+        yield Row("simulation", f"{backend}: {claim}", size, part.verdict, seconds, failure, JOB.title)
 
 
 def _play_fixed_job(schedule: Schedule) -> Result:

@@ -11,8 +11,9 @@ from rallypoint.testing.invariants.promises.rounds import ROUNDS
 from rallypoint.testing.invariants.promises.single_events import REACTIONS
 from rallypoint.testing.invariants.regressions.costs import COST_POLICIES
 from rallypoint.testing.invariants.regressions.log_wording import LOG_POLICIES
+from rallypoint.testing.invariants.regressions.speed import SPEED
 
-POLICIES_BY_TOPIC = {
+PROMISES_BY_TOPIC = {
     "Rounds": ROUNDS,
     "Endings": ENDINGS,
     "Recovery": TIMING,
@@ -20,8 +21,9 @@ POLICIES_BY_TOPIC = {
     "Restarts": RESTART_POLICIES,
     "Time limits": TIMEOUTS,
     "Nodes that differ": NODE_POLICIES,
-    "Costs": COST_POLICIES,
-    "The log": LOG_POLICIES,
     "The protocol": REQUESTS,
 }
+REGRESSION_CHECKS_BY_TOPIC = {"Speed": SPEED, "Costs": COST_POLICIES, "The log": LOG_POLICIES}
+POLICIES_BY_TOPIC = PROMISES_BY_TOPIC | REGRESSION_CHECKS_BY_TOPIC
 POLICIES = Promises(item for table in POLICIES_BY_TOPIC.values() for item in table.items())
+"""The promises come first, so that a step that violates both kinds is reported as a broken promise."""

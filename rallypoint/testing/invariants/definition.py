@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.model.verdicts import NOT_CHECKED
@@ -15,14 +16,35 @@ from rallypoint.model.verdicts import NOT_CHECKED
 CHECKED = "checked"
 
 
+class Kind(Enum):
+    PROMISE = "promise"
+    """Users may rely on it, so a violation is a bug."""
+    REGRESSION_CHECK = "regression check"
+    """It records today's speed or wording, which a deliberate change may adjust."""
+
+
 @dataclass
 class Tally:
     """For each invariant that was asked for, how many situations it has checked, and each exception has excused."""
 
     counts: dict[str, Counter[str]] = field(default_factory=dict)
+    regression_checks: set[str] = field(default_factory=set)
+    """Those of the invariants that check speed or wording. The others are promises."""
 
     def __add__(self, other: Tally) -> Tally:
-        return Tally({name: self._of(name) + other._of(name) for name in self.counts | other.counts})
+        counts = {name: self._of(name) + other._of(name) for name in self.counts | other.counts}
+        return Tally(counts, self.regression_checks | other.regression_checks)
+
+    def add(self, other: Tally) -> None:
+        total = self + other
+        self.counts, self.regression_checks = total.counts, total.regression_checks
+
+    def of_kind(self, kind: Kind) -> Tally:
+        counts = {name: counts for name, counts in self.counts.items() if self.kind_of(name) is kind}
+        return Tally(counts, self.regression_checks & counts.keys())
+
+    def kind_of(self, name: str) -> Kind:
+        return Kind.REGRESSION_CHECK if name in self.regression_checks else Kind.PROMISE
 
     def _of(self, name: str) -> Counter[str]:
         return self.counts.get(name, Counter())
@@ -39,7 +61,14 @@ class Tally:
 
     @property
     def size(self) -> str:
-        return f"{len(self.counts) - len(self.not_checked)} of {len(self.counts)} invariants checked"
+        if not self.regression_checks:
+            return f"{self._share} invariants checked"
+        parts = {kind: self.of_kind(kind) for kind in Kind}
+        return " and ".join(f"{part._share} {kind.value}s" for kind, part in parts.items() if part.counts) + " applied"
+
+    @property
+    def _share(self) -> str:
+        return f"{len(self.counts) - len(self.not_checked)} of {len(self.counts)}"
 
     def as_json(self) -> dict[str, object]:
         return {name: {CHECKED: self.checked(name), "excused": self.excused(name)} for name in self.counts}
@@ -69,23 +98,21 @@ _Situation_contra = TypeVar("_Situation_contra", contravariant=True)
 
 @dataclass(frozen=True)
 class Excuse(Generic[_History_contra, _Situation_contra]):
-    """An exception to a promise. A test makes sure that the manual has the ``words`` in that ``section``."""
+    """An exception to an invariant. Each has an entry of its own in docs/verification/invariants.md."""
 
     applies: Callable[[_History_contra, _Situation_contra], bool]
+    """Its docstring is the entry: it says what is excused, and why."""
     section: str
-    """A path within docs/, with the anchor of a heading."""
-    words: str
+    """Where the manual describes the behaviour: a path within docs/, with the anchor of a heading."""
 
     @property
     def name(self) -> str:
         return self.applies.__name__
 
 
-def excuse(
-    section: str, words: str
-) -> Callable[[Callable[[_History, _Situation], bool]], Excuse[_History, _Situation]]:
+def excuse(section: str) -> Callable[[Callable[[_History, _Situation], bool]], Excuse[_History, _Situation]]:
     """Make an exception of a predicate. It is counted under the predicate's name."""
-    return lambda applies: Excuse(applies, section, words)
+    return lambda applies: Excuse(applies, section)
 
 
 @dataclass(frozen=True)
@@ -101,11 +128,14 @@ class Promise(Generic[_History, _Situation]):
     """Whether it can be judged on this cluster, and at this point of the job."""
     once: bool
     """Whether nothing can change the verdict on a situation later. Then only new situations are looked at."""
+    kind: Kind
 
     def __call__(self, history: _History) -> Iterator[str]:
         counts, settled = history.ledger.tally.counts, history.ledger.settled[self.name]
         if self.name not in counts:
             counts[self.name] = Counter()
+            if self.kind is Kind.REGRESSION_CHECK:
+                history.ledger.tally.regression_checks.add(self.name)
         if self.when is not None and not self.when(history):
             return
         total, violations = counts[self.name], list[str]()
@@ -132,6 +162,8 @@ class Promise(Generic[_History, _Situation]):
 class Promises(dict[str, Promise[Any, Any]]):
     """Invariants by their names, in the order in which they are checked."""
 
+    kind = Kind.PROMISE
+
     def add(
         self,
         name: str,
@@ -143,7 +175,11 @@ class Promises(dict[str, Promise[Any, Any]]):
         """Make an invariant of a function that yields what is wrong in one situation."""
 
         def register(function: Callable[[_History, _Situation], Iterable[str]]) -> Promise[_History, _Situation]:
-            self[name] = Promise(name, about, unless, function, when, once)
+            self[name] = Promise(name, about, unless, function, when, once, self.kind)
             return self[name]
 
         return register
+
+
+class RegressionChecks(Promises):
+    kind = Kind.REGRESSION_CHECK

@@ -151,16 +151,25 @@ def restarts(history: History, *kinds: FaultKind) -> list[Restart]:
     return [Restart(each.incident, each.before, each.after) for each in found if each.after]
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "store is empty")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def store_was_lost(history: History, situation: Any) -> bool:
+    """The check does not apply to a job that has lost the host of its TCPStore, because the new store is empty and
+    knows neither members nor counts.
+    """
     return bool(history.store_losses())
 
 
-@excuse("guides/jobs.md#one-round-at-a-time", "single port")
+@excuse("guides/jobs.md#one-round-at-a-time")
 def job_has_one_port(history: History, situation: Any) -> bool:
+    """A restart may take longer, or a further round, if the job has a single port, because no round gets a port that an
+    older worker may still use.
+    """
     return history.has_one_port
 
 
-@excuse("guides/workers.md#hung-workers-hang_timeout", "ten collectives")
+@excuse("guides/workers.md#hung-workers-hang_timeout")
 def workers_were_starting(history: History, hang: Reaction) -> bool:
+    """A hang may go unnoticed within the first ten collectives, because ``hang_timeout`` does not limit a script's
+    start-up.
+    """
     return hang.incident.time <= hang.before.connected_at + START_UP_S

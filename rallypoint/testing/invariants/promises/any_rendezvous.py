@@ -62,13 +62,19 @@ def _began_to_wait_at(history: History, name: str) -> float:
     return end_of(own[0]) if has_finished else history.nodes[name].exited_at
 
 
-@excuse("guides/jobs.md#how-a-job-ends", "300 s")
+@excuse("guides/jobs.md#how-a-job-ends")
 def others_worked_much_longer(history: History, name: str) -> bool:
+    """A node may exit with 0 while others still work, if it has waited 300 s for them. PyTorch's exit barrier ends
+    after the same time.
+    """
     return history.nodes[name].exited_at - _began_to_wait_at(history, name) >= limits.EXIT_BARRIER_TIMEOUT_S
 
 
-@excuse("guides/jobs.md#how-a-job-ends", "outcome is unknown")
+@excuse("guides/jobs.md#how-a-job-ends")
 def finished_node_lost_the_store(history: History, name: str) -> bool:
+    """A finished node may exit with 0 if it cannot reach the store for 10 s, because it cannot learn the outcome. It
+    warns of that.
+    """
     start, end = _began_to_wait_at(history, name), history.nodes[name].exited_at
     outage_s = sum(incident.fault.seconds for incident in history.faults_between(start, end))
     return end - start >= limits.STORE_GRACE_S and (outage_s >= limits.STORE_GRACE_S or bool(history.store_losses()))

@@ -1,4 +1,4 @@
-"""The policies about what sets one node apart: its own options, and what its workers do when the round ends."""
+"""The promises about what sets one node apart: its own options, and what its workers do when the round ends."""
 
 from __future__ import annotations
 
@@ -61,8 +61,9 @@ def saves(history: History) -> list[Activity]:
     return _activities(history, None)
 
 
-@excuse("guides/jobs.md#when-a-node-joins-during-a-save", "cuts a save short")
+@excuse("guides/jobs.md#when-a-node-joins-during-a-save")
 def fault_cut_the_save(history: History, save: Activity) -> bool:
+    """A save may be cut short if a fault strikes around that time, because only a newcomer waits for a save."""
     return any(fault.kind is not FaultKind.SAVE for _, fault in history.faults_affecting(save.began_at, save.ends_at))
 
 
@@ -82,15 +83,21 @@ def last_activities(history: History) -> list[Activity]:
     return _activities(history, Habit.HANDLER, Habit.CLEAN_UP, Habit.BUSY_CHILD)
 
 
-@excuse("guides/workers.md#other-processes", "paused for too long")
+@excuse("guides/workers.md#other-processes")
 def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
+    """A worker's last work may be cut short if its agent has died, or if faults took half of ``--shutdown-timeout``.
+    The guard then kills the workers, or their time has run out.
+    """
     node, faults = activity.worker.node, history.faults_between(activity.worker.started_at, activity.ends_at)
     is_dead = any(fault.node == node and fault.kind in DEATHS for _, fault in faults)
     return is_dead or sum(fault.seconds for _, fault in faults) >= limits.SHUTDOWN_TIMEOUT_S / 2
 
 
-@excuse("guides/workers.md#stopping", "signal that an agent has received")
+@excuse("guides/workers.md#stopping")
 def signal_was_passed_on(history: History, activity: Activity) -> bool:
+    """A clean-up may be cut short if the worker's own agent was told to leave, because the agent passes its signal on
+    at once.
+    """
     return activity.habit is Habit.CLEAN_UP and history.nodes[activity.worker.node].lost_at <= activity.ends_at
 
 

@@ -1,4 +1,4 @@
-"""The policies that hold the time limits of the manual from both sides: a job acts neither earlier nor much later."""
+"""The promises that hold the time limits of the manual from both sides: a job acts neither earlier nor much later."""
 
 from __future__ import annotations
 
@@ -48,8 +48,11 @@ def silent_members(history: History) -> Iterator[Reaction]:
             yield silence
 
 
-@excuse("guides/jobs.md#ranks", "join again")
+@excuse("guides/jobs.md#ranks")
 def node_was_left_over(history: History, reaction: Reaction) -> bool:
+    """The reaction may come at another time if ``node_unit`` leaves a node over, because the members may be joining
+    again for that node when the fault strikes.
+    """
     return history.has_bench(reaction.before)
 
 

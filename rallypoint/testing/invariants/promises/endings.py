@@ -1,29 +1,25 @@
-"""The policies that say when a node may exit, and when it must."""
+"""The promises that say when a node may exit, and when it must."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind, Outcome, Worker
 from rallypoint.testing.invariants import limits
 from rallypoint.testing.invariants.definition import Promises, excuse
-from rallypoint.testing.invariants.history import DEATHS, FAILURES, FATAL_FAULTS, Group, History, end_of, simulated
+from rallypoint.testing.invariants.history import FAILURES, FATAL_FAULTS, History, end_of, simulated
 from rallypoint.testing.invariants.log_lines import Says
 from rallypoint.testing.invariants.situations import (
     children_of,
-    next_event,
-    reactions,
     successes,
-    undisturbed_successes,
 )
 
 ENDINGS = Promises()
 PARTITIONS = frozenset({FaultKind.ISOLATE, FaultKind.CUT_PEER, FaultKind.CUT_INBOUND, FaultKind.REJECT})
 
 
-def _lifetimes(history: History, name: str) -> list[tuple[float, float]]:
+def lifetimes(history: History, name: str) -> list[tuple[float, float]]:
     """Return when each worker of this node, and each process that one has left behind, began and ended."""
     workers = [(worker.started_at, end_of(worker)) for worker in history.workers_of(name)]
     children = children_of(history, name) if simulated(history) else []
@@ -49,47 +45,66 @@ def _lacks_a_restart(history: History, name: str) -> bool:
     return is_last_try and not _has_finished_without_a_loss(history, name)
 
 
-@excuse("guides/jobs.md#failures-and-restarts", "no restart left")
+@excuse("guides/jobs.md#failures-and-restarts")
 def restarts_were_used_up(history: History, name: str) -> bool:
+    """A healthy node may fail once the job has had more failures than ``--max-restarts`` allows, because the whole job
+    then fails.
+    """
     return history.count_failures() > history.cluster.job.max_restarts
 
 
-@excuse("guides/jobs.md#failures-that-no-restart-can-cure", "fails the whole job")
+@excuse("guides/jobs.md#failures-that-no-restart-can-cure")
 def exit_code_was_fatal(history: History, name: str) -> bool:
+    """A healthy node may fail after a worker has exited with one of ``fatal_exit_codes``, because that fails the whole
+    job.
+    """
     return any(history.is_fatal_exit(incident.fault) for incident in history.incidents)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "ends the job")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def store_host_was_terminated(history: History, name: str) -> bool:
+    """A healthy node may fail after the store's host got SIGTERM, because the job's state ends with that agent."""
     return any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
 
 
-@excuse("guides/jobs.md#addresses-and-ports", "never reached")
+@excuse("guides/jobs.md#addresses-and-ports")
 def rank_0_was_never_reached(history: History, name: str) -> bool:
+    """A node that has never trained may give up after partitions of 20 s, because it takes ``MASTER_ADDR`` for
+    unreachable. The others go on without it.
+    """
     partitions = [incident for incident in history.faults_of(PARTITIONS) if incident.end >= history.calm_at]
     if sum(incident.fault.seconds for incident in partitions) < limits.UNREACHABLE_ADDRESS_S:
         return False
     return not set(own_exits(history)) <= {member for group in history.groups for member in group.nodes}
 
 
-@excuse("guides/jobs.md#how-a-job-ends", "finished its part")
+@excuse("guides/jobs.md#how-a-job-ends")
 def machine_had_finished_its_part(history: History, name: str) -> bool:
+    """A node may fail if it starts on a machine whose workers had already finished, because it then counts as a
+    different job with the same id.
+    """
     node = history.nodes[name]
     finished = (worker for worker in history.cluster.workers() if worker.outcome is Outcome.FINISHED)
     earlier = (worker.node for worker in finished if end_of(worker) <= node.started_at)
     return any(history.nodes[other].machine == node.machine for other in earlier)
 
 
-@excuse("guides/jobs.md#how-a-job-ends", "times out")
+@excuse("guides/jobs.md#how-a-job-ends")
 def join_timeout_passed(history: History, name: str) -> bool:
+    """A node may fail if the job has not trained undisturbed for ``join_timeout``, because no node waits longer for a
+    round.
+    """
     exited_at = history.nodes[name].exited_at
     troubles = [incident.time for incident in history.incidents if incident.time >= history.calm_at]
     waited_s = exited_at - (min(troubles, default=exited_at) if history.calm_at else 0)
     return waited_s >= history.option("join_timeout", 900) and not _has_finished_without_a_loss(history, name)
 
 
-@excuse("guides/jobs.md#when-too-few-nodes-remain", "restart is left")
+@excuse("guides/jobs.md#when-too-few-nodes-remain")
 def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
+    """A healthy node may fail if a loss leaves fewer than MIN nodes and no restart is left, because the job then waits
+    for no replacement.
+    """
     for loss in history.faults_of(FATAL_FAULTS):
         known = set(history.healthy_nodes(loss.time - limits.REGISTRATION_S))
         known |= {member for group in history.rounds if group.started_at <= loss.time for member in group.nodes}
@@ -98,16 +113,22 @@ def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
     return False
 
 
-@excuse("guides/jobs.md#when-the-store-is-unreachable", "no restart left")
+@excuse("guides/jobs.md#when-the-store-is-unreachable")
 def outage_and_no_restart(history: History, name: str) -> bool:
+    """With no restart left, a node may fail if the store is lost or its workers fail during an outage. Without a roll
+    call, it cannot tell a lost peer from a failure.
+    """
     has_lost_peer = any(worker.outcome is Outcome.LOST_PEER for worker in history.cluster.workers())
     has_failed = has_lost_peer or "hang_timeout" in history.cluster.job.conf
     has_failed_in_outage = has_failed and any(incident.fault.seconds for incident in history.incidents)
     return (has_failed_in_outage or bool(history.store_losses())) and _lacks_a_restart(history, name)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "misses the outcome")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def store_ended_before_it_was_read(history: History, name: str) -> bool:
+    """A node may miss the outcome if it is new, disturbed or still stopping when the store's host exits. The outcome
+    ends with the store, so the node fails after ``join_timeout``.
+    """
     if _has_finished_last_round(history, name):
         return False
     hosts = [(other, node) for other, node in history.nodes.items() if history.hosts_store(other)]
@@ -116,7 +137,7 @@ def store_ended_before_it_was_read(history: History, name: str) -> bool:
         return False
     is_new = history.nodes[name].started_at > min(history.calm_at, history.finishing_since) - limits.REGISTRATION_S
     is_outsider = any(name not in last.nodes for last in history.rounds[-1:])
-    is_stopping = is_outsider and any(end > history.finishing_since for _, end in _lifetimes(history, name))
+    is_stopping = is_outsider and any(end > history.finishing_since for _, end in lifetimes(history, name))
     recently = history.calm_at - history.heartbeat_timeout_s
     was_store_down = any(node.started_at > recently for other, node in hosts[1:] if other != name)
     return is_new or is_stopping or was_store_down or bool(history.faults_between(recently, math.inf))
@@ -163,8 +184,11 @@ def _was_cut_off(history: History, name: str, time: float) -> bool:
     return False
 
 
-@excuse("guides/jobs.md#when-the-store-is-unreachable", "gives up")
+@excuse("guides/jobs.md#when-the-store-is-unreachable")
 def only_cut_off_nodes_exited(history: History, name: str) -> bool:
+    """Nodes may go on if only nodes without access to the store have exited. Those gave up alone, so the job is not
+    over.
+    """
     if not (exited := own_exits(history)) or successes(history):
         return False
     for last in history.rounds[-1:]:
@@ -175,8 +199,11 @@ def only_cut_off_nodes_exited(history: History, name: str) -> bool:
     return all(_was_cut_off(history, other, history.nodes[other].exited_at) for other in exited)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "next job")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def node_hosts_the_next_job(history: History, name: str) -> bool:
+    """A node may stay if it has started on the store's machine and the job has ended. It has a new, empty store, and
+    waits there for the nodes of a next job.
+    """
     return history.nodes[name].machine != name and history.has_ended and history.hosts_store(name)
 
 
@@ -224,53 +251,6 @@ def job_ends(history: History, name: str) -> Iterator[str]:
     """All nodes exit when the job is over."""
     if history.nodes[name].exit_code is None:
         yield f"{name} still runs after {_ending_s(history):.0f} s"
-
-
-class DueExit(NamedTuple):
-    name: str
-    last_group: Group
-    since: float
-    deadline: float
-
-
-def undisturbed_ends(history: History) -> Iterator[DueExit]:
-    """The workers have finished, or one has failed with no restart left, and no node was about to join."""
-    ends = [
-        (group, group.ended_at, group.gone_at, next_event(history, group.ended_at))
-        for group in undisturbed_successes(history)
-    ]
-    for incident, before, _, until, _ in reactions(history, FaultKind.FAIL_WORKER):
-        if before.number(FAILURES) >= history.cluster.job.max_restarts or history.is_fatal_exit(incident.fault):
-            waits_s = limits.PROMPT_RECOVERY_S + limits.TRACEBACK_WAIT_S + history.slowest_restart_s
-            ends.append((before, incident.time, incident.time + waits_s, until))
-    for group, since, stopped_at, until in ends:
-        names = history.healthy_nodes(since)
-        are_known = set(names) <= {*group.nodes, *history.healthy_nodes(since - limits.REGISTRATION_S)}
-        if are_known and history.round_size(len(names)) <= len(group.nodes):
-            for name in names:
-                deadline = stopped_at + limits.PROMPT_EXIT_S + _linger_s(history, name, since)
-                if deadline < until or history.nodes[name].exited_at <= until:
-                    yield DueExit(name, group, since, deadline)
-
-
-def _linger_s(history: History, name: str, time: float) -> float:
-    """Nobody probes a node that dies between two rounds, so the store's host takes its heartbeat for a sign of life."""
-    recent = history.faults_between(time - history.heartbeat_timeout_s, time)
-    is_unnoticed = any(each.fault.kind in DEATHS and not history.groups_struck_at(each.time) for each in recent)
-    return limits.STORE_LINGER_S if is_unnoticed and history.hosts_store(name) else 0
-
-
-@excuse("guides/workers.md#stopping", "--shutdown-timeout")
-def older_workers_were_stopping(history: History, due: DueExit) -> bool:
-    is_outsider = due.name not in due.last_group.nodes
-    return is_outsider and any(start < due.since < end for start, end in _lifetimes(history, due.name))
-
-
-@ENDINGS.add("EndsPromptly", undisturbed_ends, unless=[older_workers_were_stopping], when=simulated)
-def job_ends_promptly(history: History, due: DueExit) -> Iterator[str]:
-    """An undisturbed job ends within seconds."""
-    if history.nodes[due.name].is_healthy_at(due.deadline):
-        yield f"{due.name} still runs {due.deadline - due.since:.1f} s after the job began to end"
 
 
 def late_nodes(history: History) -> Iterator[str]:

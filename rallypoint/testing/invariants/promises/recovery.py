@@ -1,4 +1,4 @@
-"""The policies that say when a job may restart, and how soon it trains again, whatever faults come together."""
+"""The promises that say when a job may restart, and how soon it trains again, whatever faults come together."""
 
 from __future__ import annotations
 
@@ -72,38 +72,51 @@ def _silence(history: History, training: Training) -> Fault | None:
     return None
 
 
-@excuse("guides/jobs.md#how-a-job-behaves", "joins")
+@excuse("guides/jobs.md#how-a-job-behaves")
 def job_could_grow(history: History, training: Training) -> bool:
+    """Workers may be stopped if the job has room for a further node, because admitting it takes a new round."""
     lost = (fault.node for _, fault in training.incidents if fault.kind in FATAL_FAULTS)
     candidates = {*training.group.nodes, *history.healthy_nodes(training.until), *lost}
     return history.round_size(len(candidates)) > len(training.group.nodes)
 
 
-@excuse("guides/jobs.md#how-a-job-behaves", "is lost")
+@excuse("guides/jobs.md#how-a-job-behaves")
 def member_was_lost(history: History, training: Training) -> bool:
+    """Workers may be stopped after a member or the store's host was killed, terminated or found unhealthy, because the
+    round lacks that node.
+    """
     return _has_kind(training.own, *FATAL_FAULTS)
 
 
-@excuse("guides/jobs.md#how-a-job-behaves", "a worker fails")
+@excuse("guides/jobs.md#how-a-job-behaves")
 def worker_failed(history: History, training: Training) -> bool:
+    """Workers may be stopped after one of them has failed or hung, because all workers restart together."""
     started_at = min(worker.started_at for worker in training.group.workers)
     return _has_kind((incident for incident in training.incidents if incident.end >= started_at), *WORKER_FAULTS)
 
 
-@excuse("guides/jobs.md#when-the-store-is-unreachable", "add up")
+@excuse("guides/jobs.md#when-the-store-is-unreachable")
 def outages_added_up(history: History, training: Training) -> bool:
+    """Workers may be stopped after several lasting faults in close succession, because the agent counts them as one
+    longer outage.
+    """
     outages = {(time, fault.kind, fault.seconds) for time, fault in training.lasting}
     return len(outages) > 1 and not _is_one_hang_of_host(history, training.lasting)
 
 
-@excuse("guides/jobs.md#ranks", "slow store")
+@excuse("guides/jobs.md#ranks")
 def members_joined_again_on_a_slow_store(history: History, training: Training) -> bool:
+    """Workers may be stopped if the store is slow while ``node_unit`` leaves a node over. The members join again for
+    that node, and one of them may be too late.
+    """
     return _has_kind(training.lasting, FaultKind.STORE_SLOW) and history.has_bench(training.group)
 
 
-@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "no answer")
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def member_was_refused_and_silent(history: History, training: Training) -> bool:
-    """A firewall refuses all its connections, or its liveness connection while it cannot answer through the store."""
+    """A member may count as lost if a firewall refuses all its connections, or its liveness connection while it cannot
+    answer through the store. It then looks like a killed agent.
+    """
     refusals = [each for each in training.lasting if each.fault.kind is FaultKind.REJECT_LIVENESS]
     return _has_kind(training.lasting, FaultKind.REJECT) or any(
         other.fault.node in ("", refusal.fault.node, history.cluster.store_node)
@@ -113,14 +126,20 @@ def member_was_refused_and_silent(history: History, training: Training) -> bool:
     )
 
 
-@excuse("guides/jobs.md#when-the-store-is-unreachable", "outage_timeout")
+@excuse("guides/jobs.md#when-the-store-is-unreachable")
 def outage_was_long(history: History, training: Training) -> bool:
+    """Workers may be stopped if a fault lasts nearly as long as the grace period or ``outage_timeout``, because these
+    limit how long workers go on.
+    """
     limit_s = min(limits.GRACE_S, history.outage_timeout_s) - 2 * history.heartbeat_timeout_s
     return (fault := _silence(history, training)) is not None and fault.seconds > limit_s
 
 
-@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def silent_member_could_be_spared(history: History, training: Training) -> bool:
+    """Workers may be stopped if a member is paused or cut off and MIN nodes remain without it. The others cannot tell
+    it from a dead node, and need not wait for it.
+    """
     fault, members = _silence(history, training), training.group.nodes.keys()
     if fault is None or fault.kind in STORE_OUTAGES or _is_one_hang_of_host(history, training.lasting):
         return False
@@ -173,13 +192,19 @@ def trainings_without_a_loss(history: History) -> list[Training]:
     return [training for training in found if not _has_kind(training.incidents, *FATAL_FAULTS, *WORKER_FAULTS)]
 
 
-@excuse("guides/jobs.md#ranks", "join again")
+@excuse("guides/jobs.md#ranks")
 def members_joined_again(history: History, training: Training) -> bool:
+    """Members may lose sight of each other, and send more requests, if ``node_unit`` leaves a node over. They join
+    again for that node while their workers go on.
+    """
     return history.has_bench(training.group)
 
 
-@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def node_was_silent(history: History, training: Training) -> bool:
+    """A member may count as lost if faults last long enough to cost a heartbeat, because the others cannot tell it from
+    a dead node.
+    """
     incidents = training.incidents
     is_long = sum(incident.fault.seconds for incident in incidents) > history.heartbeat_timeout_s / 5
     return _has_kind(incidents, FaultKind.REJECT) or (is_long and not _is_one_hang_of_host(history, incidents))
@@ -211,29 +236,39 @@ def survivors(history: History) -> Iterator[Survivor]:
         yield from (Survivor(name, before, after, names) for name in sorted(names))
 
 
-@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def nodes_were_held_up(history: History, member: Survivor) -> bool:
+    """A member may miss the next round after a lasting fault, because the others cannot tell it from a dead node."""
     incidents = history.faults_affecting(member.before.started_at, member.after.started_at)
     return any(incident.fault.seconds for incident in incidents)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "knows no members")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def empty_store_knew_no_members(history: History, member: Survivor) -> bool:
+    """A member may miss the next round after the store was lost, if that round is full or its last call is short. The
+    new store does not know whom to wait for.
+    """
     is_full = len(member.after.nodes) == history.cluster.job.max_nodes
     is_hasty = is_full or history.last_call_s < limits.SHUTDOWN_TIMEOUT_S
     return is_hasty and any(member.before.started_at <= loss.time for loss in history.store_losses())
 
 
-@excuse("guides/jobs.md#ranks", "node_unit")
+@excuse("guides/jobs.md#ranks")
 def unit_was_incomplete(history: History, member: Survivor) -> bool:
+    """A member may become a standby if the remaining members do not fill whole units, because a round's size is a
+    multiple of ``node_unit``.
+    """
     _, before, after, staying = member
     has_no_room = after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying))
     return has_no_room and not staying <= after.nodes.keys()
 
 
-@excuse("guides/jobs.md#who-enters-the-next-round", "several nodes arrive")
+@excuse("guides/jobs.md#who-enters-the-next-round")
 def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool:
-    """Standbys register anew for each round, so they also come late for one that breaks while it starts."""
+    """A member may be displaced if a place is vacant and new nodes arrive during the restart, because the rendezvous
+    admits whoever comes first. Standbys register anew for each round, so they also count as new if a round breaks while
+    it starts.
+    """
     _, before, after, staying = member
     late = {name for name in after.nodes if history.nodes[name].started_at > before.ended_at - limits.REGISTRATION_S}
     if after.number(ROUND) > before.number(ROUND) + 1:
@@ -242,8 +277,11 @@ def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool
     return is_full and bool(late - staying) and bool(history.faults_between(before.started_at, after.started_at))
 
 
-@excuse("guides/jobs.md#failures-and-restarts", "two rounds in a row")
+@excuse("guides/jobs.md#failures-and-restarts")
 def member_failed_twice(history: History, member: Survivor) -> bool:
+    """A member may be left out after its workers have failed twice, because it then gives its place to a standby. A
+    hang on any node counts, since its evidence may blame the wrong node.
+    """
     failures = sum(incident.fault.node == member.name for incident in history.faults_of(WORKER_FAULTS))
     hangs = len(history.faults_of({FaultKind.HANG_WORKER}))  # The evidence of a hang may blame the wrong node.
     return failures > 0 and failures + hangs > 1
@@ -276,66 +314,16 @@ class Recovery(NamedTuple):
         return ", ".join(f"{fault.kind.value} {fault.node}".rstrip() for _, fault in self.incidents)
 
 
-def _has_recovered(history: History, recovery: Recovery) -> bool:
+def has_recovered(history: History, recovery: Recovery) -> bool:
     _, start, end = recovery
     return any(start < group.connected_at <= end or group.trains_at(end) for group in history.groups)
 
 
-def sudden_faults(history: History) -> Iterator[Recovery]:
-    """Faults without a duration have struck a job that trained, and no node has just come."""
-    episode: list[Incident] = []
-    for index, incident in enumerate([] if history.has_ended else history.incidents):
-        if all(incident.time > earlier.end + history.aftermath_s for earlier in episode):
-            episode = []
-        episode.append(incident)
-        if any(fault.seconds for _, fault in episode) or not (struck := history.groups_struck_at(episode[0].time)):
-            continue
-        recovery = Recovery(tuple(episode), incident.time, incident.time + _recovery_s(history, episode))
-        ends = (later.time for later in history.incidents[index + 1 :])
-        until = min(history.cluster.now, history.finishing_since, *ends)
-        is_back = any(incident.time < group.connected_at <= until for group in history.groups)
-        newcomers = {name for name, node in history.nodes.items() if node.started_at > episode[0].time - 2}
-        if (is_back or recovery.deadline < until) and newcomers <= struck[-1].nodes.keys():
-            yield recovery
-
-
-def _recovery_s(history: History, episode: Sequence[Incident]) -> float:
-    """A process that ends is noticed at once, and a silent machine by its heartbeat."""
-    seconds = limits.PROMPT_RECOVERY_S + history.slowest_restart_s
-    if len(episode) > 1:
-        seconds += 2 * history.heartbeat_timeout_s
-    elif _has_kind(episode, FaultKind.POWER_OFF):
-        seconds += history.heartbeat_timeout_s
-    if history.option("node_unit", 1) > 1:  # A node that was left over is a stranger to the last call.
-        seconds += limits.DOUBT_TIMEOUT_S
-    return seconds
-
-
-@excuse("guides/jobs.md#when-too-few-nodes-remain", "MIN")
+@excuse("guides/jobs.md#when-too-few-nodes-remain")
 def too_few_nodes_remained(history: History, recovery: Recovery) -> bool:
+    """A job need not recover while fewer than MIN nodes can take part, because no round is that small."""
     silent = {fault.node for _, fault in recovery.incidents if fault.seconds}
     return len(set(history.healthy_nodes(recovery.deadline)) - silent) < history.cluster.job.min_nodes
-
-
-@excuse("guides/jobs.md#one-round-at-a-time", "no member")
-def no_member_remained(history: History, recovery: Recovery) -> bool:
-    members = history.groups_struck_at(recovery.incidents[0].time)[-1].nodes
-    return members.keys().isdisjoint(history.healthy_nodes(recovery.deadline))
-
-
-@excuse("guides/jobs.md#one-round-at-a-time", "single port")
-def lost_worker_may_have_the_port(history: History, recovery: Recovery) -> bool:
-    return history.has_one_port and any(death.time <= recovery.deadline for death in history.faults_of(DEATHS))
-
-
-REASONS_TO_WAIT = store_was_lost, too_few_nodes_remained, no_member_remained, lost_worker_may_have_the_port
-
-
-@TIMING.add("RecoversPromptly", sudden_faults, unless=REASONS_TO_WAIT, when=simulated)
-def recovery_is_prompt(history: History, recovery: Recovery) -> Iterator[str]:
-    """Training resumes seconds after a failure or loss is noticed."""
-    if not _has_recovered(history, recovery):
-        yield f"no group trains {recovery.deadline - recovery.since:.0f} s after {recovery}"
 
 
 def long_faults(history: History) -> Iterator[Recovery]:
@@ -350,9 +338,11 @@ def long_faults(history: History) -> Iterator[Recovery]:
             yield Recovery((incident,), since, deadline)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "more than three nodes")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def slow_host_was_crowded(history: History, recovery: Recovery) -> bool:
-    """Nodes can keep each other from writing, or miss the round that has the only port."""
+    """A job may wait for a slow TCPStore if it has more than three nodes or a single port. The nodes can keep each
+    other from writing, or miss the round that has the port.
+    """
     is_slow_host = _has_kind(recovery.incidents, FaultKind.STORE_SLOW) and history.cluster.store_node is not None
     return is_slow_host and (len(history.healthy_nodes(recovery.incidents[0].end)) > 3 or history.has_one_port)
 
@@ -363,5 +353,5 @@ REASONS_TO_BLOCK = store_was_lost, too_few_nodes_remained, slow_host_was_crowded
 @TIMING.add("LastingFaultsBlockNobody", long_faults, unless=REASONS_TO_BLOCK, when=simulated)
 def lasting_faults_block_nobody(history: History, recovery: Recovery) -> Iterator[str]:
     """A job recovers despite a slow store or stuck node."""
-    if not _has_recovered(history, recovery):
+    if not has_recovered(history, recovery):
         yield f"no group trains for {recovery.deadline - recovery.since:.0f} s during {recovery}"

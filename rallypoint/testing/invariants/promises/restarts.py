@@ -1,4 +1,4 @@
-"""The policies that say what a restart uses up, and what the next round looks like."""
+"""The promises that say what a restart uses up, and what the next round looks like."""
 
 from __future__ import annotations
 
@@ -22,10 +22,8 @@ from rallypoint.testing.invariants.situations import (
     Restart,
     changes,
     complete_rounds,
-    job_has_one_port,
     reactions,
     restarts,
-    store_was_lost,
 )
 
 RESTART_POLICIES = Promises()
@@ -50,9 +48,11 @@ def changes_after_a_failure(history: History) -> list[Change]:
     return [change for change in changes_within_a_job(history) if _has_failed(history, change)]
 
 
-@excuse("guides/jobs.md#failures-and-restarts", "lost three agents")
+@excuse("guides/jobs.md#failures-and-restarts")
 def host_kept_losing_agents(history: History, change: Change) -> bool:
-    """An agent that got a signal can count as lost only if something else disturbed its departure."""
+    """A return may use up a restart once a machine has lost three agents, so that a broken machine cannot restart the
+    job forever. An agent that got a signal counts only if something else disturbed its departure.
+    """
     departures = [each.incident for each in reactions(history, FaultKind.TERMINATE) if _was_announced(history, each)]
     losses = [each for each in history.faults_of(FATAL_FAULTS) if each not in departures]
     return max(Counter(history.nodes[fault.node].machine for _, fault in losses).values(), default=0) >= 3
@@ -63,11 +63,10 @@ def _was_announced(history: History, departure: Reaction) -> bool:
     return has_exited and not history.has_bench(departure.before)
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "their restart count rises")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def member_restored_a_lost_count(history: History, change: Change) -> bool:
-    """The earlier round has begun on an empty store, without a member that knew the count.
-
-    That count includes a failure that has ended the member's last round just before the store was lost.
+    """The count may rise when a former member returns to a round that began on an empty store, because only that member
+    knew it. It includes a failure that ended the member's last round just before the store was lost.
     """
     lost_at = max((loss.time for loss in history.store_losses() if loss.time < change.before.started_at), default=0)
     returned = change.after.nodes.keys() - change.before.nodes.keys()
@@ -109,13 +108,6 @@ def hang_uses_a_restart(history: History, restart: Restart) -> Iterator[str]:
     """A hang uses up a restart."""
     if restart.after.number(FAILURES) <= restart.before.number(FAILURES):
         yield f"a worker of {restart.before} has hung, and {restart.after} has used up no further restart"
-
-
-@RESTART_POLICIES.add("NoRoundIsWasted", restarts, [store_was_lost, job_has_one_port], simulated, once=True)
-def no_round_is_wasted(history: History, restart: Restart) -> Iterator[str]:
-    """One fault takes one new round."""
-    if not restart.after.follows(restart.before):
-        yield f"{restart.before} became {restart.after} after a single {restart.incident.fault.kind.value}"
 
 
 @RESTART_POLICIES.add("RanksFollowNodes", complete_rounds, when=simulated, once=True)

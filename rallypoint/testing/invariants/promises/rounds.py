@@ -43,9 +43,11 @@ def chances_to_grow(history: History) -> Iterator[float]:
                 yield quiet_s
 
 
-@excuse("guides/jobs.md#when-the-store-is-unreachable", "gives up after 10 s")
+@excuse("guides/jobs.md#when-the-store-is-unreachable")
 def host_gave_up_and_only_hosts(history: History, quiet_s: float) -> bool:
-    """Its agent still runs, and all other nodes that fit train."""
+    """A job need not admit the store's host once that node has given up with no restart left. Its agent still runs only
+    to serve the store.
+    """
     has_given_up = {line.node for line in history.log.find(Says.ONLY_HOSTS)}
     others = set(history.healthy_nodes()) - has_given_up
     is_full = len(history.cluster.training_nodes()) == history.round_size(len(others))
@@ -109,8 +111,11 @@ def _knows_no_round_since(history: History, group: Group, since: float, others: 
     return bool(losses) and not any(since <= worker.started_at < losses[-1] for worker in own)
 
 
-@excuse("guides/jobs.md#one-round-at-a-time", "keeps its data")
+@excuse("guides/jobs.md#one-round-at-a-time")
 def no_member_survived_the_store(history: History, change: Change) -> bool:
+    """Two rounds may overlap if the store has lost its data and no node of the later round was a member before. Nothing
+    then tells them of the earlier round.
+    """
     return _knows_no_round_since(history, change.after, 0)
 
 
@@ -136,8 +141,11 @@ def counted_changes(history: History) -> list[Change]:
     return firsts + [change for change in changes(history) if change.after.counts_failures]
 
 
-@excuse("guides/jobs.md#failures-and-restarts", "all nodes are replaced")
+@excuse("guides/jobs.md#failures-and-restarts")
 def all_nodes_were_replaced(history: History, change: Change) -> bool:
+    """The count may begin anew if no node of the last round remains and a node has started since the first fault. The
+    new nodes cannot be told from a new job.
+    """
     are_all_new = not change.before.nodes.keys() & change.after.nodes.keys()
     return are_all_new and any(history.first_fault_at <= start < change.after.started_at for start in history.starts)
 
@@ -167,9 +175,11 @@ def direct_changes(history: History) -> list[Change]:
     return [each for each in changes(history) if each.after.follows(each.before) or not each.after.number(ROUND)]
 
 
-@excuse("guides/jobs.md#the-node-that-hosts-the-store", "further fault")
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def fault_followed_an_empty_store(history: History, change: Change) -> bool:
-    """New nodes may have filled a round, which the fault has ended before any worker started."""
+    """Ranks may change if a further fault strikes after the store has come back empty. New nodes may have filled a
+    round that the fault ended before any worker started.
+    """
     relaunches = (time for time in history.store_relaunches() if change.before.started_at < time)
     return any(history.faults_between(time, change.after.started_at) for time in relaunches)
 
@@ -192,9 +202,11 @@ def pairs_of_rounds(history: History) -> list[Change]:
     return [Change(*pair) for pair in combinations_with_replacement(history.rounds, 2)]
 
 
-@excuse("guides/jobs.md#one-round-at-a-time", "keeps its data")
+@excuse("guides/jobs.md#one-round-at-a-time")
 def round_was_lost_with_the_store(history: History, change: Change) -> bool:
-    """The members of a round that knew nothing of the earlier one cannot tell their next rounds of it, either."""
+    """A port may be used again if the store has lost its data and no member knew of the earlier round. Such members
+    cannot tell their later rounds of that port, either.
+    """
     earlier, later = change
     since = earlier.workers[0].started_at
     rounds = (group for group in history.rounds if group is later or since < group.started_at < later.started_at)

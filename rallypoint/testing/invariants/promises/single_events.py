@@ -1,11 +1,10 @@
-"""The policies that say exactly how a job reacts to one event while nothing else happens to it."""
+"""The promises that say exactly how a job reacts to one event while nothing else happens to it."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind, Outcome
 from rallypoint.testing.invariants import limits
@@ -26,8 +25,6 @@ from rallypoint.testing.invariants.situations import (
     Restart,
     children_of,
     complete_rounds,
-    is_undisturbed,
-    next_event,
     reactions,
     restarts,
     store_was_lost,
@@ -176,38 +173,6 @@ def first_round_is_in_order(history: History, first: Group) -> Iterator[str]:
     waited_s = first.started_at - starts[min(job.min_nodes, len(starts)) - 1]
     if len(starts) < job.max_nodes and waited_s < history.last_call_s:
         yield f"{first} has started {waited_s:.1f} s after enough nodes were there, before the end of the last call"
-
-
-class Arrival(NamedTuple):
-    time: float
-    round_size: int
-    deadline: float
-
-
-def undisturbed_arrivals(history: History) -> Iterator[Arrival]:
-    job, times = history.cluster.job, set(history.starts)
-    for time in () if history.has_ended else times:
-        size = history.round_size(len(present := history.healthy_nodes(time)))
-        is_running = any(group.trains_at(time) for group in history.groups)
-        deadline = time + limits.PROMPT_RECOVERY_S + history.slowest_restart_s
-        if not is_running and (size < job.max_nodes or len(times) > 1):
-            deadline += history.last_call_s + history.slowest_restart_s
-        if is_running and job.backend == "rallypoint-etcd-v2":  # Its polls leave no room for the watch for a save.
-            deadline += limits.SAVE_WATCH_S
-        if is_running and history.option("node_unit", 1) > 1:  # The members may be regrouping for an earlier node.
-            deadline += limits.DOUBT_TIMEOUT_S
-        if size >= job.min_nodes and time < history.finishing_since and deadline < next_event(history, time):
-            is_alone = is_undisturbed(history, time) if is_running else not history.faults_between(0, time)
-            if is_alone and history.healthy_nodes(deadline) == present:
-                yield Arrival(time, size, deadline)
-
-
-@REACTIONS.add("StartsPromptly", undisturbed_arrivals, when=simulated, once=True)
-def new_nodes_train_promptly(history: History, arrival: Arrival) -> Iterator[str]:
-    """New nodes wait for nothing but the last call."""
-    time, size, deadline = arrival
-    if [len(group.nodes) for group in history.groups if group.trains_at(deadline)] != [size]:
-        yield f"no group of {size} nodes trains {deadline - time:g} s after they were all started"
 
 
 def _lifetime_s(history: History, outage: Incident) -> float:

@@ -1,4 +1,4 @@
-"""The policies that limit what a job costs: time, requests, processor and keys. They need the simulation's counters.
+"""The checks that limit what a job costs: time, requests, processor and keys. They need the simulation's counters.
 
 The manual promises none of these numbers. Each lies a little above the most that a correct job of a few nodes needs, so
 that a needless wait, poll or key does not go unnoticed.
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.invariants.definition import Promises
+from rallypoint.testing.invariants.definition import RegressionChecks
 from rallypoint.testing.invariants.history import Group, History, simulated_to_its_end
 from rallypoint.testing.invariants.limits import SIGNAL_SETTLE_S
 from rallypoint.testing.invariants.promises.recovery import Training, members_joined_again
@@ -28,7 +28,7 @@ from rallypoint.testing.invariants.situations import (
 )
 from rallypoint.testing.simulation import SimulatedCluster
 
-COST_POLICIES = Promises()
+COST_POLICIES = RegressionChecks()
 FEW_NODES = 8
 MAX_REQUESTS_PER_SECOND = 600
 ROLL_CALL_REQUESTS_PER_SECOND = 45

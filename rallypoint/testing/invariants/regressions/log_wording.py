@@ -1,4 +1,4 @@
-"""The policies that say what the log of a job must tell, and what it must not."""
+"""The checks of what the log of a job must tell, and what it must not."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rallypoint.testing.cluster import FaultKind, LogLine, Outcome, Worker
 from rallypoint.testing.invariants import limits
-from rallypoint.testing.invariants.definition import Promises, excuse
+from rallypoint.testing.invariants.definition import RegressionChecks, excuse
 from rallypoint.testing.invariants.history import (
     CUTS_FROM_STORE,
     FAILURES,
@@ -41,7 +41,7 @@ from rallypoint.testing.invariants.situations import (
 )
 from rallypoint.testing.simulation import SimulatedCluster
 
-LOG_POLICIES = Promises()
+LOG_POLICIES = RegressionChecks()
 CAUSES = {
     FaultKind.KILL: Says.HOST_WAS_RESET,
     FaultKind.KILL_AGENT: Says.HOST_WAS_RESET,
@@ -121,8 +121,11 @@ def witnessed_restarts(history: History) -> Iterator[Restart]:
             yield restart
 
 
-@excuse("guides/jobs.md#ranks", "join again")
+@excuse("guides/jobs.md#ranks")
 def node_left_while_it_joined_again(history: History, restart: Restart) -> bool:
+    """The log may name another cause if a node gets a signal while ``node_unit`` leaves a node over. A member that is
+    joining again cannot announce that it leaves.
+    """
     return restart.incident.fault.kind is FaultKind.TERMINATE and history.has_bench(restart.before)
 
 
@@ -176,8 +179,9 @@ def final_errors(history: History) -> list[Statement]:
     return history.log.find(Says.JOB_FAILURE)
 
 
-@excuse("guides/jobs.md#how-a-lost-node-is-noticed", "cut off")
+@excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def node_may_have_looked_lost(history: History, line: Statement) -> bool:
+    """The cause may name a healthy node after a lasting fault, because a node that is paused or cut off looks lost."""
     return any(incident.fault.seconds for incident in history.faults_between(0, line.time))
 
 
