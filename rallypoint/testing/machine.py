@@ -208,7 +208,7 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         with self.cluster:
             if error is None:
                 self.end_job()
-        self._tally.counts = (self._tally + self.run.history.ledger.tally).counts
+        self._tally.add(self.run.history.ledger.tally)
         if currently_in_test_context():
             for incident in self.run.history.incidents:
                 event(f"fault: {incident.fault.kind.value}")
