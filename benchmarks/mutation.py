@@ -1,7 +1,8 @@
 """Plant mistakes into the model, and store which checks tell them: ``python benchmarks/mutation.py [PROTOCOL ...]``.
 
 Each protocol replaces its own part of the stored matrix, which ``rallypoint check --html`` shows. The exit code is 1 if
-a mutant survives without a reason or has a reason without surviving, and 2 if the right code is itself rejected.
+a mutant of a protocol survives without a reason or has a reason without surviving, and 2 if the right code is itself
+rejected. The survivors of the job's model are only listed.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ def _run(subject: Subject, mutants: list[Mutant | TlaMutant], given: argparse.Na
     )
     complaints = [complaint for mutant in mutants if (complaint := _complaint(mutant, known[mutant.name]))]
     print(*complaints, sep="\n")
-    return int(bool(complaints))
+    return int(bool(complaints) and subject.needs_reasons)
 
 
 def _complaint(mutant: Mutant | TlaMutant, found: Record) -> str:

@@ -43,7 +43,7 @@ from rallypoint.live.processes.network import NoNetworkError
 from rallypoint.live.proxies.proxy import FaultProxy
 from rallypoint.spec.sources import tests_checksum
 
-pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic", "job")))
+pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic")))
 
 IN_CI = bool(os.environ.get("CI"))
 TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "ci")

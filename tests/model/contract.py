@@ -1,4 +1,4 @@
-"""A contract: one property of one function or more, and the arguments to try it with. A plant tests a contract."""
+"""Planted bugs, which show that a contract can fail."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ Faulty = Callable[..., Any]
 
 @dataclass(frozen=True)
 class Plant:
-    """A bug in ``owner.name``: ``make(the right function)`` is the wrong one. ``found_by``: contract that tells."""
+    """A bug in ``owner.name``.
+
+    ``make`` returns a buggy version of the function. ``found_by`` names the contract that must detect it.
+    """
 
     owner: Any
     name: str

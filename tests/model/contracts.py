@@ -17,7 +17,7 @@ CONTRACTS = {
     "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
     "etcd3": etcd3_contracts.CONTRACTS,
     "dynamic": dynamic_contracts.CONTRACTS,
-    "job": job.CONTRACTS,
+    "job": contracts_of(job),
     "workers": contracts_of(workers),
 }
 PLANTS = {

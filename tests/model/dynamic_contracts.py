@@ -131,23 +131,21 @@ _places = st.tuples(*[st.integers(ABSENT, SPARE)] * 3)
 CONTRACTS = (
     Contract(
         a_node_is_in_one_place,
-        ("add_participant", "add_waiting", "add_standby"),
         {"places": _places, "node": _three, "low": _few},
     ),
-    Contract(who_leaves_is_forgotten, ("remove_nodes",), {"places": _places, "node": _three, "low": _few}),
-    Contract(ranks_follow_the_names, ("complete_round", "participant_names"), {"places": _places, "size": _three}),
-    Contract(members_are_listed_by_rank, ("members_by_rank",), {"first": _three}),
-    Contract(a_round_ends_with_its_last_participant, ("remove_nodes",), {"size": _few, "gone": _few, "number": _three}),
-    Contract(closing_keeps_the_nodes, ("close_run",), {"places": _places, "has_failed": st.booleans()}),
-    Contract(plain_nodes_are_known_by_their_suffix, ("is_pytorch_node",), {"node": _three}),
-    Contract(a_swap_compares, ("apply", "enabled"), {"seen": _three, "keeps_lost": st.booleans()}),
+    Contract(who_leaves_is_forgotten, {"places": _places, "node": _three, "low": _few}),
+    Contract(ranks_follow_the_names, {"places": _places, "size": _three}),
+    Contract(members_are_listed_by_rank, {"first": _three}),
+    Contract(a_round_ends_with_its_last_participant, {"size": _few, "gone": _few, "number": _three}),
+    Contract(closing_keeps_the_nodes, {"places": _places, "has_failed": st.booleans()}),
+    Contract(plain_nodes_are_known_by_their_suffix, {"node": _three}),
+    Contract(a_swap_compares, {"seen": _three, "keeps_lost": st.booleans()}),
     Contract(
         confirmations_count_in_their_round,
-        ("apply", "enabled", "add_rank"),
         {"confirmed": st.lists(st.tuples(_two, _three), max_size=3), "wanted": st.lists(_three, max_size=2)},
     ),
-    Contract(a_wait_ends_with_news, ("apply", "enabled"), {"published": _two, "seen": _three}),
-    Contract(a_loss_is_never_unlearnt, ("views",), {"silent": st.integers(0, 3), "known": _three}),
+    Contract(a_wait_ends_with_news, {"published": _two, "seen": _three}),
+    Contract(a_loss_is_never_unlearnt, {"silent": st.integers(0, 3), "known": _three}),
 )
 
 _PLACE, _RANKS = "a_node_is_in_one_place", "ranks_follow_the_names"

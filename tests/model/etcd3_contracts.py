@@ -133,22 +133,19 @@ _writes = st.lists(_write, max_size=2)
 _document = {"size": _few, "low": _few, "waiting": _three}
 
 CONTRACTS = (
-    Contract(
-        each_transition_changes_its_own_fields, ("open_round", "freeze", "thaw", "finalise", "set_waiting"), _document
-    ),
-    Contract(documents_survive_their_text, ("render", "parse"), _document, False),
+    Contract(each_transition_changes_its_own_fields, _document),
+    Contract(documents_survive_their_text, _document, symbolic=False),
     Contract(
         only_what_a_leader_writes_is_read,
-        ("parse",),
         {"status": st.integers(0, 3), "members": st.lists(_three, max_size=3), "low": _three, "high": _few},
-        False,
+        symbolic=False,
     ),
-    Contract(a_write_changes_one_key, ("apply",), {"writes": _writes, "write": _write}),
-    Contract(compares_choose_the_branch, ("apply",), {"place": _three, "created": _revision, "modified": _revision}),
-    Contract(a_transaction_is_atomic, ("apply",), {"first": _three, "second": _three, "is_revoked": st.booleans()}),
-    Contract(a_lease_takes_its_keys_along, ("expire", "apply"), {"writes": _writes, "lease": st.integers(0, 1)}),
-    Contract(repeating_a_lease_request_changes_nothing, ("apply",), {"writes": _writes, "revokes": st.booleans()}),
-    Contract(a_watch_waits_for_its_prefix, ("enabled", "apply"), {"writes": _writes, "write": _write}),
+    Contract(a_write_changes_one_key, {"writes": _writes, "write": _write}),
+    Contract(compares_choose_the_branch, {"place": _three, "created": _revision, "modified": _revision}),
+    Contract(a_transaction_is_atomic, {"first": _three, "second": _three, "is_revoked": st.booleans()}),
+    Contract(a_lease_takes_its_keys_along, {"writes": _writes, "lease": st.integers(0, 1)}),
+    Contract(repeating_a_lease_request_changes_nothing, {"writes": _writes, "revokes": st.booleans()}),
+    Contract(a_watch_waits_for_its_prefix, {"writes": _writes, "write": _write}),
 )
 
 _TRANSITIONS = "each_transition_changes_its_own_fields"

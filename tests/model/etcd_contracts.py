@@ -270,38 +270,33 @@ _place = st.integers(0, len(KEYS) - 1)
 _two = st.integers(0, 1)
 
 CONTRACTS = (
-    Contract(swaps_compare, ("apply",), {"held": _two, "prev": _two, "value": _two, "timed": st.booleans()}),
+    Contract(swaps_compare, {"held": _two, "prev": _two, "value": _two, "timed": st.booleans()}),
     Contract(
         index_swaps_compare,
-        ("apply",),
         {"writes": st.integers(0, 2), "index": st.integers(1, 3), "timed": st.booleans()},
     ),
     Contract(
         directories_are_no_files,
-        ("apply", "_apply_write"),
         {"kind": st.sampled_from([2, 3, 4, 5, 7]), "value": st.integers(0, 3), "timed": st.booleans()},
     ),
-    Contract(lists_are_direct, ("_list",), {"start": _start, "asks": _asks}),
+    Contract(lists_are_direct, {"start": _start, "asks": _asks}),
     Contract(
         apply_is_total_and_right,
-        ("apply", "_apply_write", "_list", "_write", "_delete", "_blocked", "_snapshot"),
         {"start": _start, "asks": _asks, "ask": _ask},
     ),
-    Contract(refusals_change_nothing, ("apply", "_apply_write"), {"start": _start, "asks": _asks, "ask": _ask}),
-    Contract(one_index_per_change, ("apply", "_write", "_delete"), {"start": _start, "asks": _asks, "ask": _ask}),
-    Contract(keys_form_a_tree, ("_write", "_parents"), {"start": _start, "asks": _asks}),
-    Contract(get_finds_what_is_there, ("Store.get", "Store.value"), {"start": _start, "asks": _asks, "place": _place}),
-    Contract(get_is_exact, ("Store.get",), {"kept": _place, "place": _place}),
-    Contract(expiry_takes_one_key, ("expire",), {"start": _start, "asks": _asks, "place": _place}),
-    Contract(only_waits_wait, ("enabled",), {"start": _start, "asks": _asks, "ask": _ask}),
+    Contract(refusals_change_nothing, {"start": _start, "asks": _asks, "ask": _ask}),
+    Contract(one_index_per_change, {"start": _start, "asks": _asks, "ask": _ask}),
+    Contract(keys_form_a_tree, {"start": _start, "asks": _asks}),
+    Contract(get_finds_what_is_there, {"start": _start, "asks": _asks, "place": _place}),
+    Contract(get_is_exact, {"kept": _place, "place": _place}),
+    Contract(expiry_takes_one_key, {"start": _start, "asks": _asks, "place": _place}),
+    Contract(only_waits_wait, {"start": _start, "asks": _asks, "ask": _ask}),
     Contract(
         waits_end_with_news,
-        ("enabled",),
         {"start": _start, "place": _place, "what": st.integers(0, 3), "timed": st.booleans()},
     ),
     Contract(
         indices_do_not_matter,
-        ("forget_indices",),
         {"start": _start, "asks": _asks, "ask": _ask, "floor": st.integers(0, 9)},
     ),
 )

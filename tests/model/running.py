@@ -1,7 +1,4 @@
-"""Run a contract: one verdict, whatever the backend.
-
-May live here: hypothesis' settings. Must not live here: what is promised (``*_contracts``).
-"""
+"""Runs a contract with any backend of hypothesis, and returns a verdict."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 @dataclass(frozen=True)
 class Verdict:
-    """``tried``: how often the property was called. ``failure``: what it said, None if it held every time."""
+    """How often the property was called, and its error. ``failure`` is None if it held every time."""
 
     tried: int
     failure: BaseException | None

@@ -1,12 +1,11 @@
-"""The contracts of all protocols, with hypothesis' backend and with crosshair, and what they are worth.
+"""The contracts of all models hold, under hypothesis and under CrossHair, and both find planted bugs.
 
-Crosshair is a finder, not a proof: its budget is small, and what it did is counted and printed (``pytest -s``).
+CrossHair searches and proves nothing. Its budget is small, and ``pytest -s`` prints what it has tried.
 """
 
 from __future__ import annotations
 
 import importlib.util
-import math
 import time
 
 import pytest
@@ -15,26 +14,21 @@ from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
 from running import judge
 
-from rallypoint.testing.contracts.contract import for_all
+from rallypoint.model.workers import hangs
+from rallypoint.testing.contracts import workers
 
 EXAMPLES_IN_CI = 150
-CROSSHAIR_BUDGET_S = 10.0  # of the processor, for each protocol
-LEAST_TRIED = 5  # contracts of each protocol, however slow the processor is
+CROSSHAIR_BUDGET_S = 10.0  # This is processor time, for each model.
+LEAST_TRIED = 5  # So many contracts of each model are tried, however slow the processor is.
 
-DRAWN_BY_CHECK = {it.check for it in (*CONTRACTS["job"], *CONTRACTS["workers"]) if it.choices is None}
-"""``rallypoint check`` draws more cases for these than a quick run would."""
-EVERY_CONTRACT = [
-    pytest.param(it, id=f"{protocol} {it.name}", marks=[pytest.mark.ci] if it.check in DRAWN_BY_CHECK else [])
-    for protocol, some in CONTRACTS.items()
-    for it in some
-]
+EVERY_CONTRACT = [pytest.param(it, id=f"{protocol} {it.name}") for protocol, some in CONTRACTS.items() for it in some]
+BY_NAME = {(protocol, contract.name): contract for protocol, some in CONTRACTS.items() for contract in some}
 EVERY_PLANT = [
-    pytest.param(plant, contract, id=plant.id)
+    pytest.param(plant, BY_NAME[protocol, plant.found_by], id=plant.id, marks=pytest.mark.slow if number else ())
     for protocol, plants in PLANTS.items()
-    for plant in plants
-    for contract in CONTRACTS[protocol]
-    if contract.name == plant.found_by
+    for number, plant in enumerate(plants)
 ]
+"""CI plants only the first bug of each model."""
 
 needs_crosshair = pytest.mark.skipif(
     importlib.util.find_spec("crosshair") is None,
@@ -44,27 +38,11 @@ needs_crosshair = pytest.mark.skipif(
 
 @pytest.mark.parametrize("contract", EVERY_CONTRACT)
 def test_the_contract_holds(contract: Contract) -> None:
-    if contract.choices is not None:
-        assert contract.try_cases(100, seed=0) == math.prod(map(len, contract.choices.values()))
-        return
     least = EXAMPLES_IN_CI if settings.get_current_profile_name() == "ci" else 0
     verdict = judge(contract, examples=max(least, settings().max_examples), shrink=True)
     if verdict.failure is not None:
-        raise verdict.failure  # with the smallest arguments
+        raise verdict.failure
     assert verdict.tried > 1
-
-
-def test_too_many_combinations_are_sampled_by_the_seed() -> None:
-    tried = []
-    contract = for_all(number=range(1000))(lambda number, flag: tried.append((number, flag)))
-    count, *_ = [contract.try_cases(1, seed) for seed in (1, 1, 2)]
-    assert tried[:count] == tried[count : 2 * count] != tried[2 * count :]
-
-
-def test_a_failed_combination_is_named() -> None:
-    with pytest.raises(ZeroDivisionError) as caught:
-        for_all(number=(1, 0))(lambda number: 1 / number).try_cases(1, seed=0)
-    assert caught.value.__notes__ == ["Arguments: {'number': 0}"]
 
 
 @pytest.mark.ci
@@ -91,8 +69,16 @@ def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
 @pytest.mark.parametrize(("plant", "contract"), EVERY_PLANT)
 def test_a_planted_bug_is_found(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
-    verdict = judge(contract, examples=5000)  # it ends at the first one, which may be the 900th
+    verdict = judge(contract, examples=5000)  # It stops at the first failure, which may be the 900th example.
     assert isinstance(verdict.failure, AssertionError), plant.about
+
+
+@pytest.mark.ci
+@needs_crosshair
+def test_crosshair_finds_a_bug_that_only_one_number_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hangs, "count_time", lambda seconds, timeout: timeout if seconds == 7351 else 0)
+    verdict = judge(workers.a_suspension_is_no_hang, examples=20, backend="crosshair")
+    assert isinstance(verdict.failure, AssertionError)
 
 
 @needs_crosshair

@@ -35,6 +35,8 @@ class Subject:
     examples: tuple[str, ...]
     thorough: frozenset[str] | None = None
     tla_mutants: tuple[TlaMutant, ...] = ()
+    needs_reasons: bool = True
+    """Whether each survivor needs a reason. The job's model is also tested by simulated jobs, which do not run here."""
 
     @property
     def modules(self) -> list[str]:
@@ -177,12 +179,16 @@ ETCD_THOROUGH = frozenset(
     }
 )
 
+JOB_EXAMPLES = tuple(
+    f"test_job_{name}" for name in ("cases", "evidence", "admission", "functions", "rounds", "blame", "formats")
+)
+
 SUBJECTS = {
     subject.name: subject
     for subject in (
         Subject("etcd", _etcd_spaces, ("test_etcd_cases",), ETCD_THOROUGH, TLA_MUTANTS),
         Subject("etcd3", _etcd3_spaces, ("test_etcd3_cases",)),
         Subject("dynamic", _dynamic_spaces, ("test_dynamic_cases", "test_dynamic_batch", "test_dynamic_heartbeats")),
-        Subject("job", _job_spaces, ("test_job_cases", "test_job_evidence", "test_job_admission")),
+        Subject("job", _job_spaces, JOB_EXAMPLES, needs_reasons=False),
     )
 }

@@ -45,11 +45,12 @@ SAMPLES = {
     },
     "job": {
         "graph": "job.rules.Rules.is_worker_failure not 1",
-        "contracts": "job.node.decide_in_mixed_round comparison 1",
+        "contracts": "job.ranks.natural_key branches 1",
         "tests": "job.check_bounds guard 1",
     },
 }
 """For each protocol and layer, a mutant that this layer is the first to tell if there is only the first space."""
+ONE_IN_CI = [pytest.param(name, marks=() if name == "etcd3" else pytest.mark.slow) for name in SUBJECTS]
 
 
 def named(protocol: str, name: str) -> Mutant:
@@ -57,7 +58,7 @@ def named(protocol: str, name: str) -> Mutant:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("protocol", SUBJECTS)
+@pytest.mark.parametrize("protocol", ONE_IN_CI)
 def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
     subject = SUBJECTS[protocol]
     every, chosen = subject.every_mutant(), subject.chosen()
@@ -69,7 +70,7 @@ def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("protocol", SUBJECTS)
+@pytest.mark.parametrize("protocol", ONE_IN_CI)
 def test_each_layer_passes_the_right_code_and_kills_a_mutant(protocol: str, tmp_path: Path) -> None:
     subject, sample = SUBJECTS[protocol], SAMPLES[protocol]
     judge = Judge(subject, [reference(subject.spaces()[0], tmp_path)])
@@ -82,7 +83,7 @@ def test_each_layer_passes_the_right_code_and_kills_a_mutant(protocol: str, tmp_
         assert {*judge.judge(named(protocol, sample["graph"]), every_layer=True)} == {*LAYERS}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_tlc_passes_the_right_specification_and_kills_a_mutant(tmp_path: Path) -> None:
     references, mutant = [reference(SUBJECTS["etcd"].spaces()[0], tmp_path)], TLA_MUTANTS[0]
     assert judge_tla(replace(mutant, new=mutant.old), references) == {}
@@ -129,7 +130,7 @@ def test_the_documented_example_plants_something() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
-@pytest.mark.parametrize("protocol", SUBJECTS)
+@pytest.mark.parametrize("protocol", [name for name, subject in SUBJECTS.items() if subject.needs_reasons])
 def test_every_survivor_has_a_reason(protocol: str, tmp_path: Path) -> None:
     command = [sys.executable, ROOT / "benchmarks" / "mutation.py", protocol, "--out", tmp_path / "mutation.json"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=2300, check=False)

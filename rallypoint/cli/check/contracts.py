@@ -15,7 +15,6 @@ CASES_PER_EXAMPLE = 5
 
 
 def check_all_contracts(examples: int, seed: int) -> Checked:
-    """In this order, the forks of the drivers' contracts inherit what hypothesis prepares on its first use."""
     return join([check_contracts(examples, seed), check_driver_contracts(examples, seed)])
 
 
@@ -25,7 +24,7 @@ def check_contracts(examples: int, seed: int) -> Checked:
 
 
 def check_driver_contracts(examples: int, seed: int) -> Checked:
-    what = "the guard, the hook, warm interpreters and the agent's other parts keep their contracts"
+    what = "the guard, the hook, warm interpreters and the agent's records keep their contracts"
     return _check(what, drivers.CONTRACTS, examples, seed)
 
 

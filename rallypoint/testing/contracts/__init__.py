@@ -3,4 +3,4 @@
 from rallypoint.testing.contracts import job, limits, workers
 from rallypoint.testing.contracts.contract import contracts_of
 
-CONTRACTS = (*contracts_of(workers, limits), *job.CONTRACTS)
+CONTRACTS = contracts_of(job, workers, limits)

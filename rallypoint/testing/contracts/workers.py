@@ -45,7 +45,7 @@ def play(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> Iterator[tuple[in
         state = step.state
 
 
-@Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
+@Contract.drawing(stop=STOPS, surveys=HISTORIES)
 def every_stop_ends_within_its_timeout(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     for now, survey, step in play(stop, surveys):
         if step.wake_at is None:
@@ -54,7 +54,7 @@ def every_stop_ends_within_its_timeout(stop: Stop, surveys: Sequence[tuple[int, 
             assert now < step.wake_at <= stop.timeout_s
 
 
-@Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
+@Contract.drawing(stop=STOPS, surveys=HISTORIES)
 def nobody_is_killed_early_unless_the_log_has_offered_it(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     has_offered = False
     for now, survey, step in play(stop, surveys):
@@ -67,27 +67,26 @@ def nobody_is_killed_early_unless_the_log_has_offered_it(stop: Stop, surveys: Se
             has_offered |= isinstance(action, TellOfWait)
 
 
-@Contract.drawing("is_cleaning_up", stop=STOPS)
+@Contract.drawing(stop=STOPS)
 def a_worker_that_may_be_training_gets_its_signal_at_once(stop: Stop, has_errors: bool) -> None:
     worker = LivingWorker(0, WorkerStatus(("E",) if has_errors else (), collectives={"0": 9}), has_handler=True)
     [(_, _, step)] = play(stop, [(0, Survey((worker,)))])
     assert SignalWorkers(frozenset({0}), stop.number) in step.actions
 
 
-@Contract.drawing("step_stop", stop=STOPS, pauses=st.lists(st.integers(0, 8), min_size=1, max_size=5))
+@Contract.drawing(stop=STOPS, pauses=st.lists(st.integers(0, 8), min_size=1, max_size=5))
 def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> None:
     surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
     for now, _, step in play(stop, surveys):
         assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
 
 
-@Contract.drawing("count_time", seconds=st.integers(2, 9999), timeout=st.integers(1, 999))
+@Contract.drawing(seconds=st.integers(2, 9999), timeout=st.integers(1, 999))
 def a_suspension_is_no_hang(seconds: int, timeout: int) -> None:
     assert hangs.count_time(seconds, timeout) < timeout / 2
 
 
 @Contract.drawing(
-    "why_devices_are_busy",
     kinds=st.frozensets(st.sampled_from(["npu", "cuda"])),
     holders=st.lists(st.just(7), max_size=1),
     now=st.integers(0, 60),
@@ -100,7 +99,7 @@ def the_wait_for_devices_ends_and_spares_cpus(
     assert is_busy or not ("npu" in kinds and not is_clean and now < 10)
 
 
-@Contract.drawing("step_stop", stop=STOPS, surveys=HISTORIES)
+@Contract.drawing(stop=STOPS, surveys=HISTORIES)
 def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: Sequence[tuple[int, Survey]]) -> None:
     sent = forwarded = 0
     for now, survey, step in play(stop, surveys):
@@ -112,15 +111,13 @@ def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: S
             assert stopping.SIGTERM in numbers or stopping.SIGTERM not in survey.signals
 
 
-@Contract.drawing("killing_signal", number=st.integers(1, 64))
+@Contract.drawing(number=st.integers(1, 64))
 def a_shell_hides_no_signal(number: int) -> None:
     assert failures.killing_signal(-number) == failures.killing_signal(128 + number) == number
     assert not any(map(failures.killing_signal, (None, 0, number, 128, 192 + number)))
 
 
 @Contract.drawing(
-    "extend_imports",
-    "format_imports",
     entries=st.dictionaries(st.sampled_from(["a", "a.b", "$HOME"]), st.sampled_from(["", "/a b"])),
     rest=st.sampled_from([b"", b"torn /li", b"../a /lib\n", b"\xff\n"]),
     symbolic=False,
@@ -129,7 +126,7 @@ def a_list_of_imports_keeps_its_order_and_drops_the_rest(entries: dict[str, str]
     assert list(imports.extend_imports({}, imports.format_imports(entries) + rest).items()) == list(entries.items())
 
 
-@Contract.drawing("find_posture", pending=st.sampled_from([None, 0, 1]))
+@Contract.drawing(pending=st.sampled_from([None, 0, 1]))
 def a_worker_is_idle_only_if_nothing_can_be_pending(
     is_asynchronous: bool, has_graphs: bool, is_in_collective: bool, pending: int | None
 ) -> None:

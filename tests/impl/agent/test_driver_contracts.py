@@ -46,7 +46,7 @@ def disturb(file, ending):
 @pytest.mark.parametrize("ending", ["passes", "fails", "hangs"])
 def test_a_case_leaves_nothing_behind_and_a_failure_names_its_arguments(ending, tmp_path):
     before = dict(os.environ), signal.getsignal(signal.SIGUSR1), os.getcwd()
-    contract = ProcessContract(partial(disturb, tmp_path / "pid"), (), {"ending": st.just(ending)})
+    contract = ProcessContract(partial(disturb, tmp_path / "pid"), {"ending": st.just(ending)})
     if ending == "passes":
         assert contract.try_cases(CASES, 0) == 1
     else:

@@ -54,7 +54,7 @@ class ProcessContract(Contract):
                     vars(error)["__notes__"] = [f"Falsifying example: {arguments}"]
                     failures.append(error)
 
-        tried = Contract(try_until_failure, (), self.arguments).try_cases(min(count, self.max_cases), seed)
+        tried = Contract(try_until_failure, self.arguments).try_cases(min(count, self.max_cases), seed)
         if failures:
             raise failures[0]
         return tried

@@ -13,16 +13,16 @@ from rallypoint.model.job.fates import Fates
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.limits import compute_limits
 from rallypoint.model.job.machine import actions as do
-from rallypoint.model.job.machine import events, life
+from rallypoint.model.job.machine import events, life, phases
 from rallypoint.model.job.machine.actions import Action
 from rallypoint.model.job.machine.events import Event
 from rallypoint.model.job.machine.phases import Phase, Round, Running
 from rallypoint.model.job.machine.state import NodeState, Place, Ready, Setup
-from rallypoint.model.job.machine.values import Link, Problem, SaveStatus, Trouble
+from rallypoint.model.job.machine.values import Link, Meeting, Problem, SaveStatus, Trouble
 from rallypoint.model.job.node import Node
 from rallypoint.model.job.planning import START
 from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import RUNNING, Member, Record, roll_call
+from rallypoint.model.job.record import INTERRUPTED, RUNNING, Member, Record, roll_call
 from rallypoint.model.job.roster import Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
 
@@ -45,7 +45,7 @@ LIMITS = replace(
     ),
     grace_s=20.0,
 )
-"""These limits differ from each other, so that a contract notices if the wrong one applies."""
+"""These limits differ from each other, so that a test notices if the wrong one applies."""
 MEMBERS = tuple(
     Member(name, f"ticket-{name}", f"id-{name}", 1, f"host-{name}", LIMITS.stop_s, LIMITS.lifetime_s, name, 7000 + rank)
     for rank, name in enumerate("abc")
@@ -54,6 +54,8 @@ MEMBER_IDS = frozenset(member.rendezvous_id for member in MEMBERS)
 RECORD = Record("job", "round", 2, RUNNING)
 ROSTER = Roster(MEMBERS, history=(RoundSummary(round=2),))
 ADDRESS = Address("a", 29500)
+FULL = RECORD._replace(phase=INTERRUPTED, expected=3, admitted=())
+"""The record between two rounds when all places are reserved for the members."""
 OUTAGE = Problem(Trouble.UNREACHABLE, "no route")
 BLOCKING = (do.JoinAction, do.Reply, do.ReturnResult, do.RaiseError, do.Exit, do.AwaitAssignment, do.ReadLastRound)
 """A play ends at these actions, unless the script has an answer."""
@@ -92,7 +94,7 @@ def make_assignment(rank: int = 0, size: int = 3, **fields: Any) -> Assignment:
 
 @dataclass
 class Script:
-    """What a node finds when it looks. Its writes take effect, and a contract may change a field between plays."""
+    """What a node finds when it looks. Its writes take effect, and a test may change a field between plays."""
 
     record: Record = RECORD
     roster: Roster = ROSTER
@@ -274,8 +276,8 @@ class Play:
     def times_of(self, kind: type[Action]) -> list[float]:
         return [time for time, action in self.performed if isinstance(action, kind)]
 
-    def count_lines(self, text: str) -> int:
-        """Return how many lines of the log contain this text."""
+    def count_lines(self, text: str = "") -> int:
+        """Return how many lines of the log contain this text: a name, an option, or words that the manual quotes."""
         return sum(text in action.line for _, action in self.performed if isinstance(action, do.Log | do.LogOutage))
 
     @property
@@ -287,3 +289,32 @@ class Play:
 def play_member(rank: int = 0, node: NodeState | None = None, *, serves: bool = False, **script: Any) -> Play:
     """Return the play of a member whose workers have just started."""
     return Play(Running(make_round(rank, serves=serves), START_TIME), node or make_member(rank), **script)
+
+
+RANKS = Ranks(1, 3, 1, 3, 1, 3)
+
+
+EXCHANGE: dict[type[do.Action], events.Event] = {
+    do.OpenExchange: events.ExchangeOpened("new ticket", "a"),
+    do.ExchangeAsPyTorch: events.RanksExchanged(RANKS),
+    do.CheckOffers: events.OffersChecked(are_present=True),
+}
+
+
+def meet(rank: int) -> Meeting:
+    return Meeting(7, rank, 3, ADDRESS)
+
+
+def enter(node: NodeState, rank: int = 1, **script: Any) -> Play:
+    return Play(phases.Entering(phases.Joining(), meet(rank)), node, answers=dict(EXCHANGE), **script)
+
+
+def start(node: NodeState, assignment: Assignment, meeting_rank: int = 1, **script: Any) -> Play:
+    assert assignment.ranks is not None
+    round = make_round(assignment.ranks.group_rank, assignment.record)
+    entering = phases.Entering(phases.Joining(), meet(meeting_rank))
+    return Play(phases.Starting(round, entering, assignment), node, record=assignment.record, **script)
+
+
+def start_regrouping(node: NodeState, **script: object) -> Play:
+    return Play(phases.Regrouping(RUNNING), node._replace(known=RECORD, last_rank=0), **script).run()
