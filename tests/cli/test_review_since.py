@@ -75,7 +75,7 @@ def test_a_bug_in_the_model_alone_is_found(clone):
     assert "The shortest violation is that of `OwnWriteIsSuccess`" in markdown
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_weakened_invariant_gets_a_warning_and_no_longer_catches_its_bug(clone):
     formula = definitions_in("tla/Register.tla")["VanishedIsTold"].text
     code, report, markdown = review(clone, ("tla/Register.tla", formula, "VanishedIsTold == store = store"))

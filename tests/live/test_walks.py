@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 from rallypoint.impl.etcd_v2 import EtcdV2
+from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
@@ -118,7 +119,7 @@ PLANTS = {
 }
 
 
-@pytest.mark.parametrize("plant", PLANTS)
+@pytest.mark.parametrize("plant", slow_except(PLANTS, "ranks_rotated"))
 @pytest.mark.ci
 def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.ARRIVAL_TIMEOUT_S", 2.0)

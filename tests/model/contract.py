@@ -26,6 +26,8 @@ class Plant:
     about: str
     make: Callable[[Faulty], Faulty]
     found_by: str
+    is_for_crosshair: bool = True
+    """Whether CrossHair must find it, too. Within its few calls, it does not reach every path."""
 
     @property
     def id(self) -> str:

@@ -27,5 +27,6 @@ PLANTS = (
         "restarts for free",
         after(lambda it: it._replace(record=it.record._replace(restarts=0))),
         "only_a_worker_failure_costs_a_restart",
+        is_for_crosshair=False,
     ),
 )

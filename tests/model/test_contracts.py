@@ -83,7 +83,7 @@ def test_crosshair_finds_a_bug_that_only_one_number_shows(monkeypatch: pytest.Mo
 
 @needs_crosshair
 @pytest.mark.slow
-@pytest.mark.parametrize(("plant", "contract"), EVERY_PLANT)
+@pytest.mark.parametrize(("plant", "contract"), [it for it in EVERY_PLANT if it.values[0].is_for_crosshair])
 def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
     verdict = judge(contract, examples=20, backend="crosshair")

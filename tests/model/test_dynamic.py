@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.explore.page import Walker
 from rallypoint.cli.shared import spaces
@@ -167,7 +168,7 @@ def test_every_state_has_words() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("config", SMALL.values(), ids=SMALL)
+@pytest.mark.parametrize("config", slow_except(SMALL.values(), MIXED), ids=SMALL)
 def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
     explorer = Explorer(config)
     edges: dict[Code, Counter[tuple[str, Code]]] = {}

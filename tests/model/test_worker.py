@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
+from samples import slow_except
 
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import HARDENING, Rules, upstream
@@ -62,7 +63,7 @@ def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("config", SMALL.values(), ids=SMALL)
+@pytest.mark.parametrize("config", slow_except(SMALL.values(), SMALL["crash"], SMALL["mixed"]), ids=SMALL)
 def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
     explorer = Explorer(config)
     edges: dict[Code, Counter[tuple[str, Code]]] = {}

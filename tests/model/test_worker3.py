@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd3 import store as etcd3
@@ -62,7 +63,7 @@ def test_every_state_has_words() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("config", SMALL.values(), ids=SMALL)
+@pytest.mark.parametrize("config", slow_except(SMALL.values(), SMALL["lost lease"]), ids=SMALL)
 def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
     explorer = Explorer(config)
     edges: dict[Code, Counter[tuple[str, Code]]] = {}

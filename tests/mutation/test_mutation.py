@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from samples import slow_except
 
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tests" / "model"))
@@ -45,12 +46,12 @@ SAMPLES = {
     },
     "job": {
         "graph": "job.rules.Rules.is_worker_failure not 1",
-        "contracts": "job.ranks.natural_key branches 1",
+        "contracts": "job.ranks.find_rank_conflict guard 1",
         "tests": "job.check_bounds guard 1",
     },
 }
 """For each protocol and layer, a mutant that this layer is the first to tell if there is only the first space."""
-ONE_IN_CI = [pytest.param(name, marks=() if name == "etcd3" else pytest.mark.slow) for name in SUBJECTS]
+ONE_IN_CI = slow_except(SUBJECTS, "etcd3")
 
 
 def named(protocol: str, name: str) -> Mutant:

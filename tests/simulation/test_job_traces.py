@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from samples import slow_except
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
@@ -43,7 +44,7 @@ def test_random_jobs_follow_the_specification():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("problem", BUGS)
+@pytest.mark.parametrize("problem", slow_except(BUGS, "gave this node these ranks"))
 def test_a_planted_bug_is_rejected(problem):
     file, right, wrong = BUGS[problem]
     source = (PACKAGE / file).read_text()

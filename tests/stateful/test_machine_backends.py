@@ -2,6 +2,7 @@
 
 import pytest
 from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, outcome, play_all, schedule, with_ttl
+from samples import slow_except
 
 from rallypoint.testing.handlers import run
 from rallypoint.testing.handlers.target import replay_handlers
@@ -52,7 +53,7 @@ PLANTED = {
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", [ETCD3, C10D, pytest.param(ETCD_V2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", slow_except([ETCD3, C10D, ETCD_V2], ETCD3))
 def test_planted_bugs_are_found(backend):
     found = outcomes({bug: schedule((2, 2), steps, backend=backend, fault=bug) for bug, (_, steps) in PLANTED.items()})
     assert {bug: text.split()[0] for bug, text in found.items()} == {bug: name for bug, (name, _) in PLANTED.items()}

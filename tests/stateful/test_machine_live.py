@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from handler_jobs import ETCD, ETCD3, ETCD_V2, outcome, play_all, schedule, with_ttl
+from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
@@ -119,7 +120,7 @@ PLANTED = {
 }
 
 
-@pytest.mark.parametrize("bug", PLANTED)
+@pytest.mark.parametrize("bug", slow_except(PLANTED, "ranks_rotated"))
 def test_a_bug_planted_in_ours_is_found(play, bug):
     invariant, given = PLANTED[bug]
     assert outcome(play(replace(given, job=replace(given.job, bug=bug)))) == invariant

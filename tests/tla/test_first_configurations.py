@@ -93,9 +93,17 @@ def check_copy(folder: Path, name: str, *options: str) -> tuple[int, str | None]
     ("name", "module", "old", "new"),
     [
         ("dynamic-crash", "Dynamic", "!.rank = RankOf(d, x.id)", "!.rank = 0"),
-        ("dynamic-crash", "Dynamic", "Cardinality({other \\in Inside(d) : Before(other, id)})", "0"),
-        ("lost-reply", "Rendezvous", "!.world = d.size,", "!.world = d.size, !.rank = 0,"),
-        ("v3-lost-reply", "Rendezvous3", "PlaceOf(d.members, x.id) - 1", "0"),
+        pytest.param(
+            "dynamic-crash",
+            "Dynamic",
+            "Cardinality({other \\in Inside(d) : Before(other, id)})",
+            "0",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "lost-reply", "Rendezvous", "!.world = d.size,", "!.world = d.size, !.rank = 0,", marks=pytest.mark.slow
+        ),
+        pytest.param("v3-lost-reply", "Rendezvous3", "PlaceOf(d.members, x.id) - 1", "0", marks=pytest.mark.slow),
     ],
 )
 def test_rank_0_for_all_violates_RankUnique(name: str, module: str, old: str, new: str, tmp_path: Path) -> None:

@@ -15,12 +15,15 @@ from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.tlc import state_graphs
 
 CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if config.time != "long"]
+VIOLATING_VARIANTS = [config for config in CONFIGS if config.without and config.expected.verdict == "violated"]
+IN_CI = [config for config in CONFIGS if config not in VIOLATING_VARIANTS[1:]]
+"""CI also ends with ``rallypoint explore``, which finds the violation of each variant in the model."""
 
 
 @pytest.fixture(scope="module")
 def runs():
-    found = state_graphs([it.job() for it in CONFIGS], 1, [it.expected.verdict == "holds" for it in CONFIGS])
-    return [(CONFIGS[index], result, graph) for index, result, graph in found]
+    found = state_graphs([it.job() for it in IN_CI], 1, [it.expected.verdict == "holds" for it in IN_CI])
+    return [(IN_CI[index], result, graph) for index, result, graph in found]
 
 
 def test_every_property_and_every_rule_has_a_violating_variant():
@@ -30,7 +33,13 @@ def test_every_property_and_every_rule_has_a_violating_variant():
 
 @pytest.mark.ci
 def test_tlc_gives_the_verdicts_of_the_manifest(runs):
-    assert {config.name: config.surprises(result) for config, result, _ in runs} == {it.name: [] for it in CONFIGS}
+    assert {config.name: config.surprises(result) for config, result, _ in runs} == {it.name: [] for it in IN_CI}
+
+
+@pytest.mark.slow
+def test_tlc_finds_the_violation_of_each_variant():
+    for index, result in tlc.run_all([config.job() for config in VIOLATING_VARIANTS], parallel=2):
+        assert VIOLATING_VARIANTS[index].surprises(result) == [], VIOLATING_VARIANTS[index].name
 
 
 @pytest.mark.ci

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from samples import slow_except
 
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
@@ -85,7 +86,7 @@ def same(ours: Any, theirs: Any, workers: dict[str, Formula]) -> Formula:
     return ours == theirs
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_z3_and_TLC_see_the_same_steps(graph: Graph) -> None:
     """From each state of the small space, action by action; and not if z3 reads a line less."""
     module = proof.meeting(few=2)
@@ -122,7 +123,7 @@ REFINED = ("lost-reply-meeting", "v3-lost-reply-meeting")
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", REFINED)
+@pytest.mark.parametrize("name", slow_except(REFINED, "v3-lost-reply-meeting"))
 def test_what_is_remembered_changes_nothing(name: str) -> None:
     """The protocol has the same steps without the variables that the mapping adds."""
     [config] = select(load_manifest(), [name])
@@ -137,7 +138,7 @@ def test_what_is_remembered_changes_nothing(name: str) -> None:
     assert {(cut[source], cut[target]) for source, _, target in noted.edges} == {(a, b) for a, _, b in protocol.edges}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_each_action_of_the_definition_is_needed(tmp_path: Path) -> None:
     """What may happen and never does would be a promise given away."""
     [config] = select(load_manifest(), ["v3-closing-meeting"])

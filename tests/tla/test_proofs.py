@@ -10,6 +10,7 @@ from functools import cache, reduce
 from pathlib import Path
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
@@ -114,10 +115,11 @@ MUTANTS = {
     "job loses the guard of a blocked agent": (
         "job", "UnguardedBlocks == FALSE", "UnguardedBlocks == TRUE", "KillGuard", "WorkersAreWatched"),
 }  # fmt: skip
+MUTANTS_IN_CI = ("etcd3 gives all rank 0", "etcd gives all rank 0", "dynamic reuses a round", "job reuses a round")
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("what", MUTANTS)
+@pytest.mark.parametrize("what", slow_except(MUTANTS, *MUTANTS_IN_CI))
 def test_a_mutant_is_not_proved_and_has_a_counterexample(tmp_path: Path, what: str) -> None:
     name, old, new, action, conjunct = MUTANTS[what]
     module = proof.load(name, edited(tmp_path, "DynamicBatch" if action == "Batches" else proof.PROOFS[name], old, new))
@@ -129,7 +131,7 @@ def test_a_mutant_is_not_proved_and_has_a_counterexample(tmp_path: Path, what: s
     assert re.search(r"in the state:\n  N = [23],.*  Group = \{" if action == PROMISES else step, example.text, re.S)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_lemmas_of_the_job_have_no_counterexample(monkeypatch: pytest.MonkeyPatch) -> None:
     """A small instance in which the plan is undefined would refute every mutant, and the specification too."""
     monkeypatch.setattr(examples, "SIZES", (2,))

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
+from samples import slow_except
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
@@ -201,10 +202,8 @@ def compare(module: Module, count: int, limit: int | None) -> tuple[list[str], i
     return refuted, proved
 
 
-@pytest.mark.parametrize(
-    ("count", "number"),
-    [(100, 0), *(pytest.param(400, n, marks=pytest.mark.slow) for n in (1, 2))],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "number"), [(100, 0), (400, 1), (400, 2)])
 def test_the_translation_admits_what_TLC_evaluates(tmp_path: Path, count: int, number: int) -> None:
     """For any size and for a small instance. A translation that says nothing would pass, so most must be proved."""
     drawn = draw_problems(count, number)
@@ -348,7 +347,7 @@ def claims(tmp_path_factory: pytest.TempPathFactory):
     return lambda text: symbolic_state(module, None).holds(module.definition(f"Claim{texts.index(text)}").body)
 
 
-@pytest.mark.parametrize("claim", FALSE_CLAIMS)
+@pytest.mark.parametrize("claim", slow_except(FALSE_CLAIMS, *FALSE_CLAIMS[::8]))
 def test_a_false_claim_is_not_proved(claims, claim: str) -> None:
     assert ask([negate(claims(claim))], ATTEMPTS).satisfiable is not False
 
